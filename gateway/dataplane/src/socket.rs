@@ -2,26 +2,35 @@
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// Up to this size, a copy and `send` cost less than `writev`, which passes the file layer.
 const MAX_JOINED_BYTES: usize = 8 << 10;
+/// rustls asks for 4 to 18 KiB at a time, each of which would be a system call.
+const AHEAD_BYTES: usize = 96 << 10;
 
 /// A TCP or TLS stream. Boxing it keeps one copy of hyper in the binary.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// A TCP stream that joins the parts of a small write.
-pub(crate) struct Socket(pub(crate) TcpStream, Option<Reset>);
+/// A TCP stream that joins the parts of a small write, and reads ahead of a fast sender.
+pub(crate) struct Socket {
+    pub(crate) stream: TcpStream,
+    reset: Option<Reset>,
+    ahead: Bytes,
+    /// The last read has filled its buffer.
+    is_behind: bool,
+}
 
 /// A switch that lets a socket end with a reset, from beneath any number of layers.
 #[derive(Clone, Default)]
@@ -36,25 +45,25 @@ impl Reset {
 
 impl Socket {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        Self(stream, None)
+        Self { stream, reset: None, ahead: Bytes::new(), is_behind: false }
     }
 
     /// The death of the process resets it too, so that no cut stream looks complete.
     pub(crate) fn resettable(stream: TcpStream, reset: &Reset) -> io::Result<Self> {
         SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
-        Ok(Self(stream, Some(reset.clone())))
+        Ok(Self { stream, reset: Some(reset.clone()), ahead: Bytes::new(), is_behind: false })
     }
 
     fn disarm(&mut self) {
-        if self.1.take().is_some() {
-            let _ = SockRef::from(&self.0).set_linger(None);
+        if self.reset.take().is_some() {
+            let _ = SockRef::from(&self.stream).set_linger(None);
         }
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        if self.1.as_ref().is_some_and(|reset| !reset.0.load(Relaxed)) {
+        if self.reset.as_ref().is_some_and(|reset| !reset.0.load(Relaxed)) {
             self.disarm();
         }
     }
@@ -82,7 +91,7 @@ impl AsyncWrite for Socket {
             return self.poll_write(cx, only);
         }
         if parts.iter().map(|part| part.len()).sum::<usize>() > MAX_JOINED_BYTES {
-            return Pin::new(&mut self.0).poll_write_vectored(cx, parts);
+            return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         }
         JOINED.with_borrow_mut(|joined| {
             joined.clear();
@@ -100,16 +109,16 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, data)
+        Pin::new(&mut self.stream).poll_write(cx, data)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.disarm();
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -119,6 +128,23 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        if self.ahead.is_empty() {
+            if !std::mem::take(&mut self.is_behind) || buffer.remaining() > AHEAD_BYTES / 4 {
+                ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+                self.is_behind = buffer.remaining() == 0;
+                return Poll::Ready(Ok(()));
+            }
+            let mut ahead = Vec::with_capacity(AHEAD_BYTES);
+            self.is_behind =
+                ready!(pin!(self.stream.read_buf(&mut ahead)).poll(cx))? == AHEAD_BYTES;
+            self.ahead = ahead.into();
+        }
+        replay(&mut self.ahead, buffer)
     }
+}
+
+/// Serves a read from memory.
+pub(crate) fn replay(input: &mut Bytes, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    buffer.put_slice(&input.split_to(input.len().min(buffer.remaining())));
+    Poll::Ready(Ok(()))
 }

@@ -275,6 +275,20 @@ impl Drop for Exchange {
     }
 }
 
+impl Reply {
+    /// Returns the body. With one that is at hand it also returns the exchange, so that the
+    /// client need not wait for the bookkeeping.
+    pub(super) fn split(self) -> (Body, Option<Box<Exchange>>) {
+        match self {
+            Self { body: Body::Full(bytes), exchange: Some(mut exchange) } => {
+                exchange.sent_bytes = bytes.len() as u64;
+                (Body::Full(bytes), Some(exchange))
+            }
+            reply => (Body::Stream(Box::pin(reply)), None),
+        }
+    }
+}
+
 impl http_body::Body for Reply {
     type Data = bytes::Bytes;
     type Error = BodyError;

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 
 use super::listen::{Changes, Connection};
@@ -75,6 +76,7 @@ async fn copy(
     total_bytes: &AtomicU64,
     own_bytes: &mut u64,
 ) -> io::Result<()> {
+    let mut last_read = io::Result::Ok(1);
     loop {
         total_bytes.fetch_add(buffer.len() as u64, Relaxed);
         *own_bytes += buffer.len() as u64;
@@ -87,13 +89,21 @@ async fn copy(
             tokio::time::sleep(LAST_WORDS).await;
             return Err(error);
         }
+        if last_read? == 0 {
+            return to.shutdown().await;
+        }
         let wanted = (2 * buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         if !(wanted..16 * wanted).contains(&buffer.capacity()) {
             buffer = Vec::with_capacity(wanted);
         }
         buffer.clear();
-        if from.read_buf(&mut buffer).await? == 0 {
-            return to.shutdown().await;
+        last_read = from.read_buf(&mut buffer).await;
+        // TLS yields one record at a time. Those that are at hand share a write.
+        while matches!(last_read, Ok(1..))
+            && (MIN_READ_BYTES..buffer.capacity()).contains(&buffer.len())
+            && let Some(read) = from.read_buf(&mut buffer).now_or_never()
+        {
+            last_read = read;
         }
     }
 }

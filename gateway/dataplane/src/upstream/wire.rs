@@ -26,7 +26,7 @@ pub(super) struct Wire {
 
 impl Wire {
     pub(super) fn new(socket: Socket, is_http2: bool) -> io::Result<Self> {
-        SockRef::from(&socket.0).set_tcp_user_timeout(Some(ACKNOWLEDGE_TIMEOUT))?;
+        SockRef::from(&socket.stream).set_tcp_user_timeout(Some(ACKNOWLEDGE_TIMEOUT))?;
         Ok(Self { socket, is_http2, unanswered_bytes: Some(0) })
     }
 }
@@ -40,7 +40,7 @@ impl AsyncWrite for Wire {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         self.unanswered_bytes = self.unanswered_bytes.map(|bytes| bytes + length);
         if self.unanswered_bytes.take_if(|bytes| *bytes > WINDOW_BYTES).is_some() {
-            SockRef::from(&self.socket.0).set_tcp_user_timeout(None)?;
+            SockRef::from(&self.socket.stream).set_tcp_user_timeout(None)?;
         }
         let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, parts));
         Poll::Ready(written.or_else(|err| match err.kind() {
@@ -102,7 +102,7 @@ mod tests {
         for bytes in [WINDOW_BYTES, WINDOW_BYTES, WINDOW_BYTES + 1] {
             wire.write_all(&vec![0; bytes]).await.unwrap();
             assert_eq!(wire.read_u8().await.unwrap(), b'x');
-            let limit = SockRef::from(&wire.socket.0).tcp_user_timeout().unwrap();
+            let limit = SockRef::from(&wire.socket.stream).tcp_user_timeout().unwrap();
             assert_eq!(limit.is_some(), bytes == WINDOW_BYTES);
         }
     }

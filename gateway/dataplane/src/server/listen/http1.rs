@@ -14,12 +14,13 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::linger::{Lingering, replay};
+use super::linger::Lingering;
 use super::request_lines::RequestLines;
 use super::{Busy, Connection};
 use crate::message::body::{Body, Limits};
 use crate::message::{Interim, MAX_HEAD_BYTES, raw_target};
 use crate::server::exchange;
+use crate::socket::replay;
 
 /// Limits one read of an upload, and the queue for a slow reader.
 const MAX_BUFFER_BYTES: usize = 128 << 10;

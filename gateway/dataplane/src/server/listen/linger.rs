@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use super::Connection;
-use crate::socket::Io;
+use crate::socket::{Io, replay};
 
 const LIMIT: Duration = Duration::from_secs(5);
 
@@ -91,10 +91,4 @@ impl AsyncRead for Lingering {
         }
         self.io.as_mut().poll_read(cx, buffer)
     }
-}
-
-/// Serves a read from memory.
-pub(super) fn replay(input: &mut Bytes, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-    buffer.put_slice(&input.split_to(input.len().min(buffer.remaining())));
-    Poll::Ready(Ok(()))
 }

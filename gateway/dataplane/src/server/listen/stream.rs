@@ -8,6 +8,7 @@ use std::time::Instant;
 use http::StatusCode;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
@@ -49,7 +50,7 @@ pub(super) async fn serve(
 async fn open(connection: &mut Connection, mut stream: Socket) -> io::Result<Opened> {
     let mut is_http = true;
     if let Some(port) = connection.port() {
-        identify(connection, &port, &mut stream).await?;
+        identify(connection, &port, &mut stream.stream).await?;
         is_http = match port.protocol {
             Protocol::Tls(_) => return open_tls(connection, &port, stream).await,
             Protocol::Tcp(_) | Protocol::Udp(_) => false,
@@ -60,8 +61,12 @@ async fn open(connection: &mut Connection, mut stream: Socket) -> io::Result<Ope
 }
 
 /// Finds the true ends of a connection that a proxy made.
-async fn identify(connection: &mut Connection, port: &Port, stream: &mut Socket) -> io::Result<()> {
-    let (local, proxy) = (stream.0.local_addr()?, connection.client());
+async fn identify(
+    connection: &mut Connection,
+    port: &Port,
+    stream: &mut TcpStream,
+) -> io::Result<()> {
+    let (local, proxy) = (stream.local_addr()?, connection.client());
     Arc::make_mut(&mut connection.peer).destination = Some(local);
     let has_header = {
         let edge = connection.shared.edge.read();
@@ -70,7 +75,7 @@ async fn identify(connection: &mut Connection, port: &Port, stream: &mut Socket)
     if !has_header || matches!(port.protocol, Protocol::Tcp(_)) {
         return Ok(());
     }
-    let ends = proxy_protocol::read(&mut stream.0).await.inspect_err(|error| {
+    let ends = proxy_protocol::read(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::Other {
             tracing::warn!(%proxy, %error, "no valid PROXY header, which use-proxy-protocol requires");
         }

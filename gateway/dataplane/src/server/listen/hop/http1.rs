@@ -143,7 +143,8 @@ impl Server<'_> {
             keeps_alive: keeps_alive(head.version, &head.headers),
             awaits_continue: head.headers.contains_key(EXPECT),
         };
-        let (mut head, body) = self.answer(&mut asked, head, body).await?.into_parts();
+        let (mut head, reply) = self.answer(&mut asked, head, body).await?.into_parts();
+        let (body, _exchange) = reply.split();
         let origin = &self.passage.origin;
         origin.spare.lock().take();
         let form = head.extensions.remove::<Verbatim>();
@@ -202,7 +203,7 @@ impl Server<'_> {
         asked: &mut Asked,
         head: Parts,
         body: Body,
-    ) -> io::Result<Response<Body>> {
+    ) -> io::Result<Response<exchange::Reply>> {
         let Self { connection, passage, requests, writer, interim, .. } = self;
         let busy = Busy::new(connection.clone());
         let queue = (asked.version == Version::HTTP_11).then(|| interim.clone());
@@ -219,7 +220,7 @@ impl Server<'_> {
                     send(writer, &encode_interim(&response)).await?;
                 }
                 if let Poll::Ready(response) = polled {
-                    return Ok(response.map(|reply| Body::Stream(Box::pin(reply))));
+                    return Ok(response);
                 }
             }
         };
