@@ -58,7 +58,7 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
 
 /// Creates an object, and leaves an existing one as it is.
 async fn ensure(session: &Session, object: &Value) -> anyhow::Result<()> {
-    let path = session.kind_of(object, true).await?.path(None);
+    let path = session.kind_of(object, false).await?.path(None);
     let done = match session.call(Method::POST, &path, Some(object)).await {
         Ok(_) => "created",
         Err(error) if errors::status(&error).is_some_and(|it| it.code == 409) => "unchanged",

@@ -43,6 +43,8 @@ impl Explainer {
         get: impl Fn(String) -> F,
     ) -> Result<Self, E> {
         let (directory, mut objects) = (Directory::default(), Objects::default());
+        // The directory drops the pods that come before its first list.
+        directory.apply(Change::Listed([].into()));
         pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
         for &kind in KINDS.iter().chain(Kind::ISTIO) {
             let Some(path) = list_path(&objects, kind) else { continue };
