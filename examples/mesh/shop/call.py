@@ -28,8 +28,10 @@ def call(_: int) -> str:
         connection.request(args.method, target, headers=dict(it.split(": ", 1) for it in args.headers))
         response = connection.getresponse()
         return " ".join([str(response.status), *response.read().decode().split()])
-    except (ConnectionError, TimeoutError):
+    except ConnectionError:
         return "no connection"
+    except TimeoutError:
+        return "timed out"
 
 
 with ThreadPoolExecutor(args.times if args.at_once else 1) as pool:

@@ -33,6 +33,7 @@ spec:
         - name: server
           image: skiff-example/python:latest
           imagePullPolicy: IfNotPresent
+          resources: {requests: {cpu: 50m}}
           command: [python3, /programs/server.py, catalog-v1]
           readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2, timeoutSeconds: 5}
           volumeMounts: [{name: programs, mountPath: /programs}]
@@ -61,6 +62,7 @@ spec:
         - name: server
           image: skiff-example/python:latest
           imagePullPolicy: IfNotPresent
+          resources: {requests: {cpu: 50m}}
           command: [python3, /programs/server.py, catalog-v2]
           readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2, timeoutSeconds: 5}
           volumeMounts: [{name: programs, mountPath: /programs}]

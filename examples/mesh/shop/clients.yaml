@@ -13,6 +13,7 @@ spec:
     - name: client
       image: skiff-example/python:latest
       imagePullPolicy: IfNotPresent
+      resources: {requests: {cpu: 50m}}
       command: [sh, -c, "while sleep 1; do wget -qO- 'frontend/?session=secret' frontend/buy; done"]
       env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}]
       volumeMounts: [{name: programs, mountPath: /usr/local/bin}]
@@ -34,6 +35,7 @@ spec:
     - name: client
       image: skiff-example/python:latest
       imagePullPolicy: IfNotPresent
+      resources: {requests: {cpu: 50m}}
       command: [sleep, 365d]
       volumeMounts: [{name: programs, mountPath: /usr/local/bin}]
   volumes: [{name: programs, configMap: {name: programs, defaultMode: 0755}}]

@@ -26,6 +26,7 @@ spec:
         - name: server
           image: skiff-example/python:latest
           imagePullPolicy: IfNotPresent
+          resources: {requests: {cpu: 50m}}
           command: [python3, /programs/server.py, orders]
           readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2, timeoutSeconds: 5}
           volumeMounts: [{name: programs, mountPath: /programs}]
