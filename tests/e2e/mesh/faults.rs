@@ -1,16 +1,17 @@
 //! After each fault the mesh recovers unaided, and nothing has passed in plain. They hit node-1.
 
-use std::io::Write;
+use std::io::{Read, Write};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use skiff_tests::{eventually, step, words};
+use skiff_tests::{Sandbox, eventually, step, words};
 
 use super::load::Load;
-use super::world::{LIMIT, WEB, World, connect, wait_for_refusal};
+use super::world::{LIMIT, WEB, World, connect};
 
 /// The time depends on Docker and on the tests beside this one, so it is only printed.
 #[test]
@@ -20,9 +21,7 @@ fn connections_wait_for_a_killed_process_which_has_no_back_off() {
     let to = world.service("server", WEB)[0];
     for _ in 0..3 {
         let killed = kill_process(&world);
-        let mut stream = connect(&client, to).unwrap();
-        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
-        let answer = std::io::read_to_string(stream).unwrap();
+        let answer = exchange(&client, to, "GET / HTTP/1.0\r\n\r\n");
         assert!(answer.ends_with("\r\n\r\nserver\n"), "{answer}");
         println!("served again after {:?}", killed.elapsed());
     }
@@ -90,16 +89,33 @@ fn expired_certificates_refuse_until_a_master_returns() {
     let settings = "configmap skiff-mesh -n kube-system";
     world.kubectl(&format!("create {settings} --from-literal certificate-lifetime=10s"));
     kill_process(&world);
-    world.wait_for_encryption();
+    // HTTP could go on over a pooled connection. Other bytes need a handshake each time.
+    let wait_until_answered = |expected: bool| {
+        eventually(&format!("answered: {expected}"), LIMIT, || {
+            let answer = exchange(&client, to, "\x01\r\n\r\n");
+            if answer.contains("400") == expected { Ok(()) } else { Err(answer) }
+        });
+    };
+    wait_until_answered(true);
     world.lab.lab(&words("kill master-1")).ok();
-    wait_for_refusal(&client, to, "");
+    wait_until_answered(false);
     world.lab.lab(&words("start master-1")).ok();
     world.lab.wait_for_machines(LIMIT);
-    world.wait_for_encryption();
+    wait_until_answered(true);
     assert_eq!(world.plain_packets(), before);
     // The other tests need certificates that outlast a master's absence.
     world.kubectl(&format!("delete {settings}"));
     kill_process(&world);
+}
+
+/// The answer on a new connection, up to its end or reset.
+fn exchange(from: &Sandbox, to: SocketAddr, request: &str) -> String {
+    let mut answer = String::new();
+    let _ = connect(from, to).and_then(|mut stream| {
+        stream.write_all(request.as_bytes())?;
+        stream.read_to_string(&mut answer)
+    });
+    answer
 }
 
 /// Sends SIGKILL to the process of node-1, waits for its end, and returns the time of the signal.
