@@ -84,7 +84,8 @@ impl Table {
         now: Instant,
     ) -> Arc<observer::Totals> {
         let mut entry = self.entry(key, now);
-        entry.count(if is_refused { Verdict::Refusal } else { Verdict::Success }, now);
+        let verdict = if is_refused { Verdict::Refusal } else { Verdict::Success };
+        entry.count(verdict, now).connections += u32::from(!is_refused);
         entry.counters.connections += u64::from(!is_refused);
         entry.bytes.clone()
     }

@@ -107,6 +107,18 @@ fn a_certificate_overrules_the_address() {
 }
 
 #[test]
+fn only_plain_connections_that_pass_make_a_workload_mixed() {
+    let (telemetry, peer) = (shop(), Peer::new(WEB.into()));
+    call(&telemetry, Request::get("/"), (200, None));
+    for (refusal, expected) in [(Some("strict"), "mTLS"), (None, "mixed")] {
+        let way = Way { peer: &peer, route: None, endpoint: None };
+        telemetry.observer("shop", "db", Side::Destination).stream(way, refusal);
+        let row = summary(&telemetry.series, Instant::now() + SECOND).workloads.remove(0);
+        assert_eq!((row.security.as_str(), row.refusals), (expected, 1));
+    }
+}
+
+#[test]
 fn a_rate_is_right_from_the_start_and_fades() {
     let (series, start) = (Table::default(), Instant::now());
     let rate = |at| summary(&series, start + at).edges.pop().map(|it| it.requests_per_second);

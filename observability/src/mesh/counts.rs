@@ -15,6 +15,8 @@ pub struct Counts {
     pub failures: u32,
     /// Requests and connections that were turned away.
     pub refusals: u32,
+    /// Connections of other protocols than HTTP that were passed on.
+    pub connections: u32,
     /// Requests by the logarithm of their latency in microseconds, sorted, without empty buckets.
     latencies: Vec<(u8, u32)>,
 }
@@ -30,6 +32,7 @@ impl Counts {
     pub fn add(&mut self, other: &Self) {
         self.failures = self.failures.saturating_add(other.failures);
         self.refusals = self.refusals.saturating_add(other.refusals);
+        self.connections = self.connections.saturating_add(other.connections);
         other.latencies.iter().for_each(|&(bucket, count)| self.add_bucket(bucket, count));
     }
 

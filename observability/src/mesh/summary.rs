@@ -89,6 +89,11 @@ fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
     let idle = !group.iter().any(|series| is_active(series));
     let client_reports =
         group.iter().any(|it| is_mutual_at(it, Side::Source) && (idle || is_active(it)));
+    // A strict workload must not look mixed because of the plain connections that it turns away.
+    let has_passed = |it: &Series| {
+        it.recent.requests() > 0 || it.recent.connections > 0 || it.totals.open_connections > 0
+    };
+    let any_passed = group.iter().any(|series| has_passed(series));
     let newest = group.iter().map(|series| series.idle_seconds).fold(f64::MAX, f64::min);
 
     let mut row = Row::default();
@@ -103,7 +108,8 @@ fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
             row.totals.add(&series.totals);
             seconds = seconds.max(series.covered_seconds);
         }
-        if is_active(series) || (idle && series.idle_seconds <= newest) {
+        let is_current = if any_passed { has_passed(series) } else { is_active(series) };
+        if is_current || (idle && series.idle_seconds <= newest) {
             row.security = row.security.and(series.labels.security);
             let named = |id: &String| Some(id.clone()).filter(|id| !id.is_empty());
             row.source_identities.extend(named(&series.labels.source_identity));

@@ -95,7 +95,8 @@ fn describe(event: &Event, asked: &str) -> String {
         _ => qualified(pod, &workload.namespace, asked),
     };
     let (address, port) = event.destination_address.rsplit_once(':').unwrap_or_default();
-    let what = event.http.as_ref().map_or("TCP".into(), |it| {
+    let stream = if event.error { "TCP refused" } else { "TCP" };
+    let what = event.http.as_ref().map_or(stream.into(), |it| {
         let grpc = it.grpc_status.map(|status| format!(" grpc={status}")).unwrap_or_default();
         let (time, bytes) = (latency(it.latency_millis), it.response_bytes);
         format!("{} {}{} {}{grpc} {time} {bytes}B", it.method, it.host, it.path, it.status)
