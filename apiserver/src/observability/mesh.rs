@@ -41,6 +41,13 @@ struct Question {
     path: String,
 }
 
+/// A pod of the mesh.
+struct Process {
+    pod: String,
+    /// It is being deleted and has no successor, so it may have closed its port.
+    is_ending: bool,
+}
+
 pub(super) async fn stats(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     let namespace = call.parameter("namespace");
     call.require(Kind::Pod, &namespace, false).await?;
@@ -53,12 +60,15 @@ pub(super) async fn stats(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     })?;
     let (_permit, question) =
         (call.permit()?, Question::new(call, &format!("/stats?window={window}&"))?);
-    let ask = |(node, pod): (String, String)| async { (question.series(&node, pod).await, node) };
+    let ask = |(node, Process { pod, is_ending }): (String, Process)| {
+        async { (question.series(&node, pod).await, node) }.map(move |it| (it, is_ending))
+    };
     let mut answers = stream::iter(processes(call.state)?).map(ask).buffer_unordered(NODES_AT_ONCE);
     let (mut all, mut warnings) = (Vec::new(), Vec::new());
-    while let Some((answer, node)) = answers.next().await {
+    while let Some(((answer, node), is_ending)) = answers.next().await {
         match answer {
             Ok(series) => all.extend(series),
+            Err(_) if is_ending => {}
             Err(error) => warnings.push(missing(&node, &error)),
         }
     }
@@ -75,7 +85,7 @@ pub(super) async fn tap(call: Call<'_>) -> Result<Response<Body>, ApiError> {
 }
 
 /// A running pod of the mesh for each node. The pods of one node share its port.
-fn processes(state: &Observability) -> Result<BTreeMap<String, String>, ApiError> {
+fn processes(state: &Observability) -> Result<BTreeMap<String, Process>, ApiError> {
     let mut pods = Objects::new(state.registry.store.clone()).list("", "pods", NAMESPACE);
     pods.retain(|it| {
         it["spec"]["serviceAccountName"] == NAME && it["status"]["phase"] == "Running"
@@ -84,10 +94,16 @@ fn processes(state: &Observability) -> Result<BTreeMap<String, String>, ApiError
         let text = "the mesh is not running; start it with: skiffctl mesh enable NAMESPACE";
         return Err(ApiError::new(StatusCode::NOT_FOUND, "NotFound", text));
     }
-    let named = pods.iter().filter_map(|pod| {
-        Some((pod["spec"]["nodeName"].as_str()?.into(), pod["metadata"]["name"].as_str()?.into()))
-    });
-    Ok(named.collect())
+    let mut all = BTreeMap::new();
+    for it in &pods {
+        let [node, pod] = [&it["spec"]["nodeName"], &it["metadata"]["name"]]
+            .map(|name| name.as_str().unwrap_or_default().to_owned());
+        let is_ending = !it["metadata"]["deletionTimestamp"].is_null();
+        if !is_ending || !all.contains_key(&node) {
+            all.insert(node, Process { pod, is_ending });
+        }
+    }
+    Ok(all)
 }
 
 fn missing(node: &str, error: &ApiError) -> String {
@@ -113,9 +129,9 @@ impl Question {
         let (mut tapped, mut failing) = (BTreeSet::new(), BTreeSet::new());
         loop {
             tokio::select! {
-                _ = rescan.tick() => for (node, pod) in processes(&self.state).ok()? {
+                _ = rescan.tick() => for (node, Process { pod, is_ending }) in processes(&self.state).ok()? {
                     if tapped.insert(node.clone()) {
-                        let is_reported = failing.remove(&node);
+                        let is_reported = failing.remove(&node) || is_ending;
                         taps.push(self.tap_node(node, pod, is_reported, &lines_tx));
                     }
                 },

@@ -106,8 +106,12 @@ async fn print(
     match args.output.as_deref() {
         Some("json") => println!("{:#}", serde_json::to_value(&rows)?),
         Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&rows)?)?),
-        _ if rows.is_empty() && asked.is_empty() => eprintln!("No traffic found."),
-        _ if rows.is_empty() => eprintln!("No traffic found in {asked} namespace."),
+        _ if rows.is_empty() => {
+            let of = args.target.as_ref().map(|it| format!(" of {it}")).unwrap_or_default();
+            let place = if asked.is_empty() { "any" } else { asked };
+            eprintln!("No traffic{of} found in {place} namespace.");
+            eprintln!("Only members are measured; see: skiffctl mesh enable --help");
+        }
         wide => {
             let more = wide.map_or("", |_| " TCP-TOTAL TCP-BYTES CLIENT-ID SERVER-ID");
             let head =

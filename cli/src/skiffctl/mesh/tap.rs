@@ -11,6 +11,7 @@ use skiff_observe::mesh::{Name, Side};
 use super::stat::{OTHER_VERSION, latency, pattern, qualified};
 use crate::skiffctl::connect::{Session, warn};
 use crate::skiffctl::discover::encode;
+use crate::skiffctl::errors::is_not_found;
 
 /// The server ends a tap from time to time, to check the user's right again.
 const RECONNECT: Duration = Duration::from_millis(100);
@@ -53,6 +54,15 @@ pub(super) async fn run(session: &Session, args: TapArgs) -> anyhow::Result<()> 
     }
     for (key, value) in [("method", &args.method), ("path", &args.path)] {
         path += &format!("&{key}={}", encode(value.as_deref().unwrap_or_default()));
+    }
+    // Only a warning: the object may come later, and a route may be another namespace's.
+    if let Some((word, name)) = args.target.as_ref().and_then(|target| target.split_once('/'))
+        && !args.all_namespaces
+        && let Err(error) =
+            session.get(&session.kinds().await?.find(word)?.object_path(asked, name)).await
+        && is_not_found(&error)
+    {
+        warn(&format!("namespace {asked} has no {word}/{name}"));
     }
     let mut printed = 0;
     loop {
