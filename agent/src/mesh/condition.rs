@@ -11,7 +11,7 @@ use skiff_mesh_capture::Phase;
 use crate::time::seconds;
 
 /// Delays of the Events of a waiting pod. The first member of a node waits for the process.
-const FIRST_WARNING: SignedDuration = SignedDuration::from_secs(15);
+const FIRST_WARNING: SignedDuration = SignedDuration::from_secs(60);
 const NEXT_WARNING: SignedDuration = SignedDuration::from_secs(120);
 
 /// A worker's knowledge of its pod's membership.
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn only_a_long_wait_is_warned_of() {
         let mut view = View { phase: Some(Phase::Joining("why".into())), ..View::default() };
-        let warned = [0, 14, 15, 16, 135].map(|second| view.take_warning(at(second)).is_some());
+        let warned = [0, 59, 60, 61, 180].map(|second| view.take_warning(at(second)).is_some());
         assert_eq!(warned, [false, false, true, false, true]);
         view.phase = Some(Phase::Member);
         assert_eq!((view.take_warning(at(999)), view.warn_at), (None, None));
