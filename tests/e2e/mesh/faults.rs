@@ -13,6 +13,9 @@ use skiff_tests::{Sandbox, eventually, step, words};
 use super::load::Load;
 use super::world::{LIMIT, WEB, World, connect};
 
+/// No HTTP, so it takes no pooled connection and needs a handshake. `server` answers it with 400.
+const OPAQUE: &str = "\x01\r\n\r\n";
+
 /// The time depends on Docker and on the tests beside this one, so it is only printed.
 #[test]
 fn connections_wait_for_a_killed_process_which_has_no_back_off() {
@@ -36,12 +39,14 @@ fn connections_wait_for_a_killed_process_which_has_no_back_off() {
 #[test]
 fn requests_need_no_agent_no_node_rules_and_no_master() {
     let world = World::get();
-    let before = world.plain_packets();
+    let (before, client) = (world.plain_packets(), world.pod("client"));
+    let to = world.service("server", WEB)[0];
     Load::during(&world, "undisturbed", |load| {
         for machine in ["node-1", "master-1"] {
             step(&format!("{machine} is killed"));
             world.lab.lab(&["kill", machine]).ok();
             (0..2).for_each(|_| load.wait_for_new_connections());
+            assert!(exchange(&client, to, OPAQUE).contains("400"));
             world.lab.lab(&["start", machine]).ok();
             world.lab.wait_for_machines(LIMIT);
             load.wait_for_new_connections();
@@ -89,10 +94,9 @@ fn expired_certificates_refuse_until_a_master_returns() {
     let settings = "configmap skiff-mesh -n kube-system";
     world.kubectl(&format!("create {settings} --from-literal certificate-lifetime=10s"));
     kill_process(&world);
-    // HTTP could go on over a pooled connection. Other bytes need a handshake each time.
     let wait_until_answered = |expected: bool| {
         eventually(&format!("answered: {expected}"), LIMIT, || {
-            let answer = exchange(&client, to, "\x01\r\n\r\n");
+            let answer = exchange(&client, to, OPAQUE);
             if answer.contains("400") == expected { Ok(()) } else { Err(answer) }
         });
     };
