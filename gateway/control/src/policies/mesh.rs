@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
-use skiff_gateway::table::traffic::{Balance, MutualTls};
 use skiff_gateway::table::Policy;
+use skiff_gateway::table::traffic::{Balance, MutualTls};
 
 use super::{Policies, Target};
 use crate::json::Json as _;
