@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use http::header::{CONNECTION, CONTENT_LENGTH, UPGRADE};
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, Version};
 use skiff_panics::{Work, catch, guard};
@@ -192,6 +192,25 @@ impl Exchange {
         }
         response
     }
+
+    /// Ends a hop's gRPC stream whose server is lost or late. A reset would mean `INTERNAL`,
+    /// after which clients do not reconnect.
+    fn grpc_trailers(&mut self, error: BodyError) -> Option<http::HeaderMap> {
+        let Request { origin, head, .. } = &self.request;
+        let is_grpc = head.version == Version::HTTP_2 && message::is_grpc(&head.headers);
+        let status = match error {
+            _ if origin.is_none() || !is_grpc => return None,
+            BodyError::Broken => StatusCode::BAD_GATEWAY,
+            BodyError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+            BodyError::Reset(_) | BodyError::TooLarge => return None,
+        };
+        let mut trailers = Refusal::new(status, error).grpc_response().into_parts().0.headers;
+        trailers.remove(CONTENT_TYPE);
+        if let Some(notes) = &mut self.notes {
+            notes.trailers(&trailers);
+        }
+        Some(trailers)
+    }
 }
 
 /// Finds the route of a request with a normalized head.
@@ -307,6 +326,10 @@ impl http_body::Body for Reply {
                 Poll::Ready(Some(Err(err))) => {
                     (exchange.status, exchange.reason) =
                         (StatusCode::BAD_GATEWAY, Some(format!("response aborted: {err}")));
+                    if let Some(trailers) = exchange.grpc_trailers(*err) {
+                        self.body = Body::empty();
+                        return Poll::Ready(Some(Ok(http_body::Frame::trailers(trailers))));
+                    }
                 }
                 _ => {}
             }

@@ -80,17 +80,18 @@ async fn copy(
     loop {
         total_bytes.fetch_add(buffer.len() as u64, Relaxed);
         *own_bytes += buffer.len() as u64;
-        if let Err(error) = async {
+        let has_ended = matches!(last_read, Ok(0));
+        let writing = async {
             to.write_all(&buffer).await?;
-            to.flush().await
-        }
-        .await
-        {
+            to.flush().await?;
+            if has_ended { to.shutdown().await } else { Ok(()) }
+        };
+        if let Err(error) = writing.await {
             tokio::time::sleep(LAST_WORDS).await;
             return Err(error);
         }
         if last_read? == 0 {
-            return to.shutdown().await;
+            return Ok(());
         }
         let wanted = (2 * buffer.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         if !(wanted..16 * wanted).contains(&buffer.capacity()) {

@@ -28,12 +28,14 @@ pub(super) struct Link {
     pub(super) to: SocketAddr,
     /// The fingerprint of the mesh's TLS settings.
     pub(super) identity: Option<u64>,
+    /// The other end is a hop that knows this one for a proxy.
+    pub(super) is_trunk: bool,
 }
 
 impl Link {
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn unconnected() -> Self {
-        Self { to: ([0; 4], 0).into(), identity: None }
+        Self { to: ([0; 4], 0).into(), identity: None, is_trunk: false }
     }
 
     /// Tests whether they still hold: the other end may have joined or left the mesh.
@@ -59,15 +61,16 @@ pub(crate) async fn connect(
             None => Box::new(Socket::resettable(stream, &reset)?),
         };
         let identity = dialler.identity(to)?;
+        let is_trunk = identity.is_some() && alpn.is_some() && upstream.tls.is_none();
         if let Some(identity) = &identity {
-            let content =
-                if alpn.is_some() && upstream.tls.is_none() { MESH_HTTP } else { MESH_TCP };
+            let content = if is_trunk { MESH_HTTP } else { MESH_TCP };
             io = encrypt(io, identity, address, Some(content)).await?;
         }
         if let Some(tls) = &upstream.tls {
             io = encrypt(io, tls, address, alpn).await?;
         }
-        Ok(Opened { io, reset, link: Link { to, identity: identity.map(|tls| tls.fingerprint) } })
+        let identity = identity.map(|tls| tls.fingerprint);
+        Ok(Opened { io, reset, link: Link { to, identity, is_trunk } })
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {

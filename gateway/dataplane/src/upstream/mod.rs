@@ -80,6 +80,8 @@ enum Failure {
     Refused(Option<Body>),
     Reset(Reason),
     Broken(String),
+    /// Broken behind the endpoint's hop, so a stale trunk is not the cause.
+    Unanswered,
     Malformed(String),
     /// HTTP/2 cannot express the request.
     Invalid(String),
@@ -286,7 +288,7 @@ impl<'a> Call<'a> {
                 Outcome::Refused
             }
             Err(Failure::QueueFull) => return Err(Failure::QueueFull.into()),
-            Err(Failure::Reset(_)) => Outcome::Broken { reused: false },
+            Err(Failure::Reset(_) | Failure::Unanswered) => Outcome::Broken { reused: false },
             Err(Failure::Broken(cause))
                 if self.origin.is_some_and(|it| it.has_ended.load(Relaxed)) =>
             {
@@ -310,7 +312,13 @@ impl<'a> Call<'a> {
 
     /// Passes a reset on to an HTTP/2 client. All other failures become refusals.
     fn give_up(&self, failure: Failure) -> Result<Response<Body>, Refusal> {
-        let is_unsent = matches!(&failure, Failure::Unreachable(_, err) if err.kind() != io::ErrorKind::InvalidData);
+        let is_unsent = match &failure {
+            Failure::Unreachable(_, err) => err.kind() != io::ErrorKind::InvalidData,
+            other => matches!(other, Failure::Refused(_)),
+        };
+        if let (Some(origin), Failure::Broken(_) | Failure::Unanswered) = (self.origin, &failure) {
+            origin.is_unanswered.store(true, Relaxed);
+        }
         let unserved =
             self.origin.filter(|_| is_unsent).inspect(|it| it.is_unsent.store(true, Relaxed));
         let reason = match failure {
@@ -376,6 +384,9 @@ impl From<Failure> for Refusal {
             Failure::Refused(_) => "the backend refused the stream".to_owned(),
             Failure::Reset(reason) => format!("the backend reset the stream with {reason:?}"),
             Failure::Broken(cause) | Failure::Malformed(cause) | Failure::Invalid(cause) => cause,
+            Failure::Unanswered => {
+                "the backend closed the connection without a response".to_owned()
+            }
             Failure::TimedOut => "the backend did not answer in time".to_owned(),
             Failure::QueueFull => "too many pending requests".to_owned(),
         };

@@ -15,6 +15,8 @@ pub(crate) struct Origin {
     pub(crate) has_ended: AtomicBool,
     /// No endpoint has accepted a connection for the last request.
     pub(crate) is_unsent: AtomicBool,
+    /// The connection of the last request has ended without a response.
+    pub(crate) is_unanswered: AtomicBool,
     /// Opened while the client was silent. Its first request uses or closes it.
     pub(crate) spare: Mutex<Option<Opened>>,
 }

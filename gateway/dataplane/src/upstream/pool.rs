@@ -183,7 +183,7 @@ impl Key {
 
 impl Pooled {
     fn expiry(&self) -> Instant {
-        let is_brief = matches!(&self.connection, Connection::Http1(own) if own.origin.is_some() && own.link.identity.is_none());
+        let is_brief = matches!(&self.connection, Connection::Http1(own) if own.origin.is_some() && !own.link.is_trunk);
         after(self.last_use, if is_brief { HOP_IDLE_TIMEOUT } else { IDLE_TIMEOUT })
     }
 }

@@ -157,7 +157,12 @@ async fn both_ends_get_the_bytes_that_the_other_has_sent() {
             "b",
             "c",
         ],
+        &["PUT / HTTP/1.0|Content-Length: 2||a", "HTTP/1.0 202 Accepted|Content-Length: 0||", "b"],
         &[GET, "", ".", OK, "", "."],
+        &[GET, "."],
+        &["", "", GET, "."],
+        &[GET, "HTTP/1.1 200 OK|Content-Length: 9||part", "", "."],
+        &[GET, "HTTP/1.1 200 OK|Transfer-Encoding: chunked||1|a|", "", "."],
         &["CONNECT a:1 HTTP/1.1||", "HTTP/1.1 200 OK||", "a", "b"],
         &["GET http://a/#b HTTP/1.1|A: b| folded||", OK],
         &["", "220 mail|", "EHLO|", "250|", ".", "bye", "", "."],
@@ -192,8 +197,46 @@ async fn a_reset_is_no_clean_end() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(ANY_PORT).unwrap();
     let ends = mesh(closed.local_addr().unwrap());
-    let refused = async { TcpStream::connect(ends[0].address()).await?.read_u8().await };
-    assert_eq!(soon(refused).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    for first in ["", "GET / HTTP/1.1\r\n\r\n"] {
+        let refused = async {
+            let mut client = TcpStream::connect(ends[0].address()).await?;
+            client.write_all(first.as_bytes()).await?;
+            client.read_u8().await
+        };
+        assert_eq!(soon(refused).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+        Arc::make_mut(&mut ends[0].pod.destination.lock()).speaks = Speaks::Http;
+    }
+}
+
+#[tokio::test]
+async fn a_slow_client_gets_all_of_a_truncated_response() {
+    let (_ends, [mut client, mut server]) = converse(GET).await;
+    let response = format!("HTTP/1.1 200 OK|Content-Length: 9999999||{}", "a".repeat(6 << 20));
+    let (length, mut got) = (response.replace('|', "\r\n").len(), Vec::new());
+    tokio::spawn(async move { say(&mut server, &response).await });
+    tokio::time::sleep(BRIEF).await;
+    assert_eq!(soon(client.read_to_end(&mut got)).await.unwrap(), length);
+}
+
+#[tokio::test]
+async fn a_grpc_stream_that_loses_its_server_is_unavailable() {
+    let dying = server(|stream| async {
+        let mut connection = h2::server::handshake(stream).await.ok()?;
+        let (mut request, mut respond) = connection.accept().await?.ok()?;
+        let _open = respond.send_response(http::Response::new(()), false);
+        tokio::select! {
+            _ = connection.accept() => None,
+            _ = request.body_mut().data() => Some(()),
+        }
+    });
+    let ends = mesh(dying.await);
+    let (mut sender, connection) = h2::client::handshake(ends[0].send("").await).await.unwrap();
+    tokio::spawn(connection);
+    let call = http::Request::post("http://a/b/c").header("content-type", "application/grpc");
+    let (response, mut upload) = sender.send_request(call.body(()).unwrap(), false).unwrap();
+    let mut body = soon(response).await.unwrap().into_body();
+    upload.send_data("die".into(), true).unwrap();
+    assert_eq!(soon(body.trailers()).await.unwrap().unwrap()["grpc-status"], "14");
 }
 
 #[tokio::test]
@@ -206,6 +249,7 @@ async fn no_form_of_a_request_passes_a_guard() {
     for (first, rest, status) in [
         ("", GET, 200),
         ("", "GET /admin HTTP/1.1|Host: a||", 403),
+        ("", "GET /admin#/../ HTTP/1.1|Host: a||", 403),
         ("GE", "T http://a/admin HTTP/1.1|Host: a||", 403),
         ("", "GET / HTTP/1.1|Content-Length: 1|Transfer-Encoding: chunked||", 400),
     ] {

@@ -96,9 +96,11 @@ impl Encoder {
         io: &mut Writer,
     ) -> Poll<Result<(), BodyError>> {
         while self.state == State::Sending {
-            let filled = self.fill(cx).inspect_err(|_| self.abandon())?;
+            let filled = self
+                .fill(cx)
+                .inspect_err(|_| (self.state, self.body) = (State::Abandoned, None))?;
             if ready!(self.output.poll_drain(cx, io)).is_err() {
-                self.abandon();
+                *self = Self { state: State::Abandoned, ..Self::default() };
             } else if self.body.is_none() {
                 self.output.tail.shrink_to(COPY_BYTES);
                 self.state = State::Complete;
@@ -107,6 +109,15 @@ impl Encoder {
             }
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Sends the bytes that came before the body failed.
+    pub(crate) fn poll_rest(
+        &mut self,
+        cx: &mut Context<'_>,
+        io: &mut Writer,
+    ) -> Poll<io::Result<()>> {
+        self.output.poll_drain(cx, io)
     }
 
     /// Encodes frames until the batch is full or the body ends.
@@ -122,10 +133,6 @@ impl Encoder {
             }
         }
         Ok(Poll::Ready(()))
-    }
-
-    fn abandon(&mut self) {
-        *self = Self { state: State::Abandoned, ..Self::default() };
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) const TRUNK: HeaderName = HeaderName::from_static("skiff-trunk");
 pub(crate) const TRUNK_STAYS: &str = "stays";
 /// The application has not seen the request.
 pub(crate) const TRUNK_UNSENT: &str = "unsent";
+/// The application has closed its connection without a response.
+pub(crate) const TRUNK_UNANSWERED: &str = "unanswered";
 
 /// Tests whether a message allows another one on its connection.
 pub(crate) fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {

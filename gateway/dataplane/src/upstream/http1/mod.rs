@@ -37,7 +37,7 @@ use super::{Failure, Link, Origin, answered};
 use crate::message::Interim;
 use crate::message::body::{Body, BodyError, Limits, Polled};
 use crate::message::http1::{
-    Decoder, Encoder, TRUNK, TRUNK_STAYS, TRUNK_UNSENT, Verbatim, keeps_alive,
+    Decoder, Encoder, TRUNK, TRUNK_STAYS, TRUNK_UNANSWERED, TRUNK_UNSENT, Verbatim, keeps_alive,
 };
 use crate::socket::Io;
 
@@ -138,11 +138,11 @@ impl Connection {
         loop {
             let parsed = response::parse(&mut self.input, &request.method, interim, form.is_some());
             if let Some(mut head) = parsed.map_err(|cause| Failure::malformed(&cause))? {
-                self.keeps_alive = match self
-                    .link
-                    .identity
-                    .and_then(|_| head.response.headers_mut().remove(TRUNK))
-                {
+                let word = self.link.is_trunk.then(|| head.response.headers_mut().remove(TRUNK));
+                self.keeps_alive = match word.flatten() {
+                    Some(word) if word == TRUNK_UNANSWERED => {
+                        return Poll::Ready(Err(Failure::Unanswered));
+                    }
                     Some(word) if word == TRUNK_UNSENT => {
                         return Poll::Ready(Err(Failure::Refused(None)));
                     }
@@ -184,7 +184,7 @@ impl Connection {
                 let body = self.input.split_to(length as usize).freeze();
                 if is_uploaded {
                     self.release();
-                } else if self.keeps_alive {
+                } else if self.keeps_alive || self.origin.is_some() {
                     self.detach_upload();
                 }
                 Body::Full(body)

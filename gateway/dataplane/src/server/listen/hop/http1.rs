@@ -23,7 +23,7 @@ use super::requests::{Requests, Unreadable};
 use super::{Passage, stream};
 use crate::message::body::Body;
 use crate::message::http1::{
-    Encoder, Framing, TRUNK, TRUNK_STAYS, TRUNK_UNSENT, Verbatim, keeps_alive,
+    Encoder, Framing, TRUNK, TRUNK_STAYS, TRUNK_UNANSWERED, TRUNK_UNSENT, Verbatim, keeps_alive,
 };
 use crate::message::{CLIENT_CLOSED, Interim};
 use crate::server::exchange;
@@ -148,14 +148,17 @@ impl Server<'_> {
         let origin = &self.passage.origin;
         origin.spare.lock().take();
         let form = head.extensions.remove::<Verbatim>();
-        let is_unsent = origin.is_unsent.swap(false, Relaxed);
-        if form.is_none() && head.status == CLIENT_CLOSED {
-            return Ok(Next::Close);
-        }
+        let failure = match form {
+            None if head.status == CLIENT_CLOSED => return Ok(Next::Close),
+            None if origin.is_unsent.swap(false, Relaxed) => Some(TRUNK_UNSENT),
+            None if origin.is_unanswered.swap(false, Relaxed) => Some(TRUNK_UNANSWERED),
+            _ => None,
+        };
         let has_routes = || self.passage.destination(&self.connection.peer).routes.is_some();
-        if is_unsent && !self.is_trunk && !has_routes() {
-            // The nearest thing to the refused connection that the client would have seen.
-            return Err(io::ErrorKind::ConnectionRefused.into());
+        if failure.is_some() && !self.is_trunk && !has_routes() {
+            // Clients try again after a failed connection, but take a 502 for the server's answer.
+            let refused = Err(io::ErrorKind::ConnectionRefused.into());
+            return if failure == Some(TRUNK_UNSENT) { refused } else { Ok(Next::Close) };
         }
 
         let is_chunked = asked.version == Version::HTTP_11
@@ -170,8 +173,9 @@ impl Server<'_> {
         let next = match framing {
             _ if head.status == StatusCode::SWITCHING_PROTOCOLS => Next::Upgrade,
             Some(Framing::Undeclared) => Next::Close,
-            _ => self.announce_next(&asked, form.version, is_unsent, &mut head.headers),
+            _ => self.announce_next(&asked, form.version, failure, &mut head.headers),
         };
+        let is_framed = !matches!(framing, Some(Framing::Undeclared));
         self.encoder.start(body, |output, _| {
             let usual = head.status.canonical_reason().unwrap_or_default().as_bytes();
             let reason = head.extensions.get().map_or(usual, ReasonPhrase::as_bytes);
@@ -183,10 +187,18 @@ impl Server<'_> {
             form.write(output, &head.headers, framing.as_ref());
             framing.unwrap_or(Framing::Undeclared)
         });
-        tokio::select! {
+        let sent = tokio::select! {
             biased;
             Err(error) = self.requests.watch(origin) => return Err(error),
-            sent = poll_fn(|cx| self.encoder.poll(cx, &mut self.writer)) => sent.map_err(io::Error::other)?,
+            sent = poll_fn(|cx| self.encoder.poll(cx, &mut self.writer)) => sent,
+        };
+        if let Err(error) = sent {
+            tokio::select! {
+                Err(error) = self.requests.watch(origin) => return Err(error),
+                sent = poll_fn(|cx| self.encoder.poll_rest(cx, &mut self.writer)) => sent?,
+            }
+            // A reset discards bytes on their way, so it is for bodies that would look complete.
+            return if is_framed { Ok(Next::Close) } else { Err(io::Error::other(error)) };
         }
         if self.encoder.is_abandoned() {
             return Err(io::ErrorKind::BrokenPipe.into());
@@ -242,15 +254,16 @@ impl Server<'_> {
         &self,
         asked: &Asked,
         version: Version,
-        is_unsent: bool,
+        failure: Option<&'static str>,
         headers: &mut http::HeaderMap,
     ) -> Next {
         let is_wanted = asked.keeps_alive && keeps_alive(version, headers);
         let must_close = (asked.awaits_continue && self.requests.is_uploading())
             || (self.connection.stop.is_cancelled() && self.requests.input.is_empty());
         let (name, word, next) = match (self.is_trunk, must_close) {
-            (true, _) if is_unsent => (TRUNK, TRUNK_UNSENT, Next::Close),
-            (true, true) => (TRUNK, "closes", Next::Close),
+            (true, _) if must_close || failure.is_some() => {
+                (TRUNK, failure.unwrap_or("closes"), Next::Close)
+            }
             (true, false) if !is_wanted || headers.contains_key(TRUNK) => {
                 (TRUNK, TRUNK_STAYS, Next::Request)
             }
