@@ -123,7 +123,7 @@ impl Lesson<'_> {
         let valid = format!("Authorization: Bearer {TOKEN}");
         let (forged, twice) = (valid.replace(".eyJ", ".fyJ"), format!("{valid}\r\n{valid}"));
         let required = "from: [{source: {requestPrincipals: [lab/ann]}}]";
-        for (rule, expected) in [("", "200 200 401 401"), (required, "403 200 401 401")] {
+        for (rule, expected) in [("", "200 200 401 400"), (required, "403 200 401 400")] {
             self.put("AuthorizationPolicy", &format!("rules: [{{{rule}}}]"));
             eventually(expected, LIMIT, || {
                 let all = ["a: b", &valid, &forged, &twice].map(|it| answer(self.send("/", it)));
