@@ -4,6 +4,7 @@ kind: TrafficPolicy
 metadata: {name: catalog, namespace: shop}
 spec:
   targetRefs: [{kind: Service, name: catalog}]
-  retry: {attempts: 2, codes: [503], budgetPercent: 50}
+  # The budget is wide because half of the endpoints fail: retries may at most double the load.
+  retry: {attempts: 2, codes: [503], budgetPercent: 100}
   timeout: 1s
   connectionPool: {maxRequests: 2}
