@@ -132,7 +132,7 @@ fn subrequest(
             head
         }
     };
-    for (name, value) in &request.head.headers {
+    for (name, value) in &*super::vouched::headers(request) {
         let wanted = name == AUTHORIZATION
             || auth.request_headers.as_ref().is_none_or(|names| names.contains(name));
         if wanted && name != HOST && name != CONTENT_TYPE && !headers::is_hop_by_hop(name.as_str())

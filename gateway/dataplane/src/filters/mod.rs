@@ -26,6 +26,7 @@ mod slots;
 pub(crate) mod snippet;
 mod transcode;
 mod transform;
+mod vouched;
 
 use std::net::IpAddr;
 use std::sync::Arc;

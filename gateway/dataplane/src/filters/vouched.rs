@@ -1,0 +1,79 @@
+//! The headers that describe a client to an authentication service.
+//!
+//! Such services choose their rules by `X-Forwarded-For` and its kin. The gateway sets these in
+//! every request. A hop leaves requests as they were sent, so it sets them in a copy.
+
+use std::borrow::Cow;
+use std::sync::atomic::Ordering::Relaxed;
+
+use http::HeaderMap;
+
+use crate::message;
+use crate::message::headers::remove_where;
+use crate::request::Request;
+
+const GATEWAY: &str = "spiffe://cluster.local/ns/kube-system/sa/skiff-gateway";
+
+/// A request's headers, without the client's claims about its connection.
+pub(super) fn headers(request: &Request) -> Cow<'_, HeaderMap> {
+    let mut headers = Cow::Borrowed(&request.head.headers);
+    let Some(origin) = &request.origin else { return headers };
+    // The gateway's other connections may be those of TCP routes, which it does not read.
+    if origin.is_trunk.load(Relaxed) && request.peer.identity.as_deref() == Some(GATEWAY) {
+        return headers;
+    }
+    remove_where(headers.to_mut(), is_claim);
+    let client = message::value(request.client.to_string());
+    for (name, value) in [
+        ("x-forwarded-for", client.clone()),
+        ("x-real-ip", client),
+        ("x-forwarded-host", request.authority.clone()),
+        ("x-forwarded-proto", message::value(request.scheme().to_owned())),
+    ] {
+        headers.to_mut().insert(name, value);
+    }
+    headers
+}
+
+fn is_claim(name: &str) -> bool {
+    let name = name.replace('_', "-");
+    match name.strip_prefix("x-forwarded-") {
+        Some(rest) => matches!(rest, "for" | "host" | "port" | "proto" | "scheme" | "ssl"),
+        None => {
+            matches!(&*name, "forwarded" | "proxy" | "x-real-ip" | "x-scheme")
+                || name.starts_with("ssl-client-")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::request::Peer;
+    use crate::upstream::Origin;
+
+    #[test]
+    fn only_the_gateway_may_name_another_client() {
+        let (named, own) = ("192.0.2.1", "10.0.0.1");
+        for (identity, is_trunk, expected) in [
+            (None, false, own),
+            (Some("spiffe://cluster.local/ns/a/sa/skiff-gateway"), true, own),
+            (Some(GATEWAY), false, own),
+            (Some(GATEWAY), true, named),
+        ] {
+            let sent = http::Request::get("/").header("x-forwarded-for", named);
+            let head = sent.header("x_real_ip", named).body(()).unwrap().into_parts().0;
+            let peer =
+                Peer { identity: identity.map(Into::into), ..Peer::new(own.parse().unwrap()) };
+            let mut request = Request::of_peer(head, peer.into(), 80);
+            let origin = Arc::<Origin>::default();
+            origin.is_trunk.store(is_trunk, Relaxed);
+            request.origin = Some(origin);
+            let seen = headers(&request);
+            assert_eq!(seen["x-forwarded-for"], expected, "{identity:?}");
+            assert_eq!(seen.values().any(|it| it == named), expected == named, "{identity:?}");
+        }
+    }
+}
