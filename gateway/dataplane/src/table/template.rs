@@ -102,6 +102,10 @@ impl Template {
         self.parts.iter().filter_map(|(_, name)| name.common())
     }
 
+    pub(crate) fn has_identity(&self) -> bool {
+        self.parts.iter().any(|(_, name)| *name == Name::Identity)
+    }
+
     /// Returns the variable if the template consists of nothing else.
     pub fn only_variable(&self) -> Option<&Variable> {
         self.only_name()?.common()

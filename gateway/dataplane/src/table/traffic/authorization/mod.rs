@@ -69,7 +69,7 @@ pub enum Denial {
     /// These policies have allow rules, and none matches.
     #[error("no allow rule of {} matches", .0.join(" or "))]
     NotAllowed(Vec<String>),
-    /// A policy asks for credentials that only a request can have.
+    /// A policy checks or sets credentials that only a request can have.
     #[error("{0} admits only HTTP")]
     NeedsHttp(String),
     /// A policy cannot be enforced, or excludes the client's address.
@@ -88,7 +88,7 @@ impl<'a> Guards<'a> {
 
     /// Whether some clients are refused. Limits do not count.
     pub fn restricts(self) -> bool {
-        self.is_strict() || self.0.iter().any(|policy| policy.is_guard())
+        self.is_strict() || self.0.iter().any(|policy| policy.is_guard() || tells_identity(policy))
     }
 
     /// Whether requests of one connection may fare differently, so that none may pass in a tunnel.
@@ -114,7 +114,10 @@ impl<'a> Guards<'a> {
         // The application may still find a request in bytes that are none for the proxy.
         let hides = |traffic: &Traffic| traffic.authenticates() || traffic.has_fixed_response();
         for policy in self.0 {
-            if policy.basic_auth.is_some() || policy.traffic.as_deref().is_some_and(hides) {
+            if policy.basic_auth.is_some()
+                || tells_identity(policy)
+                || policy.traffic.as_deref().is_some_and(hides)
+            {
                 return Err(Denial::NeedsHttp(policy.name.clone()));
             }
         }
@@ -211,4 +214,9 @@ impl<'a> Guards<'a> {
     fn accesses(self) -> impl Iterator<Item = (&'a Policy, &'a Access)> {
         self.0.iter().filter_map(|policy| Some((&**policy, &policy.traffic.as_ref()?.access)))
     }
+}
+
+/// Whether a policy names the client in a header. In unread bytes, the client could name another.
+fn tells_identity(policy: &Policy) -> bool {
+    policy.traffic.iter().flat_map(|it| &it.request.headers).any(|(_, it)| it.has_identity())
 }

@@ -81,6 +81,16 @@ fn policies_combine_and_name_their_reason() {
 }
 
 #[test]
+fn no_unread_bytes_reach_an_application_that_is_told_the_identity() {
+    for (value, is_guard) in [("URI=$client_identity", true), ("$request_id", false)] {
+        let spec = format!("request: {{headers: {{X-Caller: {value}}}}}");
+        assert_eq!(judge(&[&spec], "a/b GET /"), Ok(()));
+        assert_eq!(judge(&[&spec], "a/b").is_err(), is_guard, "{value}");
+        assert_eq!(Guards(&policies(&[&spec])).restricts(), is_guard, "{value}");
+    }
+}
+
+#[test]
 fn a_rule_that_cannot_match_closes_the_port() {
     for rule in [
         "path: [/a]",
