@@ -27,7 +27,8 @@ impl Call<'_> {
     ) -> Result<Response<Body>, Failure> {
         let deadline = earliest(deadline, self.timeouts.backend_request);
         let key = Key::new(self.upstream, address, self.dialler, self.wants_http2());
-        let spare = self.spare(&key).inspect(|_| *reuse = false);
+        // A spare connection is new. One to a hop may still be refused, which is worth another try.
+        let spare = self.spare(&key).inspect(|it| *reuse = it.link().identity.is_some());
         let free = spare.or_else(|| reuse.then(|| pool::take(&key))?);
         let waiting = ticket.filter(|_| free.is_none());
         let pending = waiting.map(|it| it.pend().ok_or(Failure::QueueFull)).transpose()?;

@@ -175,8 +175,9 @@ impl<'a> Call<'a> {
             let copy = copy.or_else(|| recording.as_ref()?.get().cloned());
             let again = unsent.or_else(|| copy.map(Body::Full)).and_then(|body| {
                 // A hop repeats unasked only what its own pooling may have broken.
+                let may_be_stale = reused && outcome != Outcome::Broken { reused: false };
                 let is_idempotent =
-                    self.head.method.is_idempotent() && (reused || self.origin.is_none());
+                    self.head.method.is_idempotent() && (may_be_stale || self.origin.is_none());
                 Some((
                     body,
                     attempts.plan(&self.rules, outcome, is_idempotent, || started.elapsed())?,

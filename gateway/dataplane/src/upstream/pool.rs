@@ -189,7 +189,7 @@ impl Pooled {
 }
 
 impl Connection {
-    fn link(&self) -> Link {
+    pub(super) fn link(&self) -> Link {
         match self {
             Self::Http1(connection) => connection.link,
             Self::Http2(connection) => connection.link,

@@ -18,11 +18,16 @@ struct Pod {
     identity: Arc<MeshIdentity>,
     dialler: Option<Dialler>,
     handshakes: Mutex<usize>,
+    is_deleted: Mutex<bool>,
 }
 
 impl Hop for Pod {
     fn destination(&self, _: &Peer) -> Result<Arc<Destination>, String> {
-        Ok(self.destination.lock().clone())
+        if *self.is_deleted.lock() {
+            Err("gone".into())
+        } else {
+            Ok(self.destination.lock().clone())
+        }
     }
 
     fn dialler(&self, _: &Peer) -> Dialler {
@@ -59,7 +64,13 @@ impl End {
     fn new(side: Side, identity: Arc<MeshIdentity>, to: SocketAddr) -> Self {
         let dialler = (side == Side::Outbound).then(|| Dialler::new(Member(identity.clone())));
         let destination = Arc::new(Destination::direct(to)).into();
-        let pod = Arc::new(Pod { destination, identity, dialler, handshakes: 0.into() });
+        let pod = Arc::new(Pod {
+            destination,
+            identity,
+            dialler,
+            handshakes: 0.into(),
+            is_deleted: false.into(),
+        });
         let socket = std::net::TcpListener::bind(ANY_PORT).unwrap();
         let mut end = Self { pod, side, socket, changes: Default::default(), process: None };
         end.start();
@@ -204,7 +215,6 @@ async fn a_reset_is_no_clean_end() {
             client.read_u8().await
         };
         assert_eq!(soon(refused).await.unwrap_err().kind(), ErrorKind::ConnectionReset);
-        Arc::make_mut(&mut ends[0].pod.destination.lock()).speaks = Speaks::Http;
     }
 }
 
@@ -270,6 +280,17 @@ async fn a_new_guard_ends_an_open_stream() {
     let (ends, [mut client, _server]) = converse("ping").await;
     ends[1].guard("authorization: {allow: []}");
     assert_eq!(end_of(&mut client).await, ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn no_connection_of_a_deleted_pod_holds_up_a_drain() {
+    let ([mut end, _inbound], _waiting) = converse(GET).await;
+    let mut deaf = end.send("PRI * HTTP/2.0||SM||").await;
+    soon(deaf.read_u8()).await.unwrap();
+    let old = end.start().unwrap();
+    *end.pod.is_deleted.lock() = true;
+    end.changes.send_replace(());
+    soon(old.drain(600 * BRIEF)).await;
 }
 
 #[tokio::test]

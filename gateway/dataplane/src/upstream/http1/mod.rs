@@ -157,6 +157,14 @@ impl Connection {
                 return Poll::Ready(Ok(head.response));
             }
             let cause = match ready!(self.poll_input(cx)) {
+                // Outside of a trunk, the endpoint's hop passes its application's close on.
+                Ok(0)
+                    if self.origin.is_some()
+                        && self.link.identity.is_some()
+                        && !self.link.is_trunk =>
+                {
+                    return Poll::Ready(Err(Failure::Unanswered));
+                }
                 Ok(0) => "the backend closed the connection without a response".to_owned(),
                 Ok(_) => continue,
                 Err(err) => format!("cannot read the backend's response: {err}"),

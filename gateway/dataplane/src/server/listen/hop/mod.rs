@@ -24,10 +24,13 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::server::Accepted;
+use skiff_panics::{Work, guard};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::detect::Start;
 use super::Connection;
@@ -114,7 +117,15 @@ pub(super) async fn serve(
         reset,
     });
     connection.passage = Some(passage.clone());
-    pass(connection, &passage, (io, Vec::new())).await;
+    let (peer, stop, shared) = (connection.peer.clone(), connection.stop.clone(), passage.clone());
+    let name = || "a connection of a hop".to_owned();
+    // A task of its own, so that no request polls the other branch.
+    let passing = Box::pin(async move { pass(connection, &shared, (io, Vec::new())).await });
+    let mut passing = AbortOnDropHandle::new(tokio::spawn(guard(Work::Connection, name, passing)));
+    tokio::select! {
+    _ = &mut passing => {}
+    Some(()) = passage.orphaned(&peer, stop) => passage.reset.arm(),
+    }
     if side != Side::Outbound {
         pool::forget(&passage.dialler);
     }
@@ -188,6 +199,17 @@ impl Passage {
     pub(crate) async fn upgraded(&self) -> Option<End> {
         let upgraded_rx = self.upgraded_rx.lock().take();
         upgraded_rx?.await.ok()
+    }
+
+    /// Waits until socket and destination are gone, as with a deleted pod. A graceful close
+    /// would wait for a peer that nothing reaches any more.
+    async fn orphaned(&self, peer: &Peer, stop: CancellationToken) -> Option<()> {
+        stop.cancelled().await;
+        let mut changes = self.destination.lock().0.clone();
+        while self.hop.destination(peer).is_ok() {
+            changes.changed().await.ok()?;
+        }
+        Some(())
     }
 }
 

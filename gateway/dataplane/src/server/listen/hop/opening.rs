@@ -84,7 +84,9 @@ fn wait_for_request(connection: &Connection, to: &Destination, onward: &Onward) 
     let may_pass = Guards(&to.policies).may_admit(&connection.peer.caller()).is_ok();
     match &onward.opened {
         _ if to.routes.is_some() => connection.shared.options.client_timeout,
-        Err(_) if may_pass && to.reads_requests() => connection.shared.options.client_timeout,
+        Err(_) if may_pass && to.reads_requests() => {
+            connection.shared.options.first_request_timeout
+        }
         Err(_) if !to.policies.is_empty() => PATIENCE,
         _ => Duration::ZERO,
     }
