@@ -1,4 +1,4 @@
-# Istio's four kinds; `skiffctl mesh istio` defines them. Testers get v2, and nobody may POST to the catalog.
+# Four of Istio's kinds; `skiffctl mesh istio` defines them. Testers get v2, and nobody may POST to the catalog.
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
 metadata: {name: catalog, namespace: shop}
