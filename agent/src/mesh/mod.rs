@@ -21,7 +21,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skiff_api::mesh::{self, CONDITION, ENABLED, LEAVING};
-use skiff_api::pod::{condition, is_static, spec};
+use skiff_api::pod::{condition, is_static, spec, uid};
 use skiff_client::{Api, Delays, Reflector, chain, watch_with};
 use skiff_mesh_capture::{DIRECTORY, Hub, Scope};
 use tokio::sync::{Notify, watch};
@@ -38,6 +38,8 @@ use labels::Labels;
 
 /// Time-out for reading a Namespace, and for the link to be bound.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time that an ended member keeps its network. A peer may never close its side.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The mesh on this node.
 pub(crate) struct Mesh {
@@ -120,6 +122,11 @@ impl Mesh {
             || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
         let is_enabled = self.labels_tx.borrow().is_enabled(namespace(pod)).unwrap_or_else(was);
         !is_static(pod) && mesh::is_wanted(pod, is_enabled.then_some(ENABLED))
+    }
+
+    /// Lets the process pass on the last bytes of a pod that is about to lose its network.
+    pub(crate) async fn flush(&self, pod: &Pod) {
+        let _ = timeout(FLUSH_TIMEOUT, self.hub.flushed(uid(pod))).await;
     }
 
     /// The mount of the link's directory, if this is the mesh's container.

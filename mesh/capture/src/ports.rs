@@ -42,15 +42,28 @@ pub(crate) fn forget_ended_flows(own: &[IpAddr]) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a socket has bytes to send, or is in `CLOSE_WAIT`: its reader may still hold some.
+pub(crate) fn has_unsent() -> io::Result<bool> {
+    Ok(listing()?.lines().any(|line| {
+        let mut fields = line.split_whitespace().skip(3);
+        let (state, queues) = (fields.next(), fields.next().and_then(|it| it.split_once(':')));
+        state == Some("08") || queues.is_some_and(|(unsent, _)| unsent != "00000000")
+    }))
+}
+
 /// The local and remote port of each listening or established socket.
 fn sockets() -> io::Result<Vec<(u16, u16)>> {
+    Ok(listing()?.lines().filter_map(parse).collect())
+}
+
+fn listing() -> io::Result<String> {
     let read = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     // An IPv6 socket also takes IPv4, but a kernel may lack the family.
     let v6 = match read("tcp6") {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         other => other?,
     };
-    Ok(read("tcp")?.lines().chain(v6.lines()).filter_map(parse).collect())
+    Ok(read("tcp")? + &v6)
 }
 
 /// Reads a line such as `0: 00000000:1F90 00000000:0000 0A …`. The fourth field is the state.

@@ -269,6 +269,9 @@ pub async fn release_sandbox(
     pod: &Pod,
     sandbox: Option<Attempt>,
 ) -> Result<(), String> {
+    if let Some(mesh) = ctx.pods.mesh.get() {
+        mesh.flush(pod).await;
+    }
     if spec(pod).host_network != Some(true) {
         ctx.detach(pod).await?;
     }

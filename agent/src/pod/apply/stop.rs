@@ -213,6 +213,9 @@ pub async fn run_hook(
 /// Removes everything of a pod from this node: its sandbox, containers, network and
 /// files. Carries on past failures and returns them all.
 pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Result<(), String> {
+    if let Some(mesh) = ctx.pods.mesh.get() {
+        mesh.flush(pod).await;
+    }
     let mut failures = Vec::new();
     if let Some(sandbox) = sandbox {
         ctx.runtime.kill_now(&sandbox.container).await;

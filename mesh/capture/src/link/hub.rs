@@ -15,10 +15,12 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::wire::{Message, ProcessState, Reader, send, send_pod, socket_in};
-use crate::{Guarded, Pod, Pods, Scope};
+use crate::{Guarded, Pod, Pods, Scope, ports};
 
 /// Tables that are loaded at once. A new scope concerns all members, and `nft` mostly waits.
 const LOADS: usize = 8;
+/// Pause between looks at the sockets of a pod that has ended. The kernel gives no notice.
+const FLUSH_PAUSE: Duration = Duration::from_millis(50);
 
 /// The members of a node, and the processes that serve them.
 pub struct Hub {
@@ -66,6 +68,15 @@ impl Hub {
         // Most pods have no marker, and a stale one only costs a look at the pod's table.
         let _ = fs::remove_file(self.marker(uid));
         self.withdraw(uid);
+    }
+
+    /// Waits until the last bytes of a member's ended containers have left, which may be never.
+    /// A program can connect, write and exit before the process has even dialled onward.
+    pub async fn flushed(&self, uid: &str) {
+        let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
+        while pod.sockets.namespace.run(async { ports::has_unsent() }).await.unwrap_or(false) {
+            tokio::time::sleep(FLUSH_PAUSE).await;
+        }
     }
 
     pub(crate) fn offer(&self, pod: Pod) -> io::Result<()> {

@@ -211,3 +211,19 @@ fn open_connections_outlast_the_membership_and_nothing_remains() {
     let (_agent, process) = world.join(Scope::default());
     talk(&world.peer.dial(to).unwrap(), &process.accept(Role::Plain));
 }
+
+#[test]
+fn an_ended_pod_waits_for_its_last_bytes_but_not_for_idle_connections() {
+    let Some(world) = World::new() else { return };
+    let (agent, process) = world.join(Scope::default());
+    for ip in [V4, V6] {
+        let to = at(ip.peer, 80);
+        let _pooled = process.dial(process.pod().sockets.namespace.outbound(to, true), to).unwrap();
+        world.pod.dial(to).unwrap().write_all(b"result").unwrap();
+        let hop = process.accept(Role::Outbound);
+        assert_eq!(io::read_to_string(&hop).unwrap(), "result");
+        assert!(!agent.is_flushed());
+        drop(hop);
+        until(|| agent.is_flushed());
+    }
+}

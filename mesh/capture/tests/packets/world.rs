@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skiff_mesh_capture::{
@@ -44,7 +45,8 @@ pub(crate) struct Host {
 pub(crate) struct Agent {
     pub(crate) desired_tx: watch::Sender<Desired>,
     phase_rx: watch::Receiver<Option<Phase>>,
-    _runtime: Runtime,
+    hub: Arc<Hub>,
+    runtime: Runtime,
 }
 
 pub(crate) struct Process {
@@ -79,11 +81,11 @@ impl World {
         let (desired_tx, desired_rx) =
             watch::channel(Desired { info, is_wanted: true, is_announced: true });
         let (phase_tx, phase_rx) = watch::channel(None);
-        let member = Member::new(hub, self.pod.namespace());
+        let member = Member::new(hub.clone(), self.pod.namespace());
         runtime.spawn(async move {
             member.run(desired_rx, &|phase| _ = phase_tx.send_replace(Some(printed(phase)))).await
         });
-        Agent { desired_tx, phase_rx, _runtime: runtime }
+        Agent { desired_tx, phase_rx, hub, runtime }
     }
 
     pub(crate) fn process(&self) -> Process {
@@ -139,6 +141,11 @@ impl Host {
 }
 
 impl Agent {
+    pub(crate) fn is_flushed(&self) -> bool {
+        let flushed = || tokio::time::timeout(Duration::from_millis(500), self.hub.flushed(UID));
+        self.runtime.block_on(async { flushed().await.is_ok() })
+    }
+
     #[track_caller]
     pub(crate) fn reaches(&self, phase: Phase) {
         until(|| self.phase_rx.borrow().as_ref() == Some(&phase));
