@@ -6,7 +6,8 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 use kube::Client;
 use serde_json::Value;
-use skiff_client::{Change, Delays, Reflector, warnings, watch_any_version};
+use skiff_client::{Change, Delays, Reflector, watch_any_version};
+use skiff_mesh_identity::warn_seldom;
 
 use crate::kind::{Key, Kind};
 
@@ -26,7 +27,7 @@ pub(crate) fn watch(client: &Client, kind: Kind) -> Watch {
     let (namespace, selection) = kind.selection();
     let events = watch_any_version(kind.apis(client, namespace), selection, Delays::ONE_SECOND);
     let reflector = Reflector::over(kind.name(), events).keyed(move |object| Key::of(kind, object));
-    let changes = stream::unfold(reflector.logging(warnings!()), move |mut reflector| async move {
+    let changes = stream::unfold(reflector.logging(warn_seldom), move |mut reflector| async move {
         let mut change = reflector.next().await;
         // An older master's role lacks Nodes, and the gateway must start beside it.
         if kind == Kind::Node

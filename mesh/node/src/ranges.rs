@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use kube::runtime::watcher::Config;
 use serde_json::Value;
-use skiff_client::{Api, Change, Delays, Reflector, warnings, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector, watch_with};
+use skiff_mesh_identity::warn_seldom;
 use tokio::sync::watch;
 
 /// The ranges of all ServiceCIDRs.
@@ -48,7 +49,7 @@ impl ServiceRanges {
 pub(crate) async fn run(client: kube::Client, ranges_tx: watch::Sender<Option<ServiceRanges>>) {
     let api = Api::of_resource(client, "networking.k8s.io", "v1", "servicecidrs", "");
     let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
-    let mut changes = Reflector::over("servicecidrs", events).logging(warnings!());
+    let mut changes = Reflector::over("servicecidrs", events).logging(warn_seldom);
     let mut ranges = ServiceRanges::default();
     loop {
         ranges.apply(changes.next().await);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use kube::runtime::watcher::Config;
 use serde_json::Value;
-use skiff_client::{Api, Change, Delays, Key, Reflector, warnings, watch_with};
+use skiff_client::{Api, Change, Delays, Key, Reflector, watch_with};
 use tokio::sync::watch;
 
 use workload::text;
@@ -54,7 +54,7 @@ impl Directory {
     pub async fn run(self, client: kube::Client) {
         let api = Api::of_resource(client, "network.skiff.dev", "v1", "podidentities", "");
         let events = watch_with(api, Config::default().page_size(PAGE), Delays::ONE_SECOND);
-        let mut pods = Reflector::over("podidentities", events).logging(warnings!());
+        let mut pods = Reflector::over("podidentities", events).logging(crate::warn_seldom);
         loop {
             self.apply(pods.next().await);
         }

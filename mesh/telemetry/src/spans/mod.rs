@@ -15,7 +15,8 @@ use kube::runtime::watcher::Config;
 use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use skiff_api::mesh::{NAME, NAMESPACE};
-use skiff_client::{Api, Change, Delays, Reflector, chain, warnings, watch_with};
+use skiff_client::{Api, Change, Delays, Reflector, chain, watch_with};
+use skiff_mesh_identity::warn_seldom;
 use skiff_observe::mesh::tap::Event;
 use tokio::sync::Notify;
 use tracing::warn;
@@ -93,7 +94,7 @@ impl Spans {
         };
         let api = Api::of_resource(client, "", "v1", "configmaps", "");
         let events = watch_with(api, Config::default(), Delays::ONE_SECOND);
-        let mut maps = Reflector::over("configmaps", events).keyed(is_own).logging(warnings!());
+        let mut maps = Reflector::over("configmaps", events).keyed(is_own).logging(warn_seldom);
         loop {
             match maps.next().await {
                 Change::Put(map) if is_own(&map) => self.configure(&map["data"]),
