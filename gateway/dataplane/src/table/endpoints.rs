@@ -108,6 +108,11 @@ impl Endpoints {
         self.turn.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Returns the next turn without taking it.
+    pub(crate) fn peek_turn(&self) -> usize {
+        self.turn.load(Ordering::Relaxed)
+    }
+
     /// Waits until no endpoint is ready.
     pub(crate) async fn unready(&self) {
         self.wait_for(|members| !members.has_ready).await;

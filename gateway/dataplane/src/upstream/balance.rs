@@ -132,8 +132,9 @@ impl Choice<'_> {
             pods.iter().find(|pod| pod.0 != pod.1 && list[pod.0].address == *failed).map(address_of)
         };
         let sticky = other_family().or_else(|| position(&members, self.session?));
-        let turn =
-            if sticky.is_some() { 0 } else { endpoints.next_turn().checked_rem(pods.len())? };
+        // If a retry took a turn, the bad one of two endpoints would get every first attempt.
+        let next = || if failed.is_empty() { endpoints.next_turn() } else { endpoints.peek_turn() };
+        let turn = if sticky.is_some() { 0 } else { next().checked_rem(pods.len())? };
         let mut index = sticky.unwrap_or_else(|| address_of(&pods[turn]));
         let is_first_choice = sticky.is_some()
             || match self.algorithm {
