@@ -96,7 +96,9 @@ impl Kind {
     pub(crate) fn apis(self, client: &Client, namespace: &str) -> Vec<Api<Value>> {
         let [_, group, preferred, plural] = self.names();
         let api = |version| Api::of_resource(client.clone(), group, version, plural, namespace);
-        versions(group, preferred).into_iter().map(api).collect()
+        // An older Istio's definitions lack `v1`, and their policies would seem not to exist.
+        let older = Self::ISTIO.contains(&self).then_some("v1beta1");
+        versions(group, preferred).into_iter().chain(older).map(api).collect()
     }
 
     /// The namespace and selectors of the kind's watch. The API server allows pods, Secrets and

@@ -95,9 +95,8 @@ impl Addresses {
         if let Some(fronts) = self.cluster_ips.get(&to.ip()) {
             return Some((fronts.iter().find(|it| it.port.number == to.port())?, way(to, false)));
         }
-        if let Some(front) =
-            self.node_ports.get(&to.port()).filter(|_| self.nodes.contains(&to.ip()))
-        {
+        let is_node = self.nodes.contains(&to.ip()) || self.tunnel_ends.contains(&to.ip());
+        if let Some(front) = self.node_ports.get(&to.port()).filter(|_| is_node) {
             return Some((front, way(to, true)));
         }
         let External { front, sources } = self.external.get(&to)?;

@@ -70,7 +70,9 @@ impl Front {
 
     /// Whether a connection has nowhere to go.
     pub(super) fn is_dead_end(&self, way: Way) -> bool {
-        !self.has_routes() && self.endpoints(way).is_none_or(|list| list.get().is_empty())
+        let mut settings = self.port.policies.iter().flat_map(|policy| &policy.traffic);
+        let waits = self.port.speaks != Speaks::Opaque && settings.any(|it| it.waits_for_backend());
+        !waits && !self.has_routes() && self.endpoints(way).is_none_or(|list| list.get().is_empty())
     }
 
     fn build(&self, endpoints: &Arc<Endpoints>, chosen: &[usize]) -> Destination {

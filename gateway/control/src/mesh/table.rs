@@ -76,7 +76,7 @@ impl Table {
         &self.extra
     }
 
-    /// The ports of Services with neither endpoints nor routes.
+    /// The ports of Services with no endpoints, no routes and no `waitForBackend`.
     pub fn refused_addresses(&self) -> &[SocketAddr] {
         &self.refused
     }

@@ -359,6 +359,16 @@ fn a_port_without_endpoints_and_routes_is_refused() {
 }
 
 #[test]
+fn a_port_whose_requests_wait_for_a_backend_is_not_refused() {
+    let mut mesh = Mesh::new();
+    mesh.endpoints("a/web", "IPv4", "");
+    assert_eq!(mesh.table().refused_addresses().len(), 3);
+    let policy = "spec: {targetRefs: [{kind: Service, name: web}], waitForBackend: 5s}";
+    mesh.put(Kind::TrafficPolicy, "a/p", policy);
+    assert_eq!(mesh.table().refused_addresses(), ["10.96.0.1:82".parse().unwrap()]);
+}
+
+#[test]
 fn external_addresses_of_members_are_captured_but_take_no_pod_or_service() {
     let mut mesh = Mesh::new();
     let spec = "type: LoadBalancer, clusterIPs: [10.96.0.1], externalIPs: [192.0.2.7, 10.0.0.3, 10.96.0.2], ports: [{name: http, port: 80, nodePort: 30080}]";
@@ -371,6 +381,7 @@ fn external_addresses_of_members_are_captured_but_take_no_pod_or_service() {
         assert!(mesh.table().extra_addresses().contains(&to.parse().unwrap()), "{to}");
         assert_eq!(mesh.reach("b", to, "/"), "10.0.0.1:8080", "{to}");
     }
+    assert_eq!(mesh.reach("b", "10.0.0.0:30080", "/"), "10.0.0.1:8080", "the tunnel's end");
     assert_eq!(mesh.reach("b", "10.96.0.2:80", "/"), "10.0.0.2:8080");
     let closed = format!(
         "{{spec: {{{spec}, loadBalancerSourceRanges: [192.0.2.0/24]}}, status: {{{status}}}}}"

@@ -26,6 +26,7 @@ const AT_CLIENT: [&str; 8] = [
     "connectionPool",
     "waitForBackend",
 ];
+pub(super) const MESH_ONLY: [&str; 2] = ["mutualTLS", "authorization"];
 const GATEWAY_ONLY: [&str; 3] = ["cache", "consumer", "scaleToZero"];
 
 /// A policy with a Service or a namespace as its target.
@@ -72,6 +73,12 @@ pub(super) fn attach(
     let (at_client, at_server) = (half(true), server_half());
     let mistakes = at_server.iter().chain(&at_client).flat_map(|half| &half.invalid);
     let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", cause)));
+    if let Some((other, _)) = targets.iter().find(|target| !is_own(target))
+        && let Some(name) = MESH_ONLY.iter().find(|name| spec.get(name).is_some())
+    {
+        let cause = format!("{other} answers 500, because {name} needs a Service or Namespace");
+        problems.push(Problem::new("Invalid", cause + "; give it a policy of its own"));
+    }
     let (at_server, mut guards) = (at_server.map(Arc::new), Vec::new());
     for target in targets.iter().filter(is_own) {
         let (pods, problem) = find_pods(reader, target, at_server.is_some());

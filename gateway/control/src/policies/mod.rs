@@ -142,7 +142,7 @@ fn plan_traffic(reader: &Reader<'_>, isolation: &Isolation, key: &Key, object: &
         || matches!(object["spec"]["fixedResponse"]["status"].as_u64(), Some(401 | 403));
     let (targets, spec) = (Vec::from_iter(targets), &object["spec"]);
     let mut policy = translate(reader, isolation, spec);
-    if has("mutualTLS") || has("authorization") {
+    if mesh::MESH_ONLY.into_iter().any(has) {
         policy.invalid = Some("mutualTLS and authorization need a Service or Namespace".into());
     }
     Traffic {

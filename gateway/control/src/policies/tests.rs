@@ -8,6 +8,7 @@ use crate::tests::{Cluster, key};
 const NAMESPACE: &str = "{kind: Namespace, name: a}";
 const SERVICE: &str = "{kind: Service, name: web}";
 const PORT: &str = "{kind: Service, name: web, sectionName: stats}";
+const MIXED: &str = "{kind: Service, name: web}, {kind: Gateway, name: edge}";
 const LOST_PORT: &str = "{kind: Service, name: web, sectionName: old}";
 
 /// The Service comes after its policies.
@@ -49,6 +50,7 @@ fn guards_follow_their_targets_and_mistakes_open_nothing() {
         (&[(LOST_PORT, all), (NAMESPACE, nobody)], "xxx.", Some("has no port old")),
         (&[("{kind: Namespace, name: b}", strict)], "....", Some("in that namespace")),
         (&[(PORT, "apiKey: {secretRef: {name: s}}")], "x...", Some("reads no Secrets")),
+        (&[(MIXED, strict)], "xx..", Some("edge answers 500")),
         (&[(SERVICE, "timeout: 0s")], "....", Some("not a duration")),
         (&[(PORT, "cache: {}, mutualTLS: Strict")], "x...", Some("ignores cache")),
     ] {

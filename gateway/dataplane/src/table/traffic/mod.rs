@@ -117,6 +117,11 @@ impl Traffic {
         self.fixed_response.is_some()
     }
 
+    /// Whether requests wait for a first endpoint.
+    pub fn waits_for_backend(&self) -> bool {
+        self.wait_for_backend.is_some()
+    }
+
     /// Whether it delays or aborts requests on purpose.
     pub fn injects_faults(&self) -> bool {
         self.fault.is_some()
