@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use http::request::Parts;
 use serde::Serialize;
 use serde_json::Value;
-use skiff_api::untyped::{items, text};
+use skiff_api::untyped::{Place as _, items, text};
 use skiff_gateway_control::mesh;
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Verdict, View};
 use skiff_policy::{Counters, denied_counter, rule_counter};
@@ -89,7 +89,7 @@ pub(super) async fn run(
     }
     let mut answer = serde_json::json!({"endpoints": endpoints});
     if !routes.is_empty() {
-        answer["routes"] = routes.clone().into();
+        answer.put(&["routes"], routes.clone());
     }
     match output {
         Some("yaml") => print!("{}", skiff_yaml::write(&answer)?),

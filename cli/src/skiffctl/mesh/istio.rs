@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use http::Method;
 use serde_json::{Value, json};
-use skiff_api::untyped::{items, text};
+use skiff_api::untyped::{Place as _, items, text};
 use skiff_gateway_control::mesh::istio::{LABEL, companions, definitions, is_own};
 use tokio::time::timeout;
 
@@ -39,7 +39,7 @@ pub(super) async fn run(session: &Session) -> anyhow::Result<()> {
         let name = name_of(definition);
         let done = if let Some(revision) = revision {
             let mut patch = definition.clone();
-            patch["metadata"]["resourceVersion"] = json!(revision);
+            patch.put(&["metadata", "resourceVersion"], json!(revision));
             let new =
                 session.call(Method::PATCH, &kind.object_path("", name), Some(&patch)).await?;
             if new["metadata"]["resourceVersion"] == revision { "unchanged" } else { "configured" }

@@ -185,7 +185,7 @@ fn follow_hints(slices: &mut [Value], field: &str, own: &str) -> bool {
 }
 
 fn retain(slices: &mut [Value], keep: &dyn Fn(&Value) -> bool) {
-    for endpoints in slices.iter_mut().filter_map(|slice| slice["endpoints"].as_array_mut()) {
+    for endpoints in slices.iter_mut().filter_map(|it| it.get_mut("endpoints")?.as_array_mut()) {
         endpoints.retain(keep);
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_gateway::table::{Policy, Speaks};
 
 use super::attachment::{Attachment, Selector};
@@ -98,9 +99,9 @@ fn attach(
 ) -> Attachment {
     // A rule without backends leads to the port that the client has dialled.
     let mut spec = spec.clone();
-    for rule in spec["rules"].as_array_mut().into_iter().flatten() {
+    for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
         if rule.is_object() && rule["backendRefs"].list().is_empty() {
-            rule["backendRefs"] =
+            *rule.place(&["backendRefs"]) =
                 json!([{"namespace": service.namespace, "name": service.name, "port": port}]);
         }
     }

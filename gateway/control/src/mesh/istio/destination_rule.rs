@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_gateway::table::{Policy, Upstream};
 
 use super::Plan;
@@ -80,7 +81,8 @@ impl<'a> Rules<'a> {
             let mut ports = policy["portLevelSettings"].list().iter();
             let own = ports.find(|it| it["port"]["number"] == port).unwrap_or(policy);
             for (section, value) in entries(own) {
-                (name, settings[section]) = (Some(key), value.clone());
+                name = Some(key);
+                settings.put(&[section], value.clone());
             }
         }
         Some(Arc::new(compile(name?.to_string(), &settings)))

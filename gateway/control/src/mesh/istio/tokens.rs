@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::translate;
 
@@ -57,8 +58,8 @@ fn issuers(policy: &Policy) -> &[Policy] {
 fn issuer(reader: &Reader<'_>, isolation: &Isolation, rule: &Value) -> Result<Policy, String> {
     let mut jwt = json!({"issuer": rule["issuer"], "audiences": rule["audiences"]});
     match (rule.get("jwksUri"), rule.get("jwks")) {
-        (Some(url), None) => jwt["jwksURL"] = url.clone(),
-        (None, Some(_)) => jwt["configMapRef"] = json!({"name": "jwks"}),
+        (Some(url), None) => jwt.put(&["jwksURL"], url.clone()),
+        (None, Some(_)) => jwt.put(&["configMapRef", "name"], "jwks"),
         _ => return Err("set one of jwksUri and jwks".into()),
     }
     let keys = |_: &str, _: &str| Some([("jwks.json".into(), rule["jwks"].text().into())].into());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 use skiff_gateway::table::{
     Backend, Filter, Match, Policy, Route, Speaks, StreamRoute, Timeouts, Upstream,
 };
@@ -179,7 +180,7 @@ impl Translator<'_> {
         self.report.ignore(&format!("{path}.statPrefix"));
         let mut spec = spec.clone();
         if spec["uri"].is_null() && rule["rewrite"]["uri"].is_string() {
-            spec["uri"] = json!({"prefix": "/"});
+            spec.put(&["uri", "prefix"], "/");
         }
         match matches::plan(&spec, position) {
             _ if self.report.has_unknown(path, consequence) => {}
