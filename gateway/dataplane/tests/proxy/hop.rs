@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use skiff_gateway::server::{Hop, Peer, Serving, Side};
+use skiff_gateway::telemetry::observer::{self, Observer, Way};
 use tokio::sync::watch;
 
 use crate::harness::*;
@@ -19,6 +20,20 @@ struct Pod {
     dialler: Option<Dialler>,
     handshakes: Mutex<usize>,
     is_deleted: Mutex<bool>,
+    refusals: Mutex<usize>,
+}
+
+impl Observer for Pod {
+    fn begin(&self, _: &mut http::request::Parts) -> Option<observer::Memo> {
+        None
+    }
+
+    fn request(&self, _: Way<'_>, _: observer::Outcome<'_>) {}
+
+    fn stream(&self, _: Way<'_>, refusal: Option<&str>) -> Arc<observer::Totals> {
+        *self.refusals.lock() += usize::from(refusal.is_some());
+        Arc::default()
+    }
 }
 
 impl Hop for Pod {
@@ -28,6 +43,10 @@ impl Hop for Pod {
         } else {
             Ok(self.destination.lock().clone())
         }
+    }
+
+    fn observer(&self) -> Option<&dyn Observer> {
+        Some(self)
     }
 
     fn dialler(&self, _: &Peer) -> Dialler {
@@ -69,6 +88,7 @@ impl End {
             identity,
             dialler,
             handshakes: 0.into(),
+            refusals: 0.into(),
             is_deleted: false.into(),
         });
         let socket = std::net::TcpListener::bind(ANY_PORT).unwrap();
@@ -280,6 +300,16 @@ async fn a_new_guard_ends_an_open_stream() {
     let (ends, [mut client, _server]) = converse("ping").await;
     ends[1].guard("authorization: {allow: []}");
     assert_eq!(end_of(&mut client).await, ErrorKind::ConnectionReset);
+    assert_eq!(*ends[1].pod.refusals.lock(), 1);
+}
+
+#[tokio::test]
+async fn a_stream_that_ends_with_its_pod_is_no_refusal() {
+    let ([outbound, _inbound], [_client, mut server]) = converse("ping").await;
+    *outbound.pod.is_deleted.lock() = true;
+    outbound.changes.send_replace(());
+    assert_eq!(end_of(&mut server).await, ErrorKind::ConnectionReset);
+    assert_eq!(*outbound.pod.refusals.lock(), 0);
 }
 
 #[tokio::test]

@@ -76,7 +76,11 @@ pub(super) async fn forward(
     let revoked = async {
         while tunnel::next_table(connection, &mut changes).await {
             if let Err(reason) = admit(connection, passage) {
-                return refuse(connection, passage, &reason);
+                // A connection that ends with its pod has met no guard.
+                if passage.hop.destination(&connection.peer).is_ok() {
+                    refuse(connection, passage, &reason);
+                }
+                return;
             }
         }
     };
