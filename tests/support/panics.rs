@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, LogParams};
 use kube::core::Request;
 use kube::{Api, Client, ResourceExt};
-use skiff_api::gateway;
+use skiff_api::{gateway, mesh};
 use skiff_panics::{LOG_MESSAGE, METRIC};
 
-/// Time for a gateway's log. Its node may be down on purpose.
+/// Time for the log of a gateway or of the mesh. Its node may be down on purpose.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The master's counters that are not zero, and the log lines of panics. The logs also cover
@@ -27,9 +27,13 @@ pub(crate) async fn find(
     let files = log_files(kubeconfig).filter_map(|file| std::fs::read(file).ok());
     let mut logs: Vec<_> = files.map(|log| String::from_utf8_lossy(&log).into_owned()).collect();
     let pods = Api::<Pod>::namespaced(client.clone(), gateway::NAMESPACE);
-    let gateways =
-        ListParams::default().labels(&format!("{}={}", gateway::POD_LABEL, gateway::NAME));
-    for pod in pods.list(&gateways.fields("status.phase=Running")).await? {
+    let proxies = ListParams::default().labels(&format!(
+        "{} in ({},{})",
+        gateway::POD_LABEL,
+        gateway::NAME,
+        mesh::NAME
+    ));
+    for pod in pods.list(&proxies.fields("status.phase=Running")).await? {
         let (name, whole) = (pod.name_any(), LogParams::default());
         if let Ok(Ok(log)) = tokio::time::timeout(LOG_TIMEOUT, pods.logs(&name, &whole)).await {
             logs.push(log);

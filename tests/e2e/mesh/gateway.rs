@@ -25,7 +25,10 @@ fn the_gateway_reaches_a_strict_member() {
          --annotation=nginx.ingress.kubernetes.io/auth-url={url}"
     ));
     for (path, name) in [("/", "server\n"), ("/index.html", "outsider\n")] {
-        assert_eq!(eventually(path, LIMIT, || outsider.run(|| fetch(edge, path))), name);
+        eventually(path, LIMIT, || {
+            let page = outsider.run(|| fetch(edge, path))?;
+            if page == name { Ok(()) } else { Err(page) }
+        });
     }
     assert_eq!(world.plain_packets(), before);
 

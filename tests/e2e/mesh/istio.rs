@@ -52,6 +52,7 @@ impl Lesson<'_> {
             V1,
         ]);
         self.wait_for("/old/index.html", "outsider");
+        self.wait_for("/", "\r\n\r\nserver");
         self.wait_for("/moved?a", "http://reviews/new?a");
         self.wait_for("/own", "\r\n$5");
         for (user, pod) in [("jason", "outsider"), ("ann", "server")].repeat(3) {

@@ -21,7 +21,9 @@ fn bytes_arrive_as_they_were_sent() {
                        X-Forwarded-For: 192.0.2.1\r\nX_Under: 2\r\nContent-Length: 2\r\n\r\nhi";
         let mut near = connect(&client, *to).unwrap();
         near.write_all(request.as_bytes()).unwrap();
-        let far = accept(&listener);
+        // After a stall, a hop may have opened a connection in vain.
+        let mut opened = std::iter::repeat_with(|| accept(&listener));
+        let far = opened.find(|far| matches!(far.peek(&mut [0]), Ok(1))).unwrap();
         assert_eq!(far.peer_addr().unwrap().ip().to_canonical(), *own);
         expect(&far, request);
         pass(&far, &near, "HTTP/1.1 299 Fine\r\nETAG: x\r\nContent-Length: 2\r\n\r\nho");
@@ -29,9 +31,9 @@ fn bytes_arrive_as_they_were_sent() {
     let (listener, addresses) = world.expose("mail");
     for from in [&client, &world.pod("outsider")] {
         step("the server speaks first, and answers a client that has closed its half");
-        let near = eventually("the Service", LIMIT, || {
-            connect(from, addresses[0]).map_err(|error| error.to_string())
-        });
+        let web = SocketAddr::new(addresses[0].ip(), WEB);
+        eventually("the Service", LIMIT, || from.run(|| fetch(web, "/")));
+        let near = connect(from, addresses[0]).unwrap();
         let mut far = accept(&listener);
         pass(&far, &near, "220 ready\r\n");
         pass(&near, &far, "QUIT\r\n");
@@ -79,7 +81,8 @@ fn every_kind_of_address_works_in_strict_mode() {
             assert_eq!(page, "server\n");
         }
     }
-    assert_eq!(world.kubectl("exec client -- wget -qO- headless:8080"), "server");
+    let by_name = || world.lab.kubectl_line("exec client -- wget -qO- headless:8080").result();
+    assert_eq!(eventually("the headless Service", LIMIT, by_name), "server");
 
     step("a pod outside the mesh, a machine outside the cluster, and the API server");
     let to = world.service("outsider", WEB)[0];
