@@ -122,9 +122,9 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
         "the gateway takes its settings from kube-system/skiff-gateway",
     ),
     (
-        &["GRPCRoute", "HTTPRoute", "TCPRoute", "TLSRoute", "UDPRoute"],
+        &["TLSRoute", "UDPRoute"],
         &["spec.parentRefs[].kind: Service"],
-        "Skiff has no mesh; name a Gateway, unless you installed a mesh",
+        "Skiff's mesh takes only HTTPRoutes, GRPCRoutes and TCPRoutes; name a Gateway",
     ),
     (
         &["Gateway", "ListenerSet"],
@@ -135,16 +135,8 @@ pub(super) const FIELDS: &[(&[&str], &[&str], &str)] = &[
 ];
 
 /// The kinds in [`FIELDS`] that belong to the Gateway API.
-pub(super) const GATEWAY_KINDS: &[&str] = &[
-    "GRPCRoute",
-    "HTTPRoute",
-    "TCPRoute",
-    "TLSRoute",
-    "UDPRoute",
-    "Gateway",
-    "ListenerSet",
-    "BackendTLSPolicy",
-];
+pub(super) const GATEWAY_KINDS: &[&str] =
+    &["TLSRoute", "UDPRoute", "Gateway", "ListenerSet", "BackendTLSPolicy"];
 
 /// Parts that several kinds share: name, the kinds or parts that have it, and its field there.
 pub(super) const PARTS: &[(&str, &[&str], &str)] = &[

@@ -116,7 +116,8 @@ fn of_custom_kinds_only_the_gateway_api_draws_warnings() {
         "hostUsers": false,
     });
     let cases = [
-        ("HTTPRoute", "nothing acts on spec.parentRefs[1].kind=Service"),
+        ("HTTPRoute", ""),
+        ("UDPRoute", "nothing acts on spec.parentRefs[1].kind=Service"),
         ("Gateway", "nothing acts on spec.listeners[1].tls.options[a]"),
         ("BackendTLSPolicy", "nothing acts on spec.options[a]"),
         ("Pod", ""),
