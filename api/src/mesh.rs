@@ -22,6 +22,10 @@ pub const CONDITION: &str = "skiff.dev/Mesh";
 pub const JOINING: &str = "Joining";
 /// Reason of the false [`CONDITION`] of a pod that accepts mutual TLS for a little longer.
 pub const LEAVING: &str = "Leaving";
+/// Annotation of [`NAMESPACE`] while pods may be members. It makes the gateway look for them.
+pub const RUNNING: &str = "skiff.dev/mesh-running";
+/// SPIFFE id of the API server. It names no ServiceAccount, so no node can get it.
+pub const MASTER: &str = "spiffe://cluster.local/master";
 /// Trust domain of all identities.
 pub const TRUST_DOMAIN: &str = "cluster.local";
 /// Port of the mesh's pods for metrics.

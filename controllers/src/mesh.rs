@@ -8,7 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
-use skiff_api::mesh::{CONDITION, LABEL, METRICS_PORT, NAME, NAMESPACE, is_wanted};
+use skiff_api::mesh::{CONDITION, LABEL, METRICS_PORT, NAME, NAMESPACE, RUNNING, is_wanted};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
 
@@ -20,9 +20,6 @@ use crate::meta::{self, Key};
 use crate::pods;
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
-
-/// Annotation of [`NAMESPACE`] while pods may be members. It makes the gateway look for them.
-const RUNNING: &str = "skiff.dev/mesh-running";
 
 /// Longest time that a replaced process serves its open connections.
 const DRAIN_SECONDS: u32 = 3600;

@@ -17,9 +17,6 @@ use x509_parser::extensions::GeneralName;
 use super::tls::CurrentCertificate;
 use super::{CertificateAuthority, Issued, Leaf, Pki, PkiError, ca};
 
-/// SPIFFE id of the API server. It names no ServiceAccount, so no node can get it.
-const MASTER: &str = "spiffe://cluster.local/master";
-
 /// The mesh's authority of a cluster. Like the cluster's key, it has no practical expiry.
 pub(crate) fn authority(cluster: &CertificateAuthority) -> Result<CertificateAuthority, PkiError> {
     super::derived::authority(cluster, "mesh", CertificateParams::default())
@@ -47,7 +44,8 @@ impl Pki {
     /// TLS configuration for the admin ports of the mesh's processes. It is valid for a day.
     pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
         let (authority, key) = (authority(self.ca())?, KeyPair::generate()?);
-        let certificate_pem = sign(&authority, &key, MASTER, ca::DAY, skiff_clock::now())?;
+        let certificate_pem =
+            sign(&authority, &key, skiff_api::mesh::MASTER, ca::DAY, skiff_clock::now())?;
         let own =
             CurrentCertificate::new(&Issued { certificate_pem, key_pem: key.serialize_pem() })?;
         let mut roots = RootCertStore::empty();

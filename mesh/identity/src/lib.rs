@@ -7,6 +7,3 @@ mod outage;
 
 pub use certificates::{Certificates, Held};
 pub use outage::warn_seldom;
-
-/// SPIFFE id of the API server. It names no ServiceAccount, so no node can get it.
-pub const MASTER: &str = "spiffe://cluster.local/master";

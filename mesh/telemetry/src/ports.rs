@@ -132,7 +132,7 @@ impl Port {
         let stream = TlsAcceptor::from(tls).accept(stream).await.ok()?;
         let leaf = stream.get_ref().1.peer_certificates()?.first()?;
         let caller = match skiff_gateway::table::spiffe_id(leaf)? {
-            id if id == skiff_mesh_identity::MASTER => Caller::Master,
+            id if id == skiff_api::mesh::MASTER => Caller::Master,
             id if id == mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME) => Caller::Process,
             _ => return None,
         };

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use kube::Client;
 use skiff_api::gateway::{NAME, NAMESPACE};
+use skiff_api::mesh::RUNNING;
 use skiff_api::meta;
 use skiff_gateway::table::{ClientTls, Dial, Dialler};
 use skiff_mesh_identity::directory::{Directory, PATIENCE};
@@ -24,9 +25,6 @@ use tracing::info;
 use self::addresses::Addresses;
 use crate::kind::{Key, Kind};
 use crate::objects::Objects;
-
-/// Annotation of [`NAMESPACE`] while pods may be members.
-const RUNNING: &str = "skiff.dev/mesh-running";
 
 /// The gateway's membership.
 pub(crate) struct Membership {
