@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 const MAX_JOINED_BYTES: usize = 8 << 10;
 /// rustls asks for 4 to 18 KiB at a time, each of which would be a system call.
 const AHEAD_BYTES: usize = 96 << 10;
+/// Lets TLS pass on the largest read of a tunnel in one write.
+pub(crate) const TLS_QUEUE_BYTES: usize = 132 << 10;
 
 /// A TCP or TLS stream. Boxing it keeps one copy of hyper in the binary.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::pool::mark_down;
 use super::wire::Wire;
-use crate::socket::{Io, Reset, Socket, tune};
+use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES, tune};
 use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,5 +114,7 @@ async fn encrypt(
     };
     let mut config = tls.config.clone();
     config.alpn_protocols.extend(alpn.map(Vec::from));
-    Ok(Box::new(skiff_http::connect_tls(Arc::new(config), name, io).await?))
+    let mut stream = skiff_http::connect_tls(Arc::new(config), name, io).await?;
+    stream.get_mut().1.set_buffer_limit(Some(TLS_QUEUE_BYTES));
+    Ok(Box::new(stream))
 }

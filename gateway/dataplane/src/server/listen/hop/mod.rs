@@ -36,7 +36,7 @@ use self::detect::Start;
 use super::Connection;
 use crate::request::Peer;
 use crate::server::tunnel::End;
-use crate::socket::{Io, Reset, Socket};
+use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES};
 use crate::table::traffic::Guards;
 use crate::table::{Destination, Dialler, MESH_HTTP, Policy, spiffe_id};
 use crate::telemetry::observer::Observer;
@@ -175,8 +175,9 @@ async fn accept(
         let config = passage.hop.tls().await?;
         StartHandshake::from_parts(hello, io).into_stream(config).await
     };
-    let stream = timeout(connection.shared.options.first_request_timeout, handshake).await??;
-    let session = stream.get_ref().1;
+    let mut stream = timeout(connection.shared.options.first_request_timeout, handshake).await??;
+    let session = stream.get_mut().1;
+    session.set_buffer_limit(Some(TLS_QUEUE_BYTES));
     let identity = session.peer_certificates().and_then(|chain| spiffe_id(chain.first()?));
     let identity = identity.ok_or_else(|| io::Error::other("the client has no SPIFFE id"))?;
     Arc::make_mut(&mut connection.peer).identity = Some(identity.into());
