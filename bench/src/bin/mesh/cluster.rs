@@ -26,14 +26,14 @@ pub(crate) fn create(lab: &Lab, name: &str, node: &str, mesh: &str) {
 
 /// Starts a client on the first node and a server on the second. Returns them, and the
 /// address of the server's Service.
-pub(crate) fn pair(lab: &Lab, mesh: &str) -> Result<([Sandbox; 2], IpAddr)> {
+pub(crate) fn pair(lab: &Lab, way: &str, mesh: &str) -> Result<([Sandbox; 2], IpAddr)> {
     let pods = [("client", "node-1"), ("server", "node-2")].map(|(role, node)| {
-        let name = format!("{role}-{mesh}");
+        let name = format!("{role}-{way}");
         create(lab, &name, node, mesh);
         Sandbox::of(lab, &name)
     });
     traffic::serve(&pods[1])?;
-    let query = format!("get service server-{mesh} -o jsonpath={{.spec.clusterIP}}");
+    let query = format!("get service server-{way} -o jsonpath={{.spec.clusterIP}}");
     Ok((pods, lab.kubectl_line(&query).ok().parse()?))
 }
 

@@ -1,7 +1,7 @@
 //! The mesh beside a pair of Envoys and beside no proxy: CPU time, added latency, the speed of
-//! one stream, and memory.
+//! one stream, memory, and the time to recover.
 //!
-//! A lab of two nodes has a client and a server inside the mesh, and another two outside.
+//! A lab of two nodes has a client and a server for each way.
 //! The ways take short turns, so that a noisy moment hits all of them. `TEST_BINARIES` names
 //! the directory of the programs, if it is not `target/release`.
 
@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Parser;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use skiff_bench::process;
 use skiff_bench::report::{head, megabytes, row, spread};
 use skiff_tests::{Lab, Sandbox, eventually};
@@ -55,17 +57,19 @@ fn main() -> Result<()> {
     let (args, dir) = (Args::parse(), tempfile::tempdir()?);
     let lab = Lab::up(2);
     cluster::require_mutual_tls(&lab);
-    let (members, service) = cluster::pair(&lab, "enabled")?;
-    let (others, plain_service) = cluster::pair(&lab, "disabled")?;
+    let (members, service) = cluster::pair(&lab, "skiff", "enabled")?;
+    let (others, plain_service) = cluster::pair(&lab, "plain", "disabled")?;
+    let (hosts, envoy_service) = cluster::pair(&lab, "envoy", "disabled")?;
     let mesh = [cluster::mesh_process(&lab, "node-1")?, cluster::mesh_process(&lab, "node-2")?];
-    let envoys = args.envoy.map(|it| sidecars::start(&it, dir.path(), &others)).transpose()?;
+    let envoys =
+        args.envoy.map(|it| sidecars::start(&it, dir.path(), &hosts, envoy_service)).transpose()?;
 
     let mut ways = vec![
         Way::open("no proxy", &others[0], plain_service, Vec::new()),
         Way::open("Skiff", &members[0], service, mesh.into()),
     ];
     ways.extend(envoys.as_ref().map(|pair| {
-        Way::open("Envoy", &others[0], sidecars::ADDRESS, pair.iter().map(|it| it.0.id()).collect())
+        Way::open("Envoy", &hosts[0], envoy_service, pair.iter().map(|it| it.0.id()).collect())
     }));
     for _ in 0..args.turns {
         ways.iter_mut().try_for_each(|way| way.turn(args.rate))?;
@@ -84,7 +88,23 @@ fn main() -> Result<()> {
     let [private, resident] = ["Private_Dirty", "Rss"].map(|it| process::memory(mesh[0], it));
     let memory = format!("{:.1} MB ({:.1} MB resident)", megabytes(private?), megabytes(resident?));
     row(&format!("private memory with {} pods", args.pods), &memory, "20 MB");
+    for (pid, pods) in [(mesh[1], 1), (mesh[0], args.pods)] {
+        let seconds = recovery(pid, || Client::connect(&members[0], service))?.as_secs_f64();
+        row(
+            &format!("`kill -9` to the next answer, members on the node: {pods}"),
+            &format!("{seconds:.2} s"),
+            "1 s",
+        );
+    }
     Ok(())
+}
+
+/// Kills a process, and returns the time until a new connection has its answer.
+fn recovery(pid: u32, connect: impl Fn() -> Result<Client>) -> Result<Duration> {
+    kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
+    let killed = Instant::now();
+    eventually("an answer", Duration::from_secs(30), || connect().map_err(|it| it.to_string()));
+    Ok(killed.elapsed())
 }
 
 impl<'a> Way<'a> {

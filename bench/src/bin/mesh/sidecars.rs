@@ -1,12 +1,13 @@
 //! A pair of Envoys with mutual TLS, in the networks of two pods.
 //!
-//! The client dials its Envoy directly, so the pair pays for no redirection and no protocol
-//! detection. Its metrics are Envoy's own counters and histograms, without labels for peers.
+//! One rule in each pod redirects to its Envoy, as a sidecar's do. The pair pays for no protocol
+//! detection, and its metrics are Envoy's own counters and histograms, without labels for peers.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
+use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use skiff_bench::envoy::{self, extension};
 use skiff_bench::process::Process;
@@ -15,11 +16,20 @@ use skiff_tests::Sandbox;
 use crate::traffic::{HTTP_PORT, STREAM_PORT};
 
 /// The client's Envoy listens here, on the application's ports.
-pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The server's Envoy listens this far above the application's ports.
 const OFFSET: u16 = 10_000;
 
-pub(crate) fn start(program: &Path, dir: &Path, pods: &[Sandbox; 2]) -> Result<Vec<Process>> {
+pub(crate) fn start(
+    program: &Path,
+    dir: &Path,
+    pods: &[Sandbox; 2],
+    service: IpAddr,
+) -> Result<Vec<Process>> {
+    redirect(&pods[0], "output", &format!("ip daddr {service} redirect"))?;
+    let ports =
+        [HTTP_PORT, STREAM_PORT].map(|port| format!("{port} : {}", port + OFFSET)).join(", ");
+    redirect(&pods[1], "prerouting", &format!("redirect to : tcp dport map {{ {ports} }}"))?;
     let made = rcgen::generate_simple_self_signed(["bench.test".to_owned()])?;
     let certificate = json!({"inline_string": made.cert.pem()});
     let key = json!({"inline_string": made.signing_key.serialize_pem()});
@@ -40,11 +50,20 @@ pub(crate) fn start(program: &Path, dir: &Path, pods: &[Sandbox; 2]) -> Result<V
     Ok(vec![start(&pods[0], "client.json", true)?, start(&pods[1], "server.json", false)?])
 }
 
+fn redirect(pod: &Sandbox, hook: &str, rule: &str) -> Result<()> {
+    let chain = format!("type nat hook {hook} priority -100; meta l4proto tcp {rule};");
+    let table = format!("table ip sidecar {{ chain capture {{ {chain} }}; }}");
+    ensure!(pod.run(|| Command::new("nft").arg(&table).status())?.success(), "nft refuses {table}");
+    Ok(())
+}
+
 /// The listener and the cluster for one of the application's ports.
 fn hop(port: u16, server: IpAddr, tls: &Value, is_client: bool) -> (Value, Value) {
     let address = |ip, port| json!({"socket_address": {"address": ip, "port_value": port}});
-    let (near, far) = (address(ADDRESS, port), address(server, port + OFFSET));
-    let (from, to) = if is_client { (near, far) } else { (far, near) };
+    let (from, to) = match is_client {
+        true => (address(ADDRESS, port), address(server, port)),
+        false => (address(server, port + OFFSET), address(ADDRESS, port)),
+    };
     let name = port.to_string();
     let endpoints = json!([{"lb_endpoints": [{"endpoint": {"address": to}}]}]);
     let mut cluster =
