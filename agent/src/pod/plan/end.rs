@@ -168,3 +168,9 @@ pub fn spec_grace(pod: &Pod) -> Duration {
     let seconds = spec(pod).termination_grace_period_seconds.unwrap_or(DEFAULT_GRACE_SECONDS);
     Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }
+
+/// The grace period before a restart in the same pod. The mesh's process would spend all of its
+/// own waiting for a successor.
+pub(super) fn restart_grace(pod: &Pod) -> Duration {
+    if crate::mesh::is_process(pod) { Duration::from_secs(2) } else { spec_grace(pod) }
+}

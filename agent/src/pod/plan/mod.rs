@@ -228,7 +228,7 @@ fn plan_sandbox(pod: &Pod, observed: &Observed, now: Timestamp, plan: &mut Plan)
             // Containers of a lost sandbox have no network; they restart in the new
             // one.
             let message = "Pod sandbox changed, it will be killed and re-created.";
-            stop_all(pod, spec_grace(pod), message, observed, now, plan);
+            stop_all(pod, end::restart_grace(pod), message, observed, now, plan);
             if plan.actions.is_empty() && observed.busy.is_empty() {
                 let known = lost.iter().map(|sandbox| sandbox.number);
                 let used = observed.containers.values().flatten().map(|attempt| attempt.sandbox);
@@ -388,7 +388,7 @@ impl Plan {
         observed: &Observed,
         now: Timestamp,
     ) {
-        let grace = spec_grace(pod);
+        let grace = end::restart_grace(pod);
         let kill_request =
             observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
         let (message, grace) = if let Some(kill_request) = kill_request {
