@@ -172,7 +172,9 @@ impl<'a> Call<'a> {
 
             // Another attempt needs the whole body, and a rule that allows it.
             let unsent = result.as_mut().err().and_then(Failure::take_body);
-            let copy = copy.or_else(|| recording.as_ref()?.get().cloned());
+            let recorded =
+                recording.as_ref().filter(|_| outcome == Outcome::Refused || self.retries_grpc());
+            let copy = copy.or_else(|| recorded?.get().cloned());
             let again = unsent.or_else(|| copy.map(Body::Full)).and_then(|body| {
                 // A hop repeats unasked only what its own pooling may have broken.
                 let may_be_stale = reused && outcome != Outcome::Broken { reused: false };
@@ -236,12 +238,20 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// Copies a gRPC request for retries while it passes. It cannot be collected first, since a
-    /// streaming client may wait for an answer before it ends the request.
+    fn retries_grpc(&self) -> bool {
+        self.rules.retry.is_some() && self.rules.knows_grpc && message::is_grpc(&self.head.headers)
+    }
+
+    /// Copies a body while it passes: for a trunk whose application has stopped, and for retries
+    /// of gRPC, whose client may wait for an answer before it ends the request.
     fn record(&self, body: &mut Body) -> Option<Arc<OnceLock<Bytes>>> {
-        self.rules
-            .retry
-            .filter(|_| self.rules.knows_grpc && message::is_grpc(&self.head.headers))?;
+        let may_come_back = matches!(body, Body::Stream(_))
+            && body.size_hint().lower() <= MAX_REPLAY_BYTES
+            && self.dialler != Dialler::PROCESS
+            && !self.wants_http2();
+        if !may_come_back && !self.retries_grpc() {
+            return None;
+        }
         let recording = Arc::new(OnceLock::new());
         let shared = recording.clone();
         let done = Box::new(move |bytes| _ = shared.set(bytes));

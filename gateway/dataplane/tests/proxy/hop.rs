@@ -347,3 +347,45 @@ async fn trunks_outlive_their_clients_and_end_without_a_failed_request() {
         });
     }
 }
+
+#[tokio::test]
+async fn the_settings_of_a_grpc_server_are_no_greeting() {
+    let eager = server(async |stream| {
+        let mut connection = h2::server::handshake(stream).await.ok()?;
+        while let Some(Ok((_, mut client))) = connection.accept().await {
+            client.send_response(http::Response::new(()), true).ok()?;
+        }
+        Some(())
+    });
+    let [outbound, inbound] = mesh(eager.await);
+    inbound.guard("fault: {abort: {status: 418}}");
+    let client = connect(outbound.address()).await;
+    tokio::time::sleep(BRIEF).await;
+    assert_eq!(ask_over(client, "GET http://a/").await.unwrap().status, 418);
+}
+
+#[tokio::test]
+async fn a_server_may_switch_protocols_before_it_has_the_body() {
+    let (_ends, [mut client, mut server]) =
+        converse("PUT / HTTP/1.1|Upgrade: h2c|Content-Length: 2||a").await;
+    say(&mut server, "HTTP/1.1 101 Go||c").await;
+    tokio::time::sleep(BRIEF).await;
+    say(&mut client, "b").await;
+    hear(&mut server, "b").await;
+    hear(&mut client, "HTTP/1.1 101 Go||c").await;
+}
+
+#[tokio::test]
+async fn the_gateway_takes_a_body_from_a_stopped_member_to_another() {
+    let [web, db] = MeshIdentity::with_own_authority(IDS).unwrap();
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(ANY_PORT).unwrap();
+    let members = [closed.local_addr().unwrap(), echo().await]
+        .map(|to| End::new(Side::Inbound { expects_mesh: true }, db.clone(), to));
+    let gateway = Gateway::new([route("/", &members.each_ref().map(End::address))]);
+    gateway.proxy.set_dialler(Dialler::new(Member(web)));
+    for _ in 0..2 {
+        let answer = gateway.raw("POST / HTTP/1.0\r\nContent-Length: 4\r\n\r\nbody").await;
+        assert!(answer.ends_with("\r\n\r\nbody"), "{answer}");
+    }
+}

@@ -104,10 +104,21 @@ impl Connection {
         interim: Option<&'a Interim>,
     ) -> impl Future<Output = Result<Response<Body>, Failure>> + 'a {
         self.upload.start(body, |output, length| request::write_head(output, head, length));
-        let mut waiting = Some((self, limits));
+        let (mut waiting, mut held) = (Some((self, limits)), None);
         poll_fn(move |cx| {
             let (this, _) = waiting.as_mut().expect("polled after the response");
-            let response = ready!(this.poll_head(cx, head, interim))?;
+            let response = match held.take() {
+                Some(response) => response,
+                None => ready!(this.poll_head(cx, head, interim))?,
+            };
+            // A server may accept `h2c` before it reads the request's body.
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS
+                && this.origin.is_some()
+                && this.upload.poll(cx, &mut *this.io).is_pending()
+            {
+                held = Some(response);
+                return Poll::Pending;
+            }
             let (this, limits) = waiting.take().expect("present above");
             Poll::Ready(this.with_body(response, limits))
         })

@@ -49,6 +49,11 @@ pub(super) fn http(start: &[u8]) -> Option<Start> {
     (!is_valid || !is_likely).then_some(Start::Other)
 }
 
+/// Tests whether a greeting begins with a short SETTINGS frame.
+pub(super) fn is_http2_server(greeting: &[u8]) -> bool {
+    matches!(greeting, [0, 0, length, 4, 0, 0, 0, 0, 0, ..] if length % 6 == 0)
+}
+
 /// Tests whether one begins with the other.
 fn agree(one: &[u8], other: &[u8]) -> bool {
     one.iter().zip(other).all(|(a, b)| a == b)

@@ -70,6 +70,9 @@ pub(super) async fn wait(
         has_failed = !onward.greets().await;
         if has_failed {
             sleep(wait_for_request(connection, &to, &onward)).await;
+        } else if to.speaks != Speaks::Opaque && detect::is_http2_server(&onward.greeting) {
+            // gRPC servers send their settings unasked, and no client waits for them.
+            std::future::pending().await
         }
     };
     tokio::select! {

@@ -16,7 +16,7 @@ use crate::upstream::{self, Opened};
 /// The connection to an endpoint, or the reason why there is none.
 pub(super) struct Onward {
     pub(super) opened: Result<Opened, String>,
-    greeting: Vec<u8>,
+    pub(super) greeting: Vec<u8>,
     source: Source,
     endpoint: Option<Chosen>,
 }
