@@ -48,7 +48,10 @@ async fn every_write_records_its_manager() {
     let entry = &made["metadata"]["managedFields"][0];
     assert_eq!(entry["apiVersion"], "v1");
     assert_eq!(entry["fieldsType"], "FieldsV1");
-    assert_eq!(entry["time"], made["metadata"]["creationTimestamp"]);
+    // Each comes from its own reading of the clock.
+    let [written, created] = [&entry["time"], &made["metadata"]["creationTimestamp"]]
+        .map(|time| time.as_str().unwrap().parse::<jiff::Timestamp>().unwrap());
+    assert!(written.as_second().abs_diff(created.as_second()) < 60, "{written} and {created}");
     // Defaults are the writer's; what admission adds and the status are not.
     let fields = &entry["fieldsV1"];
     assert_eq!(fields["f:metadata"], json!({"f:labels": {".": {}, "f:app": {}}}));
