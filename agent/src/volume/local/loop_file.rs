@@ -78,7 +78,7 @@ impl LoopFile {
             return Ok(());
         }
         if is_mount_point(&self.point)? {
-            umount2(&self.point, MntFlags::UMOUNT_NOFOLLOW).map_err(|error| {
+            unmount_patiently(&self.point).map_err(|error| {
                 busy(format!("cannot unmount {}: {}", self.point.display(), error.desc()))
             })?;
         }
@@ -202,4 +202,17 @@ impl LoopFile {
         let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
         Err(io::Error::other(format!("{program} failed for {}: {said}", self.file.display())))
     }
+}
+
+/// Tries for a second. A child that another thread has forked holds copies of our files until it
+/// runs its program, and no event tells when that is.
+fn unmount_patiently(point: &Path) -> nix::Result<()> {
+    let attempt = || umount2(point, MntFlags::UMOUNT_NOFOLLOW);
+    for _ in 0..50 {
+        match attempt() {
+            Err(nix::Error::EBUSY) => std::thread::sleep(std::time::Duration::from_millis(20)),
+            outcome => return outcome,
+        }
+    }
+    attempt()
 }
