@@ -3,10 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::ops::Range;
-use std::os::fd::AsFd;
 
 use skiff_ip::Family;
-use socket2::SockRef;
 
 use crate::{Namespace, PodInfo, Role};
 
@@ -34,16 +32,6 @@ pub struct Listener {
     pub role: Role,
     /// The socket.
     pub socket: TcpListener,
-}
-
-/// The address that the client of a redirected connection dialled.
-pub fn original_destination(accepted: &impl AsFd) -> io::Result<SocketAddr> {
-    let socket = SockRef::from(accepted);
-    let is_v4 = socket.local_addr()?.is_ipv4();
-    let address = if is_v4 { socket.original_dst_v4()? } else { socket.original_dst_v6()? };
-    let address = address.as_socket().ok_or(io::ErrorKind::InvalidData)?;
-    // Without the flow label, which would make equal addresses differ.
-    Ok(SocketAddr::new(address.ip(), address.port()))
 }
 
 impl Sockets {

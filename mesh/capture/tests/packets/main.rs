@@ -5,9 +5,10 @@
 mod world;
 
 use std::io::{self, ErrorKind, Write};
+use std::net::SocketAddr;
 use std::net::TcpStream;
 
-use skiff_mesh_capture::{Guarded, Phase, Report, Role, Scope, original_destination};
+use skiff_mesh_capture::{Guarded, Phase, Report, Role, Scope};
 
 use world::{V4, V6, World, at, talk, until};
 
@@ -226,4 +227,14 @@ fn an_ended_pod_waits_for_its_last_bytes_but_not_for_idle_connections() {
         drop(hop);
         until(|| agent.is_flushed());
     }
+}
+
+/// The address that the client of a redirected connection dialled.
+fn original_destination(accepted: &impl std::os::fd::AsFd) -> std::io::Result<SocketAddr> {
+    let socket = socket2::SockRef::from(accepted);
+    let is_v4 = socket.local_addr()?.is_ipv4();
+    let address = if is_v4 { socket.original_dst_v4()? } else { socket.original_dst_v6()? };
+    let address = address.as_socket().ok_or(std::io::ErrorKind::InvalidData)?;
+    // Without the flow label, which would make equal addresses differ.
+    Ok(SocketAddr::new(address.ip(), address.port()))
 }
