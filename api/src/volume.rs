@@ -173,6 +173,14 @@ pub fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> 
     })
 }
 
+/// Annotation of a provisioned volume whose directory has existed on its node.
+pub const CREATED: &str = "skiff.dev/created";
+
+/// Whether a missing directory means that the volume is lost, and not that it was never used.
+pub fn was_created(volume: &PersistentVolume) -> bool {
+    annotated(volume, CREATED).is_some()
+}
+
 /// Annotation of a provisioned volume whose capacity is a limit.
 pub const SIZE_ENFORCED: &str = "skiff.dev/size-enforced";
 
