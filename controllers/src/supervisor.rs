@@ -107,8 +107,9 @@ async fn run_once(
     // The child token stops every task when one fails; the caller's token stops them
     // too.
     let cancel = cancel.child_token();
-    let warning = RecorderOptions { warns: true, ..RecorderOptions::default() };
-    let (recorder, write_events) = Recorder::new(client.clone(), warning);
+    let recording =
+        RecorderOptions { warns: true, is_rate_limited: true, ..RecorderOptions::default() };
+    let (recorder, write_events) = Recorder::new(client.clone(), recording);
     let caches = Arc::new(Caches::new());
     let context = Context { client, caches, events: recorder, config: Arc::new(config) };
 

@@ -5,6 +5,9 @@
 //! crash loop is one Event. Events only inform people, so one that is lost because the queue
 //! is full or the server refuses it is only logged.
 //!
+//! The rate limit is client-go's, but applies to each reason of an object: a burst of
+//! `SuccessfulCreate` must not hide the `FailedCreate` that follows.
+//!
 //! Left out: client-go's retries, and its combination of events with different messages.
 
 use std::borrow::Cow;
@@ -26,9 +29,9 @@ use crate::{Api, chain, is_namespace_terminating};
 
 /// Time within which a repeat increments the count; a later one is a new Event.
 const SERIES: Duration = Duration::from_secs(600);
-/// Number of distinct events, and of distinct objects, that are remembered.
+/// Number of distinct events, and of token buckets, that are remembered.
 const REMEMBERED: usize = 4096;
-/// Number of events about one object in a burst, and the time until it may have one more.
+/// Number of events of one object and reason in a burst, and the time until one more may follow.
 const BURST: u64 = 25;
 const REFILL: Duration = Duration::from_secs(300);
 /// Greatest length of a note in bytes, which `events.k8s.io` enforces.
@@ -66,7 +69,7 @@ pub struct RecorderOptions {
     pub queue: usize,
     /// The node that reports the events.
     pub host: Option<String>,
-    /// Whether events are limited for each object, so that one cannot crowd out the others.
+    /// Whether events are limited for each object and reason, so that no loop floods the store.
     pub is_rate_limited: bool,
     /// Whether a failed write is logged as a warning.
     pub warns: bool,
@@ -141,7 +144,7 @@ struct Series {
     last: Instant,
 }
 
-/// Token bucket of one object.
+/// Token bucket of one object and reason.
 struct Budget {
     tokens: u64,
     refilled: Instant,
@@ -149,7 +152,7 @@ struct Budget {
 
 impl Writer {
     async fn take(&mut self, event: &Event, at: Timestamp) {
-        if self.options.is_rate_limited && !self.take_token(&event.regarding) {
+        if self.options.is_rate_limited && !self.take_token(event) {
             return;
         }
         let Err(error) = self.write(event, at).await else { return };
@@ -163,11 +166,12 @@ impl Writer {
         }
     }
 
-    fn take_token(&mut self, object: &ObjectReference) -> bool {
+    fn take_token(&mut self, event: &Event) -> bool {
         let now = Instant::now();
         make_room(&mut self.budgets, |budget| now - budget.refilled < REFILL);
-        let object = self.hasher.hash_one((&object.kind, &object.uid));
-        let budget = self.budgets.entry(object).or_insert(Budget { tokens: BURST, refilled: now });
+        let ObjectReference { kind, namespace, name, uid, .. } = &event.regarding;
+        let key = self.hasher.hash_one((kind, namespace, name, uid, &event.reason));
+        let budget = self.budgets.entry(key).or_insert(Budget { tokens: BURST, refilled: now });
         let refills = (now - budget.refilled).as_secs() / REFILL.as_secs();
         if refills > 0 {
             *budget = Budget { tokens: (budget.tokens + refills).min(BURST), refilled: now };

@@ -180,3 +180,17 @@ async fn a_watch_lists_again_only_if_its_revision_is_useless() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_flood_of_events_is_cut_and_hides_no_other_reason() {
+    let (client, log) = server(vec![(StatusCode::OK, vec![json!({})]); 101]);
+    let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
+    let (recorder, write) = Recorder::new(client, options);
+    for (number, reason) in std::iter::repeat_n("Created", 100).chain(["Failed"]).enumerate() {
+        recorder.record("test", &Default::default(), Severity::Normal, reason, number.to_string());
+    }
+    drop(recorder);
+    write.await;
+    let written = log.lock().unwrap();
+    assert_eq!((written.len(), &written[25].2["reason"]), (26, &json!("Failed")));
+}

@@ -68,7 +68,8 @@ pub(super) fn spawn(
         return Ok(());
     }
     let objects = api.unreviewed_client(UserInfo::loopback());
-    let (events, write_events) = Recorder::new(objects.clone(), RecorderOptions::default());
+    let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
+    let (events, write_events) = Recorder::new(objects.clone(), options);
     let (names, cancel) = (names(&dir)?, supervisor.cancel.clone());
     let sender = Sender { dir, objects, tunnels: token::client(api.kubeconfig())?, events };
     supervisor.spawn("restore of volumes", async move {

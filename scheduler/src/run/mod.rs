@@ -190,7 +190,11 @@ impl Drop for Scheduler {
 
 impl Scheduler {
     fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
-        let options = RecorderOptions { queue: UNWRITTEN_EVENTS, ..RecorderOptions::default() };
+        let options = RecorderOptions {
+            queue: UNWRITTEN_EVENTS,
+            is_rate_limited: true,
+            ..RecorderOptions::default()
+        };
         let (recorder, write_events) = Recorder::new(client.clone(), options);
         let write_events = subtask(Work::Scheduling, || "the Events".into(), write_events);
         Self {
