@@ -33,6 +33,7 @@ pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
 pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
+api-url
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 
@@ -121,6 +122,7 @@ mod tests {
 
     fn by_package(data_dir: &Path) {
         let script = POSTRM.replace("/run/systemd/system", "/nonexistent");
+        let script = script.replace("/etc/skiff", "/nonexistent");
         let script = script.replace("/var/lib/skiff", data_dir.to_str().unwrap());
         let ran = Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
         assert!(ran.status.success(), "{ran:?}");

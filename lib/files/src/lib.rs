@@ -32,8 +32,31 @@ pub enum Access {
 
 /// Replaces the content of `path`, or creates the file. Its directory must exist.
 pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+    replace_with(path, content, access, |_| Ok(()))
+}
+
+/// Replaces the content of an existing file, and keeps its owner and mode.
+pub fn rewrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    let old = fs::metadata(path)?;
+    replace_with(path, content, Access::Private, |file| {
+        std::os::unix::fs::fchown(file, Some(old.uid()), Some(old.gid()))?;
+        file.set_permissions(old.permissions())
+    })
+}
+
+fn replace_with(
+    path: &Path,
+    content: &[u8],
+    access: Access,
+    adjust: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<()> {
     let beside = beside(path);
-    let written = write(&beside, content, access).and_then(|()| rename(&beside, path));
+    let written = create(&beside, access).and_then(|mut file| {
+        file.write_all(content)?;
+        adjust(&file)?;
+        file.sync_all()?;
+        rename(&beside, path)
+    });
     if written.is_err() {
         // Return the first error; a remaining temporary file is harmless.
         let _ = fs::remove_file(&beside);
@@ -83,7 +106,7 @@ fn beside(path: &Path) -> PathBuf {
     name.into()
 }
 
-fn write(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+fn create(path: &Path, access: Access) -> io::Result<File> {
     let mode = match access {
         Access::Private => 0o600,
         Access::Public => 0o644,
@@ -93,9 +116,7 @@ fn write(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(content)?;
-    file.sync_all()
+    OpenOptions::new().write(true).create_new(true).mode(mode).open(path)
 }
 
 #[cfg(test)]
