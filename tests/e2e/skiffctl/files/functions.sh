@@ -27,6 +27,15 @@ note() {
         --- 'apiVersion: a.example/v1' 'kind: Note' 'metadata: {name: a}'
 }
 
+# warns TEXT ARGUMENT…: the client succeeds, with this text in a warning.
+warns() { text=$1 && shift && k "$@" 2>"$T/warnings" && grep "^Warning: .*$text" "$T/warnings"; }
+
+# edit_during ARGUMENTS: edits a list with a repeated key, while the client runs another command.
+edit_during() {
+    world front | sed 's/{name: A, value: old}/&, {name: A, value: twice}/' | k replace -f - &&
+        KUBE_EDITOR="$CLIENT $1 && sed -i s/twice/edited/" k edit deploy front
+}
+
 # allow VERBS: gives the user tester these rights on ConfigMaps, until `end CODE`.
 allow() {
     k create role tester --verb="$1" --resource=configmaps &&
