@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub const TRANSFER: &str = "skiff.dev/transfer";
 /// Annotation of a volume: nodes that may have a copy from a move, separated by commas.
 pub const COPIES: &str = "skiff.dev/copies";
+/// Annotation of a volume that waits for a restore: the node that the user has chosen for it.
+pub const RESTORE_ON: &str = "skiff.dev/restore-on";
 /// Length of the [`Report`] that follows an archive from an agent, padded with spaces.
 pub const TRAILER_BYTES: usize = 4096;
 

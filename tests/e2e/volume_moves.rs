@@ -201,6 +201,66 @@ fn pods_wait_for_a_move_and_follow_it() {
 }
 
 #[test]
+fn a_lost_volume_is_not_an_empty_one() {
+    let lab = LAB.get();
+    let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
+    for (claim, class) in [("gone-local", "local"), ("gone-shared", "shared")] {
+        let volume = Volume::new(&lab, claim, class);
+        let lose = || {
+            let describe = ["describe", "pv", &volume.name];
+            lab.wait("the record", LIMIT, &describe, |said| said.contains("skiff.dev/created"));
+            shell(&lab.path(), &format!("rm -r node-1/volumes/{}", volume.name));
+        };
+        lose();
+        shell(volume.scratch.path(), "tar -cf none.tar -T /dev/null; tar -C in -cf one.tar file");
+        for (action, rest) in [("export", "out"), ("move", "--to node-2"), ("import", "none.tar")] {
+            let refused = volume.ctl(action, rest).refused();
+            assert!(refused.contains("files are missing"), "{action}: {refused}");
+        }
+        assert!(ctl("volume ls").ok().contains("Missing"));
+        volume.add_pod(Some("node-1"));
+        volume.wait_for_pod("describe", "files are missing");
+        volume.ctl("import", "in.tgz").ok();
+        volume.wait_for_pod("logs", "kept");
+        ctl(&format!("delete pod {claim}")).ok();
+
+        step("an archive without ./ leaves the directory's owner and mode");
+        shell(&volume.dir("node-1"), "chown 7 .; chmod 700 .");
+        volume.ctl("import", "one.tar --overwrite").ok();
+        assert_eq!(shell(&volume.dir("node-1"), "stat -c %u:%a ."), "7:700");
+
+        step("start empty, and delete a lost volume");
+        lose();
+        ctl(&format!("annotate pv {} skiff.dev/created-", volume.name)).ok();
+        volume.add_pod(Some("node-1"));
+        volume.wait_for_pod("logs", "No such file");
+        lose();
+        ctl(&format!("delete pod/{claim} pvc/{claim}")).ok();
+        lab.wait("the deletion", LIMIT, &["get", "pv"], |said| !said.contains(&volume.name));
+    }
+}
+
+#[test]
+fn saved_objects_find_their_files_again() {
+    let lab = LAB.get();
+    let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
+    let volume = Volume::new(&lab, "saved", "local");
+    let (name, file) = (&volume.name, volume.scratch.path().join("saved.json"));
+    std::fs::write(&file, ctl(&format!("get pv/{name} pvc/saved -o json")).ok()).unwrap();
+    shell(&lab.path(), &format!("mv node-1/volumes/{name} ."));
+    ctl(&format!("delete pvc/saved pv/{name} --ignore-not-found")).ok();
+    shell(&lab.path(), &format!("mv {name} node-1/volumes"));
+    assert!(ctl("volume ls -A").stderr.contains(&format!("{name}, which no volume uses")));
+
+    lab.kubectl(&["create", "-f", file.to_str().unwrap()]).ok();
+    let patch = r#"{"spec":{"claimRef":{"uid":null}}}"#;
+    lab.wait("the advice", LIMIT, &["describe", "pvc", "saved"], |said| said.contains(patch));
+    run(skiffctl(&lab.kubeconfig(), &["patch", "pv", name, "-p", patch]), None).ok();
+    lab.wait("the binding", LIMIT, &["get", "pvc", "saved"], |said| said.contains("Bound"));
+    volume.assert_only_on("node-1");
+}
+
+#[test]
 fn archives_and_backups_bring_data_back() {
     let lab = LAB.get();
     let (lost, kept) = (Volume::new(&lab, "lost", "local"), Volume::new(&lab, "kept", "shared"));

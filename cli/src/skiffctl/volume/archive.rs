@@ -17,8 +17,9 @@ use skiff_api::volume_transfer::Transfer;
 use skiff_client::Api;
 use tokio::io::AsyncRead;
 
-use super::mark::{attempt, check_unused, until_ctrl_c, with_mark};
+use super::mark::{attempt, check_unused, is_running, pods_of, until_ctrl_c, with_mark};
 use super::moving::{choose, node_named};
+use super::on_disk::is_missing;
 use super::progress::{Progress, size};
 use super::{bound_volume, claim_name, find, volume_name};
 use crate::skiffctl::connect::{Session, warn};
@@ -128,6 +129,13 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
     let agent = Agent::new(client, home, &volume)?;
     let transfer = Transfer::Import { attempt: attempt() };
     let work = async {
+        // Pods that wait for a lost volume may stay, and start when it is back.
+        if let Err(in_use) = check_unused(client, &volume).await
+            && (pods_of(client, &volume).await?.iter().any(is_running)
+                || !is_missing(client, &volume, &nodes).await)
+        {
+            return Err(in_use);
+        }
         let progress = Progress::new(total);
         let sent =
             agent.import(&transfer, args.overwrite, archive, &|bytes| progress.show(bytes)).await?;

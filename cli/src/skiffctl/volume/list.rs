@@ -8,6 +8,7 @@ use skiff_api::volume::{home, is_home};
 use skiff_api::volume_transfer::{Transfer, copies};
 
 use super::moving::node_named;
+use super::on_disk::{is_missing, warn_of_orphans};
 use super::progress::size;
 use crate::skiffctl::connect::{Session, warn};
 use crate::skiffctl::output::columns;
@@ -28,8 +29,12 @@ pub(super) async fn run(session: &Session, args: ListArgs) -> anyhow::Result<()>
     let (mut found, nodes) = (volumes::list(client).await?, volumes::nodes(client).await?);
     if let Some(name) = &args.node {
         let node = node_named(&nodes, name)?;
+        warn_of_orphans(client, node, &found).await;
         found.retain(|volume| is_home(volume, node));
-    } else if !args.all_namespaces {
+    } else if args.all_namespaces {
+        let look = |node| warn_of_orphans(client, node, &found);
+        futures::stream::iter(&nodes).for_each_concurrent(8, look).await;
+    } else {
         found.retain(|volume| claim(volume).is_some_and(|claim| claim.0 == session.namespace));
     }
     let rows = futures::stream::iter(&found).map(|volume| row(client, volume, &nodes));
@@ -43,7 +48,9 @@ pub(super) async fn run(session: &Session, args: ListArgs) -> anyhow::Result<()>
 
 async fn row(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Vec<String> {
     let used = async { Agent::new(client, home_among(volume, nodes)?, volume)?.usage().await };
-    let used = used.await.map(size).unwrap_or_else(|error| {
+    let used = used.await;
+    let is_lost = used.is_err() && is_missing(client, volume, nodes).await;
+    let used = used.map(size).unwrap_or_else(|error| {
         warn(&format!("{} is not measured: {error:#}", shown(volume)));
         "<unknown>".to_owned()
     });
@@ -58,12 +65,13 @@ async fn row(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Vec<
         spec.capacity.and_then(|mut all| all.remove("storage")).unwrap_or_default().0,
         used,
         volume.name_any(),
-        status(volume),
+        status(volume, is_lost),
     ]
 }
 
-fn status(volume: &PersistentVolume) -> String {
+fn status(volume: &PersistentVolume, is_lost: bool) -> String {
     let phase = volume.status.clone().and_then(|status| status.phase).unwrap_or_default();
+    let phase = if is_lost { "Missing".to_owned() } else { phase };
     match Transfer::of(volume) {
         Some(Transfer::Move { to, .. }) => format!("Moving to {to}"),
         Some(Transfer::Clone { .. }) => "Cloning".to_owned(),

@@ -36,8 +36,9 @@ pub(super) fn attempt() -> String {
     format!("{:x}-{:x}", jiff::Timestamp::now().as_nanosecond(), std::process::id())
 }
 
-/// Marks the volume and runs `work`, whose last step removes the mark. Takes over from an earlier
-/// move or import. After a failure or Ctrl-C the volume is as before.
+/// Marks the volume and runs `work`, whose first step looks for pods and whose last step removes
+/// the mark. Takes over from an earlier move or import. After a failure or Ctrl-C the volume is
+/// as before.
 pub(super) async fn with_mark<T>(
     client: &Client,
     volume: &PersistentVolume,
@@ -47,7 +48,6 @@ pub(super) async fn with_mark<T>(
     let name = volume.name_any();
     let marked = async {
         update(client, &name, |now| mark(now, volume, transfer)).await?;
-        check_unused(client, volume).await?;
         work.await
     };
     let result = until_ctrl_c(Box::pin(marked)).await;
@@ -99,6 +99,13 @@ pub(super) async fn pods_of(
             && volumes.any(|one| claim_name(&pod.name_any(), one).as_deref() == Some(name))
     });
     Ok(pods)
+}
+
+/// Whether a container of the pod runs.
+pub(super) fn is_running(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let all = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    all.filter_map(|one| one.state.as_ref()).any(|state| state.running.is_some())
 }
 
 /// Refuses a volume whose pod has a node.

@@ -7,6 +7,7 @@ mod archive;
 mod list;
 mod mark;
 mod moving;
+mod on_disk;
 mod progress;
 
 use anyhow::{Context, ensure};

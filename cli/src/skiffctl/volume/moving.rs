@@ -14,12 +14,13 @@ use skiff_api::node::{is_hollow, is_ready, taints};
 use skiff_api::placement::NodeView;
 use skiff_api::pod::spec;
 use skiff_api::quantity::Quantity;
-use skiff_api::volume::{LOCAL_VOLUMES_DIR, is_home, is_shared};
-use skiff_api::volume_transfer::{TRANSFER, Transfer, copies};
+use skiff_api::volume::{CREATED, LOCAL_VOLUMES_DIR, is_home, is_shared};
+use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer, copies};
 
 use super::mark::{
     Interrupted, attempt, check_unused, note_copy, pods_of, until_ctrl_c, with_mark,
 };
+use super::on_disk::{is_missing, warn_of_orphans};
 use super::progress::{Progress, size};
 use crate::skiffctl::connect::{Session, warn};
 use crate::skiffctl::errors::Failures;
@@ -53,7 +54,9 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
     }
     if let Some(from) = &args.from {
         let node = node_named(&nodes, from)?;
-        for volume in volumes::list(client).await? {
+        let all = volumes::list(client).await?;
+        warn_of_orphans(client, node, &all).await;
+        for volume in all {
             if is_home(&volume, node) {
                 moving.push(volume);
             } else if copies(&volume).contains(&from.as_str())
@@ -103,6 +106,11 @@ async fn move_one(
 ) -> anyhow::Result<()> {
     let (name, to) = (volume.name_any(), target.name_any());
     let unfinished = Transfer::of(volume);
+    if unfinished == Some(Transfer::Restore) {
+        redirect_restore(client, &name, target).await?;
+        println!("{} will be restored on node/{to}", shown(volume));
+        return Ok(());
+    }
     if is_home(volume, target) {
         if let Some(away @ Transfer::Move { .. }) = &unfinished {
             update(client, &name, |now| unmark(now, away)).await?;
@@ -110,26 +118,19 @@ async fn move_one(
         println!("{} is on node/{to}", shown(volume));
         return Ok(());
     }
-    if unfinished == Some(Transfer::Restore) {
-        let redirect = |now: &mut PersistentVolume| {
-            ensure!(Transfer::of(now) == unfinished, "it was restored meanwhile; try again");
-            relocate(now, target)
-        };
-        update(client, &name, redirect).await?;
-        println!("{} will be restored on node/{to}", shown(volume));
-        return Ok(());
-    }
     let home = home_among(volume, nodes)?;
     let (old, new) = (Agent::new(client, home, volume)?, Agent::new(client, target, volume)?);
     let look =
-        futures::future::try_join3(old.usage(), new.has_files(), check_unused(client, volume));
-    let (total, is_there, ()) = until_ctrl_c(Box::pin(look)).await?;
+        futures::future::try_join3(old.has_files(), new.has_files(), check_unused(client, volume));
+    let (has_files, is_there, ()) = until_ctrl_c(Box::pin(look)).await?;
     ensure!(
         !is_there || copies(volume).contains(&to.as_str()),
         "node {to} has other data in volumes/{name} of its data directory; move that away \
          first, or make it the volume with --adopt"
     );
-    ensure!(total > 0 || !is_there, only_copy(&name, &to));
+    ensure!(has_files || !is_there, only_copy(&name, &to));
+    // Fails for a lost volume.
+    let total = until_ctrl_c(Box::pin(old.usage())).await?;
     let pods = pods_of(client, volume).await?;
     if !is_shared(volume) && choose(std::slice::from_ref(target), None, &pods).is_none() {
         warn(&format!("pods may wait: node {to} is cordoned, tainted or not among their nodes"));
@@ -148,6 +149,7 @@ async fn move_one(
         relocate(now, target)
     };
     let work = async {
+        check_unused(client, volume).await?;
         let progress = Progress::new(total);
         new.fetch(&transfer, &|bytes| progress.show(bytes)).await?;
         // A pod that the old node got meanwhile has not started, and never would after the switch.
@@ -161,6 +163,22 @@ async fn move_one(
     Ok(())
 }
 
+/// Sends a waiting restore to `target`. If that has files of the volume, it keeps them.
+async fn redirect_restore(
+    client: &Client,
+    name: &str,
+    target: &Node,
+) -> anyhow::Result<PersistentVolume> {
+    let redirect = |now: &mut PersistentVolume| {
+        let waits = Transfer::of(now) == Some(Transfer::Restore);
+        ensure!(waits, "it was restored meanwhile; try again");
+        now.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
+        note_copy(now, &target.name_any(), false);
+        relocate(now, target)
+    };
+    update(client, name, redirect).await
+}
+
 /// Switches the object to a node that has the files, as after the restore of an older backup.
 async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> anyhow::Result<()> {
     let (name, to) = (volume.name_any(), target.name_any());
@@ -171,12 +189,18 @@ async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> any
         note_copy(now, &to, false);
         relocate(now, target)
     };
+    let is_restore = Transfer::of(volume) == Some(Transfer::Restore);
     let work = async {
+        check_unused(client, volume).await?;
         let is_there = Agent::new(client, target, volume)?.has_files().await?;
         ensure!(is_there, "node {to} has no files of it");
-        update(client, &name, switch).await
+        match is_restore {
+            true => redirect_restore(client, &name, target).await,
+            false => update(client, &name, switch).await,
+        }
     };
-    let adopted = with_mark(client, volume, &transfer, work).await;
+    let adopted =
+        if is_restore { work.await } else { with_mark(client, volume, &transfer, work).await };
     adopted.with_context(|| format!("cannot move {}", shown(volume)))?;
     println!("{} uses the files on node/{to}", shown(volume));
     Ok(())
@@ -196,11 +220,22 @@ pub(super) async fn cancel(client: &Client, volume: &PersistentVolume) -> anyhow
         let is_clone = matches!(Transfer::of(now), Some(Transfer::Clone { .. }));
         ensure!(!is_clone, "{} is being cloned; to stop that, delete the claim", shown(now));
         now.annotations_mut().remove(TRANSFER);
+        now.annotations_mut().remove(RESTORE_ON);
         Ok(())
     };
     update(client, &volume.name_any(), release).await?;
-    println!("{} is open to pods", shown(volume));
-    remove_copies(client, volume, &volumes::nodes(client).await?).await
+    let nodes = volumes::nodes(client).await?;
+    if is_missing(client, volume, &nodes).await {
+        warn(&format!(
+            "the files of {} are missing, so its pods wait; import them, or start empty with \
+             `skiffctl annotate pv {} {CREATED}-`",
+            shown(volume),
+            volume.name_any()
+        ));
+    } else {
+        println!("{} is open to pods", shown(volume));
+    }
+    remove_copies(client, volume, &nodes).await
 }
 
 /// Deletes the copies that no move needs, and forgets those of nodes that have left the cluster.
