@@ -6,11 +6,14 @@ export CARGO ?= $(if $(shell command -v $(if $(SUDO_USER),rustup,cargo)),cargo,s
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
-# Without a network rustup cannot fetch the pinned compiler, though `stable` may be that version.
-PINNED := $(shell sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
-is_pinned = $(filter $(PINNED),$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc +$(1) --version 2>/dev/null))
-ifneq ($(if $(call is_pinned,$(PINNED)),,$(call is_pinned,stable)),)
-export RUSTUP_TOOLCHAIN ?= stable
+# Builds use your Rust if it is new enough. Checks use the oldest supported one, because each
+# release of Clippy has new warnings. rustup fetches that one if it is not the default.
+OLDEST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
+INSTALLED := $(word 2,$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc --version 2>/dev/null))
+IS_CHECK := $(filter test test-deps lint% unit etcd e2e doc,$(MAKECMDGOALS))
+WANTED := $(if $(IS_CHECK),$(OLDEST),$(lastword $(shell printf '%s\n' $(OLDEST) $(INSTALLED) | sort -V)))
+ifneq ($(WANTED),$(INSTALLED))
+export RUSTUP_TOOLCHAIN ?= $(WANTED)
 endif
 
 RELEASED ?= 6608394

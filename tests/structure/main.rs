@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod compiler;
 mod layers;
 mod manual;
 mod one_of_each;
