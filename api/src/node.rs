@@ -27,6 +27,12 @@ pub fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
 }
 
+/// Whether the node is cordoned and has a `NoExecute` taint, as after a theft. It can undo neither.
+pub fn is_quarantined(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+        && taints(node).iter().any(|taint| taint.effect == "NoExecute")
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -2,7 +2,7 @@
 //!
 //! | request to an agent | body | answer |
 //! |---|---|---|
-//! | `PUT /sharedVolumes` | [`Assignment`] | [`Report`] |
+//! | `PUT /sharedVolumes?sender=ID` | [`Assignment`] | [`Report`] |
 //! | `PUT /nasDirectories` | [`NasDirectory`] | |
 
 use std::collections::BTreeMap;
@@ -15,6 +15,11 @@ use serde::{Deserialize, Serialize};
 pub const NFS_PORT: u16 = 2049;
 /// The file of a node's exports. It exists only while there are some.
 pub const EXPORTS_FILE: &str = "/etc/exports.d/skiff.exports";
+/// Annotation of a Node: the random id of the controller that may send it assignments. A master
+/// that was restored elsewhere has the cluster's keys, but writes its id to another store.
+pub const SENDER: &str = "skiff.dev/assignments-from";
+/// Annotation of a Node whose directory of volumes is behind a link: the path in its exports.
+pub const EXPORTED_DIR: &str = "skiff.dev/exported-volumes";
 
 /// A node's whole part in shared volumes. It replaces the previous one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@ use crate::kinds::core::{node, persistent_volume_claim, pod, service};
 use crate::kinds::{apps, certificates, resource};
 use crate::meta::rfc3339;
 use crate::untyped::Place as _;
+use crate::validation::ratchet;
 
 /// Sets the fields of a new object that [`prepare_update`] maintains.
 pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
@@ -71,6 +72,14 @@ impl Resource {
             ("batch", "jobs") => check::<Job>(object),
             _ => self.behaviour.validate_create(object),
         }
+    }
+
+    /// The errors of a new object that it lacked as it was `sent`, before mutating admission.
+    pub fn validate_mutations(&self, object: &Value, mut sent: Value) -> Vec<FieldError> {
+        ratchet::new_errors(self.behaviour.validate_create(object), || {
+            self.behaviour.prepare_create(&mut sent);
+            self.behaviour.validate_create(&sent)
+        })
     }
 
     /// Sets the time of a PersistentVolume's last change of phase, unless the client has.
