@@ -25,3 +25,11 @@ fn no_file_is_a_link_or_has_a_name_that_a_laptop_cannot_store() {
     }
     assert!(seen.contains(&crate::repository().join("vagrant/provision")));
 }
+
+/// Users copy either file alone to their machines, and a checkout has no links.
+#[test]
+fn both_provision_scripts_are_equal() {
+    let read = |path| fs::read(crate::repository().join(path)).unwrap();
+    let is_equal = read("packaging/provision") == read("vagrant/provision");
+    assert!(is_equal, "run `cp packaging/provision vagrant/`");
+}
