@@ -51,8 +51,10 @@ box: packages ## Build the Vagrant boxes for libvirt and VirtualBox from Debian 
 	@[ -e vagrant/manifests ] || cp -r examples/guestbook vagrant/manifests
 
 vagrant-test: IMAGES = 1
-vagrant-test: $(if $(wildcard vagrant/skiff-libvirt.box),packages,box) ## `vagrant up` from a Windows-style checkout; needs vagrant-libvirt
-	@vagrant/test
+vagrant-test: packages ## `vagrant up` from a Windows-style checkout; needs vagrant-libvirt: make vagrant-test [MASTERS=3] [BOX=FILE]
+	@scripts/install-deps --box
+	@ruby vagrant/tests/vagrantfile_test.rb
+	@vagrant/test $(BOX)
 
 demo: deps ## Build everything and walk through the guestbook on a new cluster
 	@scripts/demo
