@@ -16,7 +16,7 @@ ifneq ($(WANTED),$(INSTALLED))
 export RUSTUP_TOOLCHAIN ?= $(WANTED)
 endif
 
-RELEASED ?= 6608394
+RELEASED ?= d33472f8
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard learning csi volume_move
 
 .PHONY: help build install packages install-test vm-test arm64-test box vagrant-test demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images example-images clean sim faults gateway-conformance upgrade compare beside-upstream
