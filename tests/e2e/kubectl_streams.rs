@@ -163,6 +163,40 @@ fn port_forward_to_pods_and_services() {
 }
 
 #[test]
+fn port_forward_outlasts_a_reset_connection() {
+    let server = "import socket, struct\n\
+        s = socket.create_server(('', 80)); print('listening', flush=True)\n\
+        while c := s.accept()[0]:\n \
+            if c.recv(1) == b'r': c.setsockopt(1, socket.SO_LINGER, struct.pack('ii', 1, 0))\n \
+            else: c.send(b'fine')\n \
+            c.close()";
+    each_client(|side| {
+        let container = json!({"name": "c", "image": "skiff-example/python:latest",
+            "imagePullPolicy": "Never", "command": ["python3", "-c", server]});
+        side.lab
+            .apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "resets"},
+            "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}})]);
+        eventually("it listens", LIMIT, || {
+            let log = side.kubectl("logs resets").stdout;
+            if log.contains("listening") { Ok(()) } else { Err(log) }
+        });
+        side.kubectl("wait --for=condition=Ready pod/resets").ok();
+        let words = ["port-forward", "pod/resets", ":80"];
+        let mut command = side.client.command(&side.lab.kubeconfig(), &words);
+        let mut forward = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let said = Lines::of(forward.0.stdout.take().unwrap());
+        let line = said.until("-> 80");
+        for (request, expected) in [(b"r", ""), (b"g", "fine"), (b"r", ""), (b"g", "fine")] {
+            let mut socket = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
+            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.write_all(request).unwrap();
+            assert_eq!(std::io::read_to_string(socket).unwrap(), expected);
+        }
+        side.kubectl("delete pod resets").ok();
+    });
+}
+
+#[test]
 fn exec_attach_and_logs() {
     each_client(talk);
 }

@@ -165,15 +165,20 @@ fn join(
 async fn connect(pair: Pair, node: Arc<dyn Backend>, target: Arc<Target>) {
     let Pair { port, data, error } = pair;
     let to_client = data.outgoing.clone();
-    let failed = match node.dial(&target.namespace, &target.pod, port).await {
-        Ok(socket) => copy(socket, data).await.err().map(|error| error.to_string()),
-        Err(failed) => Some(failed.to_string()),
-    };
     let told = async {
-        if let Some(failed) = failed {
-            // Otherwise the client would wait for data.
-            to_client.reset().await?;
-            error.outgoing.send(target.failure(port, &failed).into()).await?;
+        match node.dial(&target.namespace, &target.pod, port).await {
+            // kubectl ends all its connections at an error message, so a broken one is only reset.
+            Ok(socket) => {
+                if let Err(error) = copy(socket, data).await {
+                    tracing::debug!(%error, port, "a forwarded connection broke");
+                    to_client.reset().await?;
+                }
+            }
+            Err(failed) => {
+                // Otherwise the client would wait for data.
+                to_client.reset().await?;
+                error.outgoing.send(target.failure(port, &failed).into()).await?;
+            }
         }
         error.outgoing.finish().await
     };
