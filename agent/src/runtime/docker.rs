@@ -134,14 +134,17 @@ impl Docker {
         read.ok().flatten().ok_or_else(none)
     }
 
+    /// Lists the containers with these labels, without users' copies of them.
     async fn summaries(&self, labels: &BTreeMap<String, String>) -> Result<Vec<ContainerSummary>> {
         let client = self.client().await?;
         let options = query::ListContainersOptions {
             all: true,
-            filters: Some(label_filter(labels)),
+            filters: (!labels.is_empty()).then(|| label_filter(labels)),
             ..query::ListContainersOptionsBuilder::new().build()
         };
-        client.list_containers(Some(options)).await.map_err(from_docker)
+        let mut found = client.list_containers(Some(options)).await.map_err(from_docker)?;
+        found.retain(|one| !convert::is_copy(one));
+        Ok(found)
     }
 
     /// Inspects a container of a list. Docker locks a container during its start, which hangs
@@ -162,8 +165,7 @@ impl Docker {
 
     /// The containers of all installations that mount files of their pod, newest first.
     pub(crate) async fn pod_files(&self) -> Result<Vec<PodFiles>> {
-        let all = query::ListContainersOptionsBuilder::new().all(true).build();
-        let found = self.client().await?.list_containers(Some(all)).await.map_err(from_docker)?;
+        let found = self.summaries(&BTreeMap::new()).await?;
         let read = |summary: bollard::models::ContainerSummary| {
             let mut labels = summary.labels?;
             let instance = labels.remove(super::labels::INSTANCE)?;

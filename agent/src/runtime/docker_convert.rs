@@ -4,14 +4,14 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum, DeviceInfo,
-    EventMessage, HostConfig, HostConfigCgroupnsModeEnum, HostConfigLogConfig, ImageInspect,
-    ImageSummary, MountBindOptions, MountBindOptionsPropagationEnum, MountType, SystemInfo,
-    SystemInfoCgroupDriverEnum,
+    ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary,
+    DeviceInfo, EventMessage, HostConfig, HostConfigCgroupnsModeEnum, HostConfigLogConfig,
+    ImageInspect, ImageSummary, MountBindOptions, MountBindOptionsPropagationEnum, MountType,
+    SystemInfo, SystemInfoCgroupDriverEnum,
 };
 use jiff::Timestamp;
 
-use super::labels::ANNOTATION;
+use super::labels::{self, ANNOTATION, CREATED_FROM, POD_UID, STOP_TIMEOUT};
 use super::{
     CgroupDriver, Container, ContainerSpec, DeviceRequest, Event, EventKind, Image, Limits, Mount,
     Propagation, State, User,
@@ -25,6 +25,10 @@ const LOG_MAX_SIZE: &str = "10m";
 const LOG_MAX_FILES: &str = "5";
 
 pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
+    let mut labels = HashMap::from_iter(spec.labels.clone());
+    labels.insert(CREATED_FROM.into(), spec.image.clone());
+    // A container without a pod must not inherit one from its image.
+    labels.entry(POD_UID.into()).or_default();
     ContainerCreateBody {
         hostname: spec.hostname.clone(),
         domainname: spec.domainname.clone(),
@@ -40,7 +44,8 @@ pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
         entrypoint: not_empty(&spec.entrypoint),
         image: Some(spec.image.clone()),
         working_dir: spec.working_dir.clone(),
-        labels: Some(spec.labels.clone().into_iter().collect()),
+        labels: Some(labels),
+        stop_timeout: spec.labels.get(STOP_TIMEOUT).and_then(|seconds| seconds.parse().ok()),
         stop_signal: spec.stop_signal.clone(),
         // Disabled: the image's own health check would run in addition to the pod's
         // probes.
@@ -296,7 +301,15 @@ pub(super) fn loaded_image(said: &str) -> Option<String> {
     Some(name.to_owned())
 }
 
-/// Converts a subscribed event; `None` for others.
+/// Whether a container of a list is a user's copy.
+pub(super) fn is_copy(found: &ContainerSummary) -> bool {
+    let Some(all) = &found.labels else { return false };
+    let image = found.image.as_deref().unwrap_or_default();
+    let mut names = found.names.iter().flatten().map(String::as_str).chain([""]);
+    names.all(|name| labels::is_copy(name, image, all))
+}
+
+/// Converts a subscribed event; `None` for others, and for those of a user's copy.
 pub(super) fn event(message: EventMessage) -> Option<Event> {
     let kind = match message.action.as_deref()? {
         "start" => EventKind::Started,
@@ -305,8 +318,12 @@ pub(super) fn event(message: EventMessage) -> Option<Event> {
         _ => return None,
     };
     let actor = message.actor?;
-    let labels = actor.attributes.unwrap_or_default().into_iter().collect();
-    Some(Event { id: actor.id?, labels, kind })
+    let all = actor.attributes.unwrap_or_default();
+    let [name, image] = ["name", "image"].map(|key| all.get(key).map_or("", String::as_str));
+    if labels::is_copy(name, image, &all) {
+        return None;
+    }
+    Some(Event { id: actor.id?, labels: all.into_iter().collect(), kind })
 }
 
 fn not_empty(list: &[String]) -> Option<Vec<String>> {

@@ -1,6 +1,6 @@
 //! Container labels that identify the pod and its state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// The installation on this machine; see [`crate::instance`].
 pub const INSTANCE: &str = "skiff.instance";
@@ -32,6 +32,12 @@ pub(crate) const ANNOTATION: &str = "skiff.annotation.";
 /// The image reference in the container's status. The image may be retagged later.
 pub const IMAGE: &str = "skiff.image";
 
+/// The image that the container was created from; see [`is_copy`].
+pub(super) const CREATED_FROM: &str = "skiff.created-from";
+
+/// Seconds that the container gets to stop when the runtime shuts down.
+pub(crate) const STOP_TIMEOUT: &str = "skiff.stop-timeout";
+
 /// The handler of the pod's RuntimeClass, on its sandbox.
 pub const HANDLER: &str = "skiff.handler";
 
@@ -42,6 +48,19 @@ pub const SANDBOX: &str = "/sandbox";
 /// Whether the runtime of a [`HANDLER`] keeps sockets and packets from the node's kernel.
 pub(crate) fn has_own_network_stack(handler: &str) -> bool {
     ["runsc", "gvisor", "kata"].iter().any(|name| handler.contains(name))
+}
+
+/// Whether a container has only inherited its labels, through an image from `docker commit`.
+///
+/// A copy has neither the name nor the image that the labels describe. An original may lack one:
+/// users rename containers, and released agents wrote no [`CREATED_FROM`].
+pub(super) fn is_copy(name: &str, image: &str, labels: &HashMap<String, String>) -> bool {
+    let label = |key: &str| labels.get(key).filter(|value| !value.is_empty());
+    let Some(instance) = label(INSTANCE) else { return false };
+    let end = label(POD_UID).zip(label(ATTEMPT)).map(|(uid, attempt)| format!("_{uid}_{attempt}"));
+    let has_name = name.trim_start_matches('/').starts_with(&format!("skiff_{instance}_"))
+        && name.ends_with(&end.unwrap_or_default());
+    !has_name && label(CREATED_FROM).is_none_or(|original| original != image)
 }
 
 /// Labels of all containers of one agent.
@@ -62,4 +81,26 @@ pub fn of_container(
     labels.insert(POD_NAME.into(), pod.into());
     labels.insert(CONTAINER.into(), container.into());
     labels
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_has_another_name_and_another_image() {
+        for (case, name, created_from, expected) in [
+            ("original", "/skiff_i_c_p_ns_u_0", "image", false),
+            ("renamed", "/web", "image", false),
+            ("of a released agent", "skiff_i_c_p_ns_u_0", "", false),
+            ("copy", "/web", "other", true),
+            ("copy of a released agent's", "/web", "", true),
+            ("copy named after the original", "/skiff_i_c_p_ns_u_0-copy", "other", true),
+        ] {
+            let labels =
+                [(INSTANCE, "i"), (POD_UID, "u"), (ATTEMPT, "0"), (CREATED_FROM, created_from)];
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+            assert_eq!(is_copy(name, "image", &labels), expected, "{case}");
+        }
+    }
 }

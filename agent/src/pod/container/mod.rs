@@ -11,6 +11,7 @@ use skiff_api::pod::{spec, uid};
 use super::admit::sysctl_name;
 use super::image_users::ImageUsers;
 use super::model::spec_hash;
+use super::plan::restart_grace;
 use super::resources;
 use crate::devices::{Granted, VISIBLE};
 use crate::env::expand;
@@ -194,6 +195,9 @@ pub fn container(
     let mut all = labels_of(owner, &container.name, inputs.attempt, inputs.sandbox);
     all.insert(labels::CRASHES.into(), inputs.crashes.to_string());
     all.insert(labels::SPEC_HASH.into(), spec_hash(container));
+    // Docker computes with nanoseconds, which a longer time could overflow.
+    let grace_seconds = restart_grace(owner.pod).as_secs().clamp(2, i32::MAX as u64);
+    all.insert(labels::STOP_TIMEOUT.into(), grace_seconds.to_string());
     let joined = format!("container:{}", inputs.sandbox_id);
     let mut env = inputs.env.clone();
     let privileged = context.privileged == Some(true);
@@ -236,7 +240,7 @@ pub fn container(
         privileged,
         cap_add,
         cap_drop,
-        security_opt: security_options(owner.pod, &context, inputs.seccomp.as_deref()),
+        security_opt: security_options(owner.pod, &context, inputs.seccomp.as_deref())?,
         sysctls: BTreeMap::new(),
         read_only_rootfs: context.read_only_root_filesystem == Some(true),
         tty: container.tty == Some(true),
@@ -370,7 +374,11 @@ pub fn seccomp_profile<'a>(
 }
 
 /// Docker's security options. `seccomp` is the text of a `Localhost` profile.
-fn security_options(pod: &Pod, context: &SecurityContext, seccomp: Option<&str>) -> Vec<String> {
+fn security_options(
+    pod: &Pod,
+    context: &SecurityContext,
+    seccomp: Option<&str>,
+) -> Result<Vec<String>, ConfigError> {
     let mut options = Vec::new();
     if context.allow_privilege_escalation == Some(false) {
         options.push("no-new-privileges:true".to_owned());
@@ -387,6 +395,12 @@ fn security_options(pod: &Pod, context: &SecurityContext, seccomp: Option<&str>)
         .or(of_pod.and_then(|context| context.app_armor_profile.as_ref()));
     match app_armor.map(|profile| (profile.type_.as_str(), profile.localhost_profile.as_deref())) {
         Some(("Unconfined", _)) => options.push("apparmor=unconfined".to_owned()),
+        Some(("Localhost", Some(profile))) if !is_app_armor_profile(profile) => {
+            return Err(ConfigError(format!(
+                "AppArmor profile {profile:?} is no profile of the node; name a loaded one, or use \
+                 the type Unconfined"
+            )));
+        }
         Some(("Localhost", Some(profile))) => options.push(format!("apparmor={profile}")),
         _ => {}
     }
@@ -406,7 +420,18 @@ fn security_options(pod: &Pod, context: &SecurityContext, seccomp: Option<&str>)
             Some(format!("label={key}:{value}"))
         }));
     }
-    options
+    Ok(options)
+}
+
+/// Whether a name can only mean a loaded profile. Docker and the kernel reserve `unconfined`, and
+/// the kernel also reaches it through a namespace (`:NAME:`), a stack (`&`) or a C string's end.
+fn is_app_armor_profile(name: &str) -> bool {
+    let is_plain = |part: &str| {
+        part != "unconfined"
+            && !part.starts_with([':', '&', '='])
+            && !part.contains(char::is_control)
+    };
+    name.split("//&").map(str::trim).all(is_plain)
 }
 
 /// Mounts of volumes, the pod's own files, and the file for the termination message.

@@ -184,6 +184,16 @@ fn security_profiles_become_docker_options() {
 }
 
 #[test]
+fn a_localhost_profile_cannot_switch_app_armor_off() {
+    for name in ["unconfined", "&unconfined", ":root:", "unconfined\0a", "unconfined//&unconfined"]
+    {
+        let context = json!({"appArmorProfile": {"type": "Localhost", "localhostProfile": name}});
+        let spec = json!({"securityContext": context, "containers": [{"name": "c"}]});
+        assert!(build(spec, &image("")).unwrap_err().0.contains("AppArmor"), "{name}");
+    }
+}
+
+#[test]
 fn volume_mounts_take_precedence_over_the_pods_files() {
     let built = build(json!({"containers": [{"name": "c"}]}), &image("")).unwrap();
     let targets: Vec<_> = built.mounts.iter().map(|mount| mount.target.as_str()).collect();

@@ -171,6 +171,6 @@ pub fn spec_grace(pod: &Pod) -> Duration {
 
 /// The grace period before a restart in the same pod. The mesh's process would spend all of its
 /// own waiting for a successor.
-pub(super) fn restart_grace(pod: &Pod) -> Duration {
+pub(crate) fn restart_grace(pod: &Pod) -> Duration {
     if crate::mesh::is_process(pod) { Duration::from_secs(2) } else { spec_grace(pod) }
 }
