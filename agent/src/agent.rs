@@ -157,6 +157,7 @@ pub async fn run_with(
         return shut_down(tasks, &cancel).await;
     };
     let network = open_network(&config, pod_cidr).await?;
+    workers.network.get_or_init(|| network.clone());
     end_stray_sandboxes(&config, runtime.as_ref(), &network)
         .await
         .context("cannot move the pods to the node's new podCIDR")?;
@@ -178,6 +179,8 @@ pub async fn run_with(
     };
     let (policies, enforcing) = skiff_policy::start(protected, client.clone(), cancel.clone());
     tasks.spawn(named("network policies", enforcing));
+    let reporting = node.clone().report_policies(policies.failures());
+    tasks.spawn(named("status of network policies", reporting));
     let (mesh, pods) =
         (workers.mesh.get_or_init(|| Mesh::new(&config, client.clone())), workers.clone());
     let linking =
@@ -324,7 +327,7 @@ fn backend(
     let counted = workers.clone();
     let numbers = move || metrics.render(&node, &counted.pods());
     server::backend::Node::new(runtime, &config.instance, &config.node_name, pods, numbers)
-        .measuring(workers, &config.data_dir)
+        .with_workers(workers, config)
         .configured(config)
 }
 

@@ -15,6 +15,7 @@ mod pressure;
 mod pressure_watch;
 mod register;
 mod runtime_facts;
+mod runtime_outage;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -45,7 +46,7 @@ use crate::config::Config;
 use crate::devices::{self, Devices};
 use crate::events::{Recorder, Severity};
 use crate::revision::{Revision, revision_of};
-use crate::runtime::{Runtime, Version, program_image, sandbox_image};
+use crate::runtime::{Runtime, Version, labels, program_image, sandbox_image};
 use skiff_client::chain;
 
 pub(crate) use condition::compute as conditions;
@@ -58,6 +59,7 @@ pub use pressure::{Kind, Pressures, Shortage};
 use pressure_watch::Watch;
 pub(crate) use register::parse_taint;
 use runtime_facts::Facts;
+use runtime_outage::{Outage, containers_survive};
 
 /// Lease renewals per lease duration, so that one or two lost renewals do not expire
 /// the lease.
@@ -92,6 +94,8 @@ pub struct NodeAgent {
     machine: Machine,
     /// One message for each missing cgroup controller.
     warnings: Vec<String>,
+    /// The message while NetworkPolicies are not enforced.
+    policy_warning_tx: watch::Sender<Option<String>>,
     /// Evaluates the eviction thresholds.
     watch: Mutex<Watch>,
     /// Resource pressure at the last measurement.
@@ -129,6 +133,7 @@ impl NodeAgent {
             recorder,
             machine,
             warnings: missing.into_iter().map(Controller::warning).collect(),
+            policy_warning_tx: watch::Sender::default(),
             watch,
             pressures_tx,
             facts_tx: watch::Sender::default(),
@@ -225,6 +230,9 @@ impl NodeAgent {
         seen.take(registered);
         let mut written: Option<NodeStatus> = None;
         let mut facts = Facts::default();
+        let mut outage = Outage::default();
+        let own_labels = labels::of_node(&self.config.instance, &self.config.node_name);
+        let mut policy_warning_rx = self.policy_warning_tx.subscribe();
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -282,6 +290,7 @@ impl NodeAgent {
                     }
                 },
                 () = facts.answered() => {}
+                _ = policy_warning_rx.changed() => {}
                 () = self.devices_changed.notified() => {}
                 () = changed(&mut health.runtime_rx) => facts.outdate(),
                 () = changed(&mut health.network_rx) => {}
@@ -293,6 +302,13 @@ impl NodeAgent {
             let mut problems = health.problems(facts.silence.as_deref());
             if seen.lost_pod_cidr.is_some_and(|since| since.elapsed() > WARM_UP) {
                 problems.push("pod network is not ready: the node has no podCIDR".to_owned());
+            }
+            if outage.is_recent(health.is_without_runtime())
+                && problems.len() == 1
+                && condition::is_ready(&seen.conditions)
+                && containers_survive(&*self.runtime, &own_labels)
+            {
+                problems.clear();
             }
             if !problems.is_empty()
                 && !health.is_shutting_down()
@@ -327,6 +343,27 @@ impl NodeAgent {
         }
     }
 
+    /// Reports in the status and in an event that NetworkPolicies are not enforced. Ends with the
+    /// sender.
+    pub(crate) async fn report_policies(
+        self: Arc<Self>,
+        mut failures_rx: watch::Receiver<Option<String>>,
+    ) {
+        while failures_rx.changed().await.is_ok() {
+            let warning = failures_rx.borrow_and_update().as_ref().map(|cause| {
+                format!(
+                    "this node cannot enforce NetworkPolicies; `skiff check` on it names missing \
+                     kernel modules, such as nft_fib_inet: {cause}"
+                )
+            });
+            if let Some(warning) = &warning {
+                warn!("{warning}");
+                self.record(Severity::Warning, "NetworkPoliciesNotEnforced", warning.clone());
+            }
+            self.policy_warning_tx.send_replace(warning);
+        }
+    }
+
     /// Records an event if the machine has booted since the last status.
     fn report_reboot(&self, registered: &Node) {
         let known = registered.status.as_ref().and_then(|status| status.node_info.as_ref());
@@ -352,10 +389,14 @@ impl NodeAgent {
     }
 
     fn say(&self, reason: &str) {
+        let message = format!("Node {} status is now: {reason}", self.config.node_name);
+        self.record(Severity::Normal, reason, message);
+    }
+
+    fn record(&self, severity: Severity, reason: &str, message: String) {
         let mut node = Node::default();
         node.metadata.name = Some(self.config.node_name.clone());
-        let message = format!("Node {} status is now: {reason}", self.config.node_name);
-        self.recorder.node(&node, Severity::Normal, reason, message);
+        self.recorder.node(&node, severity, reason, message);
     }
 
     /// `gpus` are the GPU resources that the API had at the start. Those that are
@@ -385,11 +426,13 @@ impl NodeAgent {
         addresses
             .push(NodeAddress { type_: "Hostname".into(), address: self.config.node_name.clone() });
         let conditions = condition::compute(pressures, problems, old, Timestamp::now());
+        let warnings =
+            [self.warnings.as_slice(), self.policy_warning_tx.borrow().as_slice()].concat();
         NodeStatus {
             addresses: Some(addresses),
             capacity: Some(capacity),
             allocatable: Some(allocatable),
-            conditions: Some(condition::with_warnings(conditions, &self.warnings)),
+            conditions: Some(condition::with_warnings(conditions, &warnings)),
             daemon_endpoints: Some(NodeDaemonEndpoints {
                 kubelet_endpoint: Some(DaemonEndpoint {
                     port: i32::from(self.config.listen.port()),

@@ -1,9 +1,12 @@
 //! Registry of pod workers. Other modules send messages to workers through it.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
+use skiff_api::pod::{is_terminal, spec, uid};
+use skiff_pod_network::PodNetwork;
 use tokio::sync::Notify;
 
 use super::inbox::Inbox;
@@ -24,6 +27,8 @@ pub struct PodWorkers {
     pub(crate) drivers: Drivers,
     /// The mesh; absent beside a fake network.
     pub(crate) mesh: OnceLock<Arc<Mesh>>,
+    /// The pod network, once it is open.
+    pub(crate) network: OnceLock<Arc<PodNetwork>>,
 }
 
 impl PodWorkers {
@@ -103,6 +108,19 @@ impl PodWorkers {
     /// The pods that have a worker.
     pub fn pods(&self) -> Vec<Arc<Pod>> {
         self.inboxes().values().filter_map(|inbox| inbox.latest()).collect()
+    }
+
+    /// The address that leads to a pod now. Its status is no evidence: it keeps an address that
+    /// another pod may have got since.
+    pub(crate) fn address(&self, namespace: &str, name: &str, node_ip: IpAddr) -> Option<IpAddr> {
+        let mut named = self.pods().into_iter().filter(|pod| {
+            pod.metadata.namespace.as_deref() == Some(namespace)
+                && pod.metadata.name.as_deref() == Some(name)
+        });
+        named.find_map(|pod| match spec(&pod).host_network {
+            Some(true) => (!is_terminal(&pod)).then_some(node_ip),
+            _ => self.network.get()?.addresses(uid(&pod))?.iter().next(),
+        })
     }
 
     /// All pods with a worker, and whether their requested resize is allowed.

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream as StdTcpStream},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream as StdTcpStream},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -67,6 +67,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Connects to a port on the pod's loopback.
     async fn dial(&self, namespace: &str, pod: &str, port: u16) -> Result<TcpStream, BackendError>;
 
+    /// The address that a pod holds now. By default, that in the status of an unfinished pod.
+    fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
+        reported_address(&self.pods(), namespace, pod)
+    }
+
     /// The agent's pods, as a PodList.
     fn pods(&self) -> Value;
 
@@ -114,6 +119,8 @@ pub struct Node {
     shared: Option<Shared>,
     volumes_dir: PathBuf,
     meter: Meter,
+    /// The pods' workers, and the node's address.
+    workers: Option<(Arc<PodWorkers>, IpAddr)>,
     settings: Value,
 }
 
@@ -132,6 +139,7 @@ impl Node {
             meter: Meter::new(runtime.clone(), instance, node),
             volumes_dir: PathBuf::new(),
             shared: None,
+            workers: None,
             settings: Value::Null,
             runtime,
             instance: instance.to_owned(),
@@ -158,9 +166,10 @@ impl Node {
         Self { volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
     }
 
-    /// Gives the meter the node's pods.
-    pub(crate) fn measuring(self, workers: Arc<PodWorkers>, data_dir: &Path) -> Self {
-        Self { meter: self.meter.with_pods(workers, data_dir), ..self }
+    /// Adds the node's pods, for their usage and their addresses.
+    pub(crate) fn with_workers(self, workers: Arc<PodWorkers>, config: &Config) -> Self {
+        let meter = self.meter.with_pods(workers.clone(), &config.data_dir);
+        Self { meter, workers: Some(workers).zip(config.node_ips.iter().next()), ..self }
     }
 
     /// Adds the options for containers to the settings of a configured node.
@@ -211,6 +220,13 @@ impl Backend for Node {
         })?;
         let stream = reply_rx.await.map_err(io::Error::other)??;
         Ok(TcpStream::from_std(stream)?)
+    }
+
+    fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {
+        match &self.workers {
+            Some((workers, node_ip)) => workers.address(namespace, pod, *node_ip),
+            None => reported_address(&self.pods(), namespace, pod),
+        }
     }
 
     fn pods(&self) -> Value {
@@ -287,13 +303,23 @@ fn dial_inside(pid: i32, port: u16) -> io::Result<StdTcpStream> {
     Ok(stream)
 }
 
-/// Id of the container in `lastState` of the pod's status.
-fn last_ended(pods: &Value, namespace: &str, pod: &str, container: &str) -> Option<String> {
-    let pods = pods["items"].as_array()?;
-    let meta = |found: &&Value| {
+/// The status of a pod in a PodList.
+fn status_of<'a>(pods: &'a Value, namespace: &str, pod: &str) -> Option<&'a Value> {
+    let is_meant = |found: &&Value| {
         found["metadata"]["namespace"] == namespace && found["metadata"]["name"] == pod
     };
-    let status = &pods.iter().find(meta)?["status"];
+    Some(&pods["items"].as_array()?.iter().find(is_meant)?["status"])
+}
+
+fn reported_address(pods: &Value, namespace: &str, pod: &str) -> Option<IpAddr> {
+    let status = status_of(pods, namespace, pod)?;
+    let is_finished = status["phase"].as_str().is_some_and(skiff_api::pod::is_terminal_phase);
+    status["podIP"].as_str().filter(|_| !is_finished)?.parse().ok()
+}
+
+/// Id of the container in `lastState` of the pod's status.
+fn last_ended(pods: &Value, namespace: &str, pod: &str, container: &str) -> Option<String> {
+    let status = status_of(pods, namespace, pod)?;
     let lists = ["containerStatuses", "initContainerStatuses"];
     let mut all = lists.iter().filter_map(|list| status[*list].as_array()).flatten();
     let known = all.find(|known| known["name"] == container)?;
@@ -344,6 +370,18 @@ mod tests {
         assert_eq!(last_ended(&pods, "ns", "p", "a").as_deref(), Some("c2"));
         assert_eq!(last_ended(&pods, "ns", "p", "b"), None, "it never ended");
         assert_eq!(last_ended(&pods, "other", "p", "a"), None);
+    }
+
+    #[test]
+    fn only_unfinished_pods_report_an_address() {
+        let pod = |phase: &str| {
+            let status = json!({"phase": phase, "podIP": "10.244.1.2"});
+            json!({"metadata": {"namespace": "a", "name": phase}, "status": status})
+        };
+        let pods = json!({"items": [pod("Running"), pod("Failed")]});
+        assert_eq!(reported_address(&pods, "a", "Running"), Some([10, 244, 1, 2].into()));
+        assert_eq!(reported_address(&pods, "b", "Running"), None);
+        assert_eq!(reported_address(&pods, "a", "Failed"), None);
     }
 
     #[test]

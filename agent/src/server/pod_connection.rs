@@ -4,7 +4,7 @@
 //! Unlike port-forward, it connects to the pod's address, and only to pods of this
 //! node.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::{
@@ -14,7 +14,6 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
 use skiff_panics::{Work, guard};
 
 use super::Node;
@@ -34,7 +33,8 @@ pub(super) async fn serve(
     if request.headers().get(header::UPGRADE) != Some(&PROTOCOL) {
         return (StatusCode::BAD_REQUEST, "Upgrade request required").into_response();
     }
-    let Some(ip) = address(&node.pods(), &namespace, &pod) else {
+    let address = node.address(&namespace, &pod);
+    let Some(ip) = address.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()) else {
         let text = format!("pod {namespace}/{pod} has no address on this node");
         return (StatusCode::NOT_FOUND, text).into_response();
     };
@@ -63,37 +63,4 @@ pub(super) async fn serve(
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(header::UPGRADE, PROTOCOL);
     response
-}
-
-/// The address of a pod in a PodList; `None` with the host's network.
-fn address(pods: &Value, namespace: &str, name: &str) -> Option<IpAddr> {
-    let mut pods = pods["items"].as_array()?.iter();
-    let pod = pods
-        .find(|pod| pod["metadata"]["namespace"] == namespace && pod["metadata"]["name"] == name)?;
-    let ip: IpAddr = pod["status"]["podIP"].as_str()?.parse().ok()?;
-    (!ip.is_loopback() && !ip.is_unspecified()).then_some(ip)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn connections_use_the_pods_own_address() {
-        let pod = |name: &str, ip: &str| json!({"metadata": {"namespace": "a", "name": name}, "status": {"podIP": ip}});
-        let pods = json!({"items": [pod("p", "10.244.1.2"), pod("l", "127.0.0.1"), pod("w", "")]});
-        let cases = [
-            ("a", "p", Some("10.244.1.2")),
-            ("b", "p", None),
-            ("a", "other", None),
-            ("a", "l", None),
-            ("a", "w", None),
-        ];
-        for (namespace, name, expected) in cases {
-            let found = address(&pods, namespace, name).map(|ip| ip.to_string());
-            assert_eq!(found.as_deref(), expected, "{namespace}/{name}");
-        }
-    }
 }

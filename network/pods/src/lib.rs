@@ -248,6 +248,11 @@ impl PodNetwork {
         self.stacks.iter().any(is_outside)
     }
 
+    /// The addresses that the pod holds now.
+    pub fn addresses(&self, pod_uid: &str) -> Option<Ips> {
+        self.held(&VethPair::of(pod_uid).key)
+    }
+
     /// The addresses of the pod with this key.
     fn held(&self, key: &str) -> Option<Ips> {
         Ips::first_of(self.stacks.iter().filter_map(|stack| stack.pool().held(key)))

@@ -10,7 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 use kube::Client;
 use serde::Deserialize;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::pod::Pod;
@@ -31,6 +31,7 @@ pub struct GateError(pub(crate) String);
 pub struct Gate {
     pub(crate) client: Client,
     pub(crate) requests_tx: mpsc::Sender<Request>,
+    pub(crate) failures_rx: watch::Receiver<Option<String>>,
 }
 
 pub(crate) enum Request {
@@ -75,6 +76,11 @@ impl Gate {
     /// Forgets a pod whose interface is gone.
     pub async fn detached(&self, uid: &str) {
         self.send(Request::Detach(uid.to_owned())).await;
+    }
+
+    /// The cause while the kernel refuses the rules, and `None` when it takes them again.
+    pub fn failures(&self) -> watch::Receiver<Option<String>> {
+        self.failures_rx.clone()
     }
 
     async fn send(&self, request: Request) {

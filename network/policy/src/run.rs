@@ -7,7 +7,7 @@ use std::time::Duration;
 use kube::Client;
 use skiff_client::chain;
 use skiff_hostnet::notices::{TableNotices, Touched};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
@@ -33,6 +33,7 @@ pub fn start(
     cancel: CancellationToken,
 ) -> (Gate, impl Future<Output = ()>) {
     let (requests_tx, requests_rx) = mpsc::channel(REQUESTS);
+    let (failures_tx, failures_rx) = watch::channel(None);
     let enforcer = Enforcer {
         view: View::default(),
         watches: Watches::new(client.clone()),
@@ -41,13 +42,15 @@ pub fn start(
         notices: None,
         next_repair: Instant::now(),
         not_before: None,
+        failures_tx,
+        trial: Ok(()),
     };
     let task = async move {
         if let Err(error) = enforcer.run(requests_rx, cancel).await {
             error!(%error, "cannot listen for changed nftables tables");
         }
     };
-    (Gate { client, requests_tx }, task)
+    (Gate { client, requests_tx, failures_rx }, task)
 }
 
 struct Enforcer {
@@ -60,6 +63,9 @@ struct Enforcer {
     next_repair: Instant,
     /// Time before which nothing is loaded.
     not_before: Option<Instant>,
+    failures_tx: watch::Sender<Option<String>>,
+    /// The result of trying the kernel, which stands while there is no policy to load.
+    trial: Result<(), String>,
 }
 
 impl Enforcer {
@@ -68,6 +74,7 @@ impl Enforcer {
         mut requests_rx: mpsc::Receiver<Request>,
         cancel: CancellationToken,
     ) -> io::Result<()> {
+        self.trial = self.table.try_kernel().await.map_err(|err| chain(&err));
         let mut requests = Vec::new();
         loop {
             let notice = async { Some(self.notices.as_mut()?.changed().await) };
@@ -121,6 +128,17 @@ impl Enforcer {
         Ok(())
     }
 
+    /// Publishes the first failure of a series, and its end.
+    fn report(&mut self, loaded: &Result<(), String>) {
+        if self.view.has_policies() && loaded.is_ok() {
+            self.trial = Ok(());
+        }
+        let failure = loaded.as_ref().and(self.trial.as_ref()).err();
+        if self.failures_tx.borrow().is_some() != failure.is_some() {
+            self.failures_tx.send_replace(failure.cloned());
+        }
+    }
+
     async fn pass(&mut self) -> io::Result<()> {
         if !self.view.has_policies() {
             self.notices = None;
@@ -132,6 +150,7 @@ impl Enforcer {
             warn!(error, "cannot load NetworkPolicies, will load them all again");
             self.not_before = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
         }
+        self.report(&loaded);
         for waiter in self.waiters.extract_if(.., |one| self.watches.has_reached(one.revision)) {
             // The pod may have stopped waiting.
             let _ = waiter.loaded_tx.send(loaded.clone().map_err(GateError));

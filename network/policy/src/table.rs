@@ -64,15 +64,22 @@ impl Table {
             Observed::Loaded(observed) => {
                 plan_script(cache::plan_delete() + &cache::plan_add(), &desired, &observed)
             }
-            _ => {
-                let check = source::plan_check(&self.node.kernel_release);
-                let base = [DELETE, BASE, &check, &cache::plan_add()].concat();
-                plan_script(base, &desired, &Ruleset::default())
-            }
+            _ => plan_script(self.plan_base(), &desired, &Ruleset::default()),
         };
         nft::apply_script(&script).await?;
         self.observed = Observed::Loaded(desired);
         Ok(())
+    }
+
+    /// Asks whether the kernel has all that the table needs.
+    pub(crate) async fn try_kernel(&self) -> Result<(), NftError> {
+        nft::check_script(&self.plan_base()).await
+    }
+
+    /// The commands that replace the table by one without policies.
+    fn plan_base(&self) -> String {
+        let check = source::plan_check(&self.node.kernel_release);
+        [DELETE, BASE, &check, &cache::plan_add()].concat()
     }
 
     /// Makes the next sync replace the whole table.

@@ -83,6 +83,11 @@ pub async fn apply_script(script: &str) -> Result<(), NftError> {
     transact(&["-f", "-"], script, script.lines().count()).await
 }
 
+/// Asks the kernel whether it would accept a script, and changes nothing.
+pub async fn check_script(script: &str) -> Result<(), NftError> {
+    transact(&["--check", "-f", "-"], script, script.lines().count()).await
+}
+
 async fn transact(arguments: &[&str], payload: &str, count: usize) -> Result<(), NftError> {
     let mut nft = Command::new("nft")
         .args(arguments)

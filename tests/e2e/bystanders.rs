@@ -1,0 +1,107 @@
+//! An agent leaves alone what only resembles its own: a user's copy of a container, and the next
+//! holder of a pod's address. It also reports a kernel that cannot protect its pods.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use serde_json::json;
+use skiff_tests::{Lab, docker, eventually, step};
+
+/// A user's container and image of one name.
+struct Committed(String);
+
+impl Drop for Committed {
+    fn drop(&mut self) {
+        let _ = docker(&["rm", "--force", &self.0]);
+        let _ = docker(&["rmi", &format!("{}:1", self.0)]);
+    }
+}
+
+fn run_pod(lab: &Lab, name: &str, script: &str) {
+    let container = json!({"name": "c", "image": "skiff-example/busybox:latest",
+        "imagePullPolicy": "Never", "command": ["sh", "-c", script]});
+    lab.apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
+        "restartPolicy": "Never", "terminationGracePeriodSeconds": 3, "containers": [container]}})]);
+}
+
+fn await_text(lab: &Lab, line: &str, part: &str) {
+    eventually(line, Duration::from_secs(60), || {
+        let text = lab.kubectl_line(line).stdout;
+        if text.contains(part) { Ok(()) } else { Err(text) }
+    });
+}
+
+fn restart_agent(lab: &Lab) {
+    lab.lab(&["stop", "node-1"]).ok();
+    lab.lab(&["start", "node-1"]).ok();
+}
+
+#[test]
+fn copies_and_reused_addresses_are_not_the_pods() {
+    let lab = Lab::up(1);
+    let status = |pod: &str, path: &str| {
+        lab.kubectl_line(&format!("get pod {pod} -o jsonpath={{.status.{path}}}")).ok()
+    };
+    let inspect = |id: &str, format: &str| docker(&["inspect", "-f", format, id]).ok();
+
+    step("the proxy of a finished pod does not lead to the next holder of its address");
+    run_pod(&lab, "job", "sleep 1");
+    await_text(&lab, "get pod job", "Completed");
+    let address = status("job", "podIP");
+    eventually("the address is free", Duration::from_secs(60), || {
+        let route = lab.exec("node-1", &["ip", "route", "show", &address]).ok();
+        if route.is_empty() { Ok(()) } else { Err(route) }
+    });
+    restart_agent(&lab);
+    run_pod(&lab, "web", "echo private >/tmp/index.html; exec httpd -f -h /tmp");
+    let page = |pod: &str| format!("get --raw /api/v1/namespaces/default/pods/{pod}/proxy/");
+    await_text(&lab, &page("web"), "private");
+    assert_eq!(status("web", "podIP"), address);
+    let refused = lab.kubectl_line(&page("job")).refused();
+    assert!(refused.contains("has no address"), "{refused}");
+
+    step("Docker knows the pod's grace period");
+    await_text(&lab, "get pod web", "Running");
+    let id = || status("web", "containerStatuses[0].containerID").replace("docker://", "");
+    let own = id();
+    assert_eq!(inspect(&own, "{{.Config.StopTimeout}}").trim(), "3");
+
+    step("a renamed container stays the pod's, and a committed one is the user's");
+    let copy = Committed(format!("copy-{}", &own[..12]));
+    let image = format!("{}:1", copy.0);
+    docker(&["commit", &own, &image]).ok();
+    docker(&["run", "-d", "--network=none", "--name", &copy.0, &image]).ok();
+    docker(&["rename", &own, &format!("renamed-{own}")]).ok();
+    restart_agent(&lab);
+    await_text(&lab, "exec web -- hostname", "web");
+    assert_eq!(id(), own);
+    lab.kubectl_line("delete pod web").ok();
+    docker(&["inspect", &own]).refused();
+    drop(lab);
+    assert_eq!(inspect(&copy.0, "{{.State.Running}}").trim(), "true");
+}
+
+#[test]
+fn a_node_that_cannot_enforce_policies_starts_and_says_so() {
+    let (directory, path) = (tempfile::tempdir().unwrap(), std::env::var("PATH").unwrap());
+    let (nft, mended) = (directory.path().join("nft"), directory.path().join("nft.mended"));
+    let without_fib = r#"#!/bin/bash
+        PATH=${PATH#*:}:/usr/sbin
+        [[ $* == *"-f -" && ! -e $0.mended ]] || exec nft "$@"
+        input=$(cat)
+        ! grep -q 'inet skiff-policy .*fib ' <<<"$input" && exec nft "$@" <<<"$input""#;
+    std::fs::write(&nft, without_fib).unwrap();
+    std::fs::set_permissions(&nft, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let mut lab = Lab::planned();
+    lab.set("PATH", format!("{}:{path}", directory.path().display()));
+    lab.begin(1, 1);
+    let messages = "get node node-1 -o jsonpath={.status.conditions[?(@.type=='Ready')].message}$";
+    await_text(&lab, messages, "cannot enforce NetworkPolicies");
+    await_text(&lab, "get events", "NetworkPoliciesNotEnforced");
+
+    step("the warning ends when a policy loads");
+    std::fs::write(mended, "").unwrap();
+    lab.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": "deny"}, "spec": {"podSelector": {}}})]);
+    await_text(&lab, messages, "ready status$");
+}
