@@ -134,7 +134,7 @@ impl Change<'_> {
                     || (is_node && kind == ("certificates.k8s.io", "certificatesigningrequests")),
             ),
             Some(old) => (
-                is_system(self.user)
+                (is_system(self.user) && !(is_node && self.resource.plural == "events"))
                     || is_lease
                     || (growth <= SMALL && self.advances_deletion(old)),
                 growth <= SMALL,
