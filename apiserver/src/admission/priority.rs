@@ -1,4 +1,7 @@
 //! Priority: sets a pod's priority from its PriorityClass, never from the client.
+//!
+//! Unlike Kubernetes, it refuses the system classes in the namespaces of `skiff user`: such a pod
+//! would preempt the pods of other users.
 
 use std::sync::Arc;
 
@@ -9,6 +12,8 @@ use super::{Attributes, Operation, Plugin};
 use crate::error::ApiError;
 
 const GROUP: &str = "scheduling.k8s.io";
+/// Label of a namespace that `skiff user` has made.
+const USER_LABEL: &str = "skiff.dev/user";
 
 pub(super) struct Priority;
 
@@ -26,6 +31,12 @@ impl Plugin for Priority {
             return Ok(());
         }
         let named = pod["spec"]["priorityClassName"].as_str().filter(|name| !name.is_empty());
+        if let Some(name) = named.filter(|name| builtin(name).is_some() && is_of_user(request)) {
+            return Err(request.forbidden(format!(
+                "PriorityClass {name} is not allowed in a user's namespace, because it preempts \
+                 the pods of others; remove priorityClassName"
+            )));
+        }
         let class = match named {
             Some(name) => Some(
                 builtin(name)
@@ -94,6 +105,11 @@ impl Plugin for Priority {
         }
         Ok(())
     }
+}
+
+fn is_of_user(request: &Attributes<'_>) -> bool {
+    let namespace = request.objects.get_shared("", "namespaces", "", &request.info.namespace);
+    namespace.is_some_and(|namespace| namespace["metadata"]["labels"][USER_LABEL].is_string())
 }
 
 /// The two classes that every cluster has, even before their objects exist.
