@@ -212,6 +212,7 @@ fn controllers(context: &Context, options: Options, cancel: &CancellationToken) 
         starter.of(crate::volume::SharedVolumes::new(context)),
         starter.of(EphemeralVolumes::new(context)),
         starter.of(crate::volume::VolumePreparer::new(context)),
+        starter.of(crate::volume::VolumeRecorder::new(context)),
         starter.of(ClaimProtection::new(context)),
         starter.of(Attacher::new(context)),
         starter.of(VolumeProtection::new(context)),

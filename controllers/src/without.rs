@@ -54,6 +54,7 @@ const OTHERS: &[Names] = &[
     ("shared-volumes", &[]),
     ("token-cleaner", &["bootstrap-token-expiry"]),
     ("volume-preparer", &[]),
+    ("volume-recorder", &[]),
 ];
 
 /// A set of parts, written as `scheduler,replicaset`, `controllers` or `none`.

@@ -23,6 +23,7 @@ use super::apply::find_image;
 use super::context::Context;
 use super::read_write_once_pod::is_read_write_once_pod;
 use super::report::is_ours;
+use crate::events::Severity;
 use crate::images::Policy;
 use crate::revision::{Revision, revision_of};
 use crate::runtime::Tar;
@@ -213,6 +214,10 @@ impl Lookup for ApiLookup<'_> {
 
     async fn needs_labels(&self) -> Result<bool, String> {
         crate::selinux::confines(self.ctx.runtime.as_ref()).await
+    }
+
+    fn warn(&self, reason: &str, message: String) {
+        self.ctx.recorder.pod(self.pod, None, Severity::Warning, reason, message);
     }
 
     fn active_pod_dirs(&self) -> Vec<PathBuf> {

@@ -13,7 +13,7 @@ use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
-use axum::{Extension, Router, middleware};
+use axum::{Extension, Json, Router, middleware};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hyper::upgrade::Upgraded;
@@ -46,6 +46,7 @@ struct Asked {
 
 pub(super) fn router(transfers: Transfers) -> Router {
     Router::new()
+        .route("/localVolumes", get(list))
         .route("/localVolumes/{name}/usage", get(usage))
         .route("/localVolumes/{name}/hasFiles", get(has_files))
         .route("/localVolumes/{name}/fetch", put(fetch))
@@ -56,6 +57,12 @@ pub(super) fn router(transfers: Transfers) -> Router {
         .route_layer(middleware::from_fn(super::request_log::log))
         .route_layer(middleware::from_fn(super::nodes_too))
         .with_state(Arc::new(transfers))
+}
+
+/// Answers with the names as a JSON array.
+async fn list(State(volumes): Shared) -> impl IntoResponse {
+    let names = volumes.list().await;
+    names.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 async fn usage(State(volumes): Shared, Path(name): Path<String>) -> Body {

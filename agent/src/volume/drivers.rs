@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -78,7 +79,9 @@ impl Drivers {
         let records = Record::all(wanted.pod_dir).map_err(|error| failed(error.to_string()))?;
         let intact = match records.iter().find(|record| record.volume == *name) {
             Some(Record { ready: Some(ready), .. }) => {
-                ready.is_intact().await.then(|| ready.prepared())
+                let ours = super::persistent::volumes_dir(data_dir_of(wanted.pod_dir));
+                let is_lost = ready.path.starts_with(ours) && !ready.path.exists();
+                (!is_lost && ready.is_intact().await).then(|| ready.prepared())
             }
             Some(_) => None,
             // Older agents wrote only the mark.
@@ -146,7 +149,8 @@ impl Drivers {
         // The driver of an inline volume may have written new files, such as a certificate.
         let is_renewed = mounted.renew_at.is_some() && claimed.is_none();
         if !ready.is_block && (!is_intact || is_renewed) {
-            hand_over(wanted, &mounted, read_only || mounted.read_only, claimed.is_some()).await?;
+            hand_over(wanted, &mounted, read_only || mounted.read_only, record.persistent.clone())
+                .await?;
         }
         let prepared = record.ready.insert(ready).prepared();
         record.write(pod_dir).await.map_err(text)?;
@@ -263,10 +267,11 @@ async fn hand_over(
     wanted: Wanted<'_>,
     mounted: &Mounted,
     read_only: bool,
-    is_persistent: bool,
+    persistent: Option<String>,
 ) -> Result<(), String> {
     let Wanted { pod, volume, pod_dir, lookup } = wanted;
     let group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
+    let is_persistent = persistent.is_some();
     // Once, and not while a pod uses the volume: databases and ssh insist on their modes.
     let is_given = is_persistent && marks::mark_of(pod_dir, &volume.name).is_symlink();
     let group = group.filter(|_| mounted.fs_group && !read_only && !is_given);
@@ -274,19 +279,32 @@ async fn hand_over(
     let relabel = mounted.relabel && lookup.needs_labels().await?;
     let (change, pod_dir, name) = (GroupChange::of(pod), pod_dir.to_owned(), volume.name.clone());
     let give = move |path: &Path| {
-        if let Some(group) = group.filter(|_| !super::is_set_up(path, &active)) {
-            give_volume_to_group(path, group, change)?;
+        let mut kept_group = None;
+        if let Some(group) = group {
+            // Each pod has its own path to a disk or a CSI volume. Older agents wrote only marks.
+            let is_mounted = persistent.is_some_and(|name| record::is_mounted_for(&name, &active));
+            if is_mounted || super::is_set_up(path, &active) {
+                kept_group = Some(i64::from(path.metadata()?.gid())).filter(|kept| *kept != group);
+            } else {
+                give_volume_to_group(path, group, change)?;
+            }
         }
         // For each new pod, since a policy may give files the level of their creator.
         if relabel && !(is_given && selinux::is_labelled(path)) {
             selinux::relabel(path, selinux::level::SHARED);
         }
-        Ok(())
+        Ok(kept_group)
     };
     // Millions of files take their time.
     let given = mounts::may_hang(&mounted.path, Duration::MAX, give).await;
-    let marked = given.and_then(|()| marks::mark(&pod_dir, &name, &mounted.path));
-    marked.map_err(|error| error.to_string())
+    if let Some(kept) = given.map_err(|error| error.to_string())? {
+        let message = format!(
+            "fsGroup is not applied to volume {name:?}: another pod uses it with the group \
+             {kept}; give both pods the same fsGroup"
+        );
+        lookup.warn("AlreadyMountedVolume", message);
+    }
+    marks::mark(&pod_dir, &name, &mounted.path).map_err(|error| error.to_string())
 }
 
 fn claim_of(pod: &Pod, volume: &Volume) -> Option<String> {

@@ -127,6 +127,8 @@ pub trait Lookup: Send + Sync {
     async fn needs_labels(&self) -> Result<bool, String> {
         Ok(false)
     }
+    /// Records a warning Event for the pod.
+    fn warn(&self, _reason: &str, _message: String) {}
 }
 
 /// A service account's token.

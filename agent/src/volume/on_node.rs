@@ -64,7 +64,8 @@ pub(super) async fn is_block_device(path: &Path) -> io::Result<bool> {
     may_hang(path, ANSWER, look).await
 }
 
-/// Mounts a disk. As in the kubelet, one without any signature gets a file system first.
+/// Mounts a disk. As in the kubelet, one without any signature gets a file system first, and
+/// any other is checked.
 async fn mount_disk(request: &Request<'_>, device: &str, kind: Option<&str>) -> io::Result<()> {
     // Two pods must not both find the disk blank.
     static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -78,6 +79,11 @@ async fn mount_disk(request: &Request<'_>, device: &str, kind: Option<&str>) -> 
     if signatures.trim().is_empty() && !request.read_only {
         let mkfs = format!("mkfs.{}", kind.unwrap_or("ext4"));
         run_on_host(&mkfs, &["--", device], DISK_WORK).await?;
+    } else if !request.read_only
+        // `-M` skips a disk that another pod has mounted.
+        && let Err(error) = run_on_host("fsck", &["-M", "-a", device], DISK_WORK).await
+    {
+        request.lookup.warn("FileSystemCheck", format!("disk {device}: {error}"));
     }
     drop(formatting);
     let options = request.source.mount_options().join(",");

@@ -92,8 +92,7 @@ pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<So
     if maker.map(String::as_str) != Some(LOCAL_PROVISIONER) {
         return Ok(Source::Local(PathBuf::from(&local.path)));
     }
-    let own = Stored::named(volume.metadata.name.as_deref().unwrap_or_default(), volumes_dir);
-    let own = own.map_err(|error| error.to_string())?;
+    let own = Stored::of(volume, volumes_dir).map_err(|error| error.to_string())?;
     if skiff_files::is_same_place(Path::new(&local.path), own.path()) {
         Ok(Source::Ours(own, size_limit(volume)))
     } else {

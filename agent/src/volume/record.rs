@@ -90,6 +90,12 @@ impl Record {
     }
 }
 
+/// Whether the PersistentVolume `name` is set up for one of these pods.
+pub(super) fn is_mounted_for(name: &str, pod_dirs: &[PathBuf]) -> bool {
+    let mut records = pod_dirs.iter().flat_map(|dir| Record::all(dir)).flatten();
+    records.any(|one| one.ready.is_some() && one.persistent.as_deref() == Some(name))
+}
+
 /// The directory of a pod's records. It exists until all are torn down.
 pub(super) fn dir(pod_dir: &Path) -> PathBuf {
     pod_dir.join("drivers")

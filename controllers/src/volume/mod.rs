@@ -9,6 +9,7 @@
 //!   deletes it.
 //! - `shared` makes such a directory, or one on a NAS, available to all nodes.
 //! - `prepare` has nodes reserve, clone and expand these volumes.
+//! - `created` records that a directory exists, so that its loss is an error.
 //! - `ephemeral` creates the claims of pods that have a template for one.
 //! - `attach` attaches CSI volumes to nodes; `external_resize` reports their expansion.
 //! - `protection` removes the finalizers that admission adds.
@@ -23,6 +24,7 @@ mod attach;
 mod binder;
 mod bound;
 mod claim;
+mod created;
 mod ephemeral;
 mod external_resize;
 mod local;
@@ -33,6 +35,7 @@ mod write;
 
 pub(crate) use attach::Attacher;
 pub(crate) use binder::VolumeBinder;
+pub(crate) use created::VolumeRecorder;
 pub(crate) use ephemeral::EphemeralVolumes;
 pub(crate) use external_resize::report_external_resizes;
 pub(crate) use prepare::VolumePreparer;

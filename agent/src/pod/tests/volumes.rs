@@ -77,7 +77,12 @@ async fn fs_group_is_applied_once_per_pod() {
     node.start();
     refresh(&node, "b").await;
     assert_eq!(mode(), 0o600, "the next agent knows");
+    // As with a disk, the second pod has another path to the volume.
+    std::os::unix::fs::symlink(".", data.path().join("alias")).unwrap();
+    claim(&node, &data.path().join("alias"));
+    spec["securityContext"] = json!({"fsGroup": 4242});
     node.apply("backup", spec);
+    node.until_event("AlreadyMountedVolume").await;
     let runs = |pod: &Value| pod["status"]["phase"] == "Running";
     node.until_at("/api/v1/namespaces/ns/pods/backup", "Running", runs).await;
     assert_eq!(mode(), 0o600, "a second pod joins");

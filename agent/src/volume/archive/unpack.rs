@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, fchown};
 
 use flate2::bufread::MultiGzDecoder;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
@@ -44,7 +44,8 @@ pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
 
 fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
     // No other user may swap a file between its creation and the change of its mode.
-    let permissions = root.metadata()?.permissions();
+    let before = root.metadata()?;
+    fchown(root, Some(nix::unistd::geteuid().as_raw()), None)?;
     fs::fchmod(root, Mode::RWXU)?;
     let mut directories = Directories::new(root);
     let (mut unfinished, mut has_members) = (Vec::new(), false);
@@ -70,7 +71,8 @@ fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
         }
     }
     // Directories come last: new files would change their times, and inherit their ACLs.
-    root.set_permissions(permissions)?;
+    fchown(root, Some(before.uid()), None)?;
+    root.set_permissions(before.permissions())?;
     for (path, member) in &unfinished {
         let dir = directories.open(path, false)?;
         set_metadata(member, dir, b".").map_err(|error| at(path, &error))?;

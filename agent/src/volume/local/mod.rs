@@ -9,7 +9,8 @@
 //! | `.NAME` | after a move: the node that got the content |
 //!
 //! Content gets and loses its name by one rename, so a volume is whole or absent after a crash.
-//! The files alone tell the kind of a volume, so it comes back without the API.
+//! The files alone tell the kind of a volume, so it comes back without the API. Only the
+//! object tells a lost volume from an unused one: a note here would be lost with the disk.
 //! All functions block.
 
 mod loop_file;
@@ -20,12 +21,14 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 
+use k8s_openapi::api::core::v1::PersistentVolume;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
+use skiff_api::volume::{CREATED, size_limit, was_created};
 use tracing::warn;
 
 use super::mount_points;
 use super::mounts::{ensure_dir, in_host_namespace};
-use super::record::Record;
+use super::record;
 use loop_file::LoopFile;
 
 /// Mode of a new volume. Open to every user, like an emptyDir: the pod's user is unknown.
@@ -36,6 +39,15 @@ const MODE: u32 = 0o777;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stored {
     path: PathBuf,
+    expected: Expected,
+}
+
+/// The content that a volume has had, according to its object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Nothing,
+    Directory,
+    LoopFile,
 }
 
 /// New content of a volume. Dropping it without a commit deletes it, and blocks.
@@ -47,6 +59,17 @@ pub(crate) struct Staged {
 }
 
 impl Stored {
+    /// The volume of this object. If it is lost, it is neither created again nor read as empty.
+    pub(crate) fn of(volume: &PersistentVolume, volumes_dir: &Path) -> io::Result<Self> {
+        let expected = match (was_created(volume), size_limit(volume)) {
+            (false, _) => Expected::Nothing,
+            (true, None) => Expected::Directory,
+            (true, Some(_)) => Expected::LoopFile,
+        };
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        Ok(Self { expected, ..Self::named(name, volumes_dir)? })
+    }
+
     /// The volume `name`. `InvalidInput` unless that is a plain file name.
     pub(crate) fn named(name: &str, volumes_dir: &Path) -> io::Result<Self> {
         let is_reserved = [".img", ".new", ".grow"].iter().any(|end| name.ends_with(end));
@@ -54,7 +77,7 @@ impl Stored {
             let message = format!("{name:?} is not the name of a volume");
             return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
-        Ok(Self { path: volumes_dir.join(name) })
+        Ok(Self { path: volumes_dir.join(name), expected: Expected::Nothing })
     }
 
     /// The directory of the content.
@@ -72,7 +95,13 @@ impl Stored {
         })
     }
 
-    /// Like [`Self::find`], but creates a missing volume, and finishes a pending expansion.
+    /// Like [`Self::find`], but refuses a lost volume. `None` if it was never used.
+    pub(crate) fn content(&self) -> io::Result<Option<PathBuf>> {
+        self.locked(|| self.check_not_lost())?;
+        self.find()
+    }
+
+    /// Like [`Self::content`], but creates an unused volume, and finishes a pending expansion.
     pub(crate) fn open(&self, limit: Option<u64>) -> io::Result<PathBuf> {
         self.locked(|| {
             self.create(limit)?;
@@ -140,27 +169,50 @@ impl Stored {
         skiff_files::replace(&self.move_note(), node.as_bytes(), skiff_files::Access::Private)
     }
 
-    /// Refuses a volume that has left this node. An older backup still names the node, and
-    /// the volume would pass for a new one.
-    pub(crate) fn check_not_moved(&self) -> io::Result<()> {
+    /// The node that got the content, if the volume has left. An older backup names this one.
+    pub(crate) fn moved_to(&self) -> io::Result<Option<String>> {
         let note = self.move_note();
-        if !note.is_file() || self.path.try_exists()? {
+        let has_left = note.is_file() && !self.path.try_exists()?;
+        has_left.then(|| fs::read_to_string(note)).transpose()
+    }
+
+    /// Refuses a volume that had its content here and lacks it now.
+    fn check_not_lost(&self) -> io::Result<()> {
+        if self.disk().exists()? {
             return Ok(());
         }
-        let (name, node) = (self.name(), fs::read_to_string(&note)?);
+        let mut missing = self.path.clone();
+        if self.expected == Expected::LoopFile {
+            // A reboot leaves the mount point, which would pass for the volume.
+            skiff_files::data_dir::remove_if_empty(&self.path)?;
+            missing = self.disk().file;
+        }
+        let (name, missing) = (self.name(), missing.display());
+        let forget = format!("`skiffctl annotate pv {name} {CREATED}-`");
+        if let Some(node) = self.moved_to()? {
+            return Err(io::Error::other(format!(
+                "the files of volume {name} were moved to node {node}; stop its pods and run \
+                 `skiffctl volume move pv/{name} --to {node} --adopt`, or start empty: delete {} \
+                 and run {forget}",
+                self.move_note().display()
+            )));
+        }
+        if self.expected == Expected::Nothing || self.path.try_exists()? {
+            return Ok(());
+        }
         Err(io::Error::other(format!(
-            "the files of volume {name} were moved to node {node}; stop its pods and run `skiffctl \
-             volume move pv/{name} --to {node} --adopt`, or delete {} to start empty",
-            note.display()
+            "the volume's files are missing: {missing} existed and is gone; mount its disk, or \
+             bring them back with `skiffctl volume import pv/{name} FILE`, or give them up and \
+             start empty with {forget}"
         )))
     }
 
-    /// Creates the volume unless it exists.
+    /// Creates the volume unless it exists or is lost.
     fn create(&self, limit: Option<u64>) -> io::Result<()> {
         if self.disk().exists()? {
             return Ok(());
         }
-        self.check_not_moved()?;
+        self.check_not_lost()?;
         self.ensure_parent()?;
         if limit.is_none() {
             return ensure_dir(&self.path, MODE);
@@ -196,8 +248,7 @@ impl Stored {
 
     /// Whether a pod of this node has mounted the volume, as a shared one from any node.
     pub(crate) fn is_mounted_for_pod(&self) -> bool {
-        let mut records = self.pod_dirs().into_iter().flat_map(|dir| Record::all(&dir)).flatten();
-        records.any(|one| one.ready.is_some() && one.persistent.as_deref() == Some(self.name()))
+        record::is_mounted_for(self.name(), &self.pod_dirs())
     }
 
     fn pod_dirs(&self) -> Vec<PathBuf> {
@@ -276,6 +327,25 @@ impl Drop for Staged {
             warn!(path = %self.path.display(), %error, "unfinished volume not removed");
         }
     }
+}
+
+/// The names of the volumes that have a directory or a loop file.
+pub(crate) fn list(volumes_dir: &Path) -> io::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    let entries = match fs::read_dir(volumes_dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(names),
+        entries => entries?,
+    };
+    for entry in entries {
+        let file = entry?.file_name().to_string_lossy().into_owned();
+        let name = file.strip_suffix(".img").unwrap_or(&file);
+        // A link to another disk counts only while it leads somewhere.
+        let exists = volumes_dir.join(&file).exists();
+        if exists && !name.starts_with('.') && Stored::named(name, volumes_dir).is_ok() {
+            names.insert(name.to_owned());
+        }
+    }
+    Ok(names)
 }
 
 /// Mounts the volumes that have a limit, and deletes unfinished content. Runs before the first

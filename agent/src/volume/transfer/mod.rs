@@ -8,7 +8,7 @@
 mod room;
 mod stream;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, BufRead};
 use std::os::unix::fs::MetadataExt;
@@ -22,12 +22,12 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::ResourceExt;
 use kube::api::ListParams;
 use skiff_api::volume::{is_home, size_limit};
-use skiff_api::volume_transfer::{Report, Transfer, blocked, copies};
+use skiff_api::volume_transfer::{RESTORE_ON, Report, Transfer, blocked, copies};
 use skiff_client::Api;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 
-use super::local::Stored;
+use super::local::{self, Stored};
 use super::mounts::in_host_namespace;
 use super::{archive, blocking, mount_points, persistent};
 use crate::images::peers::ClusterPeers;
@@ -68,14 +68,27 @@ impl Transfers {
         }
     }
 
+    /// The names of the volumes on this node's disk, with or without an object.
+    pub(crate) async fn list(&self) -> io::Result<BTreeSet<String>> {
+        let dir = self.volumes_dir.clone();
+        blocking(move || in_host_namespace(|| local::list(&dir))).await
+    }
+
     /// The approximate bytes of the volume on this node; zero only without any file.
     pub(crate) async fn measure(&self, name: &str) -> anyhow::Result<u64> {
-        let stored = self.stored(name)?;
-        let measure = move || match stored.find()? {
-            Some(path) => in_host_namespace(|| archive::measure(&path)),
-            None => Ok(0),
+        let found = match self.own_volume(name).await {
+            Ok(volume) => {
+                let stored = Stored::of(&volume, &self.volumes_dir)?;
+                blocking(move || stored.content()).await?
+            }
+            // A spare copy, or files without an object.
+            Err(_) => {
+                let stored = self.stored(name)?;
+                blocking(move || stored.find()).await?
+            }
         };
-        Ok(blocking(measure).await?)
+        let Some(path) = found else { return Ok(0) };
+        Ok(blocking(move || in_host_namespace(|| archive::measure(&path))).await?)
     }
 
     /// Whether the volume has any file on this node.
@@ -86,7 +99,8 @@ impl Transfers {
 
     /// The archive of a volume of this node.
     pub(crate) async fn export(self: &Arc<Self>, name: &str) -> anyhow::Result<Pieces> {
-        let (volume, stored) = (self.own_volume(name).await?, self.stored(name)?);
+        let volume = self.own_volume(name).await?;
+        let stored = Stored::of(&volume, &self.volumes_dir)?;
         if matches!(Transfer::of(&volume), Some(Transfer::Clone { .. } | Transfer::Restore)) {
             bail!(blocked(&volume).unwrap_or_default());
         }
@@ -100,8 +114,9 @@ impl Transfers {
         // Files that vanish with their whole volume must not pass for files that a pod deleted.
         let confirm = move || {
             let now = Handle::current().block_on(this.own_volume(&volume.name_any()))?;
-            let is_same =
-                now.status == volume.status && identity(open(&stored)?.as_ref())? == before;
+            // The first pod may create an unused volume meanwhile.
+            let is_same = is_released(&now) == is_released(&volume)
+                && (before.is_none() || identity(open(&stored)?.as_ref())? == before);
             ensure!(is_same, "the volume was replaced or released meanwhile");
             Ok(())
         };
@@ -185,9 +200,19 @@ impl Transfers {
         if !overwrite && self.has_files(name).await? {
             return Ok(Report::Kept);
         }
-        // The master repeats a restore that fails.
-        let must_fit = matches!(permit.transfer, Transfer::Restore);
-        self.fill(permit, must_fit, pieces, progress).await
+        let (is_restore, here) = (permit.transfer == Transfer::Restore, &self.node);
+        if is_restore && permit.volume.annotations().get(RESTORE_ON) != Some(here) {
+            let stored = self.stored(name)?;
+            if let Some(node) = blocking(move || stored.moved_to()).await? {
+                bail!(
+                    "its files were moved to node {node} after the backup; keep them with \
+                     `skiffctl volume move pv/{name} --to {node} --adopt`, or take the backup's \
+                     with `skiffctl volume move pv/{name} --to {here}`"
+                );
+            }
+        }
+        // The master repeats a restore that does not fit.
+        self.fill(permit, is_restore, pieces, progress).await
     }
 
     /// Deletes the copy that a move has left here.
@@ -215,7 +240,7 @@ impl Transfers {
         pieces: Pieces,
         progress: &Progress,
     ) -> anyhow::Result<Report> {
-        let (this, stored) = (self.clone(), self.stored(&volume.name_any())?);
+        let (this, stored) = (self.clone(), Stored::of(&volume, &self.volumes_dir)?);
         let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
             let _lock = lock;
             check_unused(&stored)?;
@@ -224,6 +249,7 @@ impl Transfers {
             let staged = stored.stage(roomy.or(limit))?;
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
+            inherit_access(&stored, &root)?;
             // The output of `tar` for a mistyped path has no members, nor has a disk image.
             let has_members = archive::unpack(archive, &root).inspect_err(|error| {
                 if roomy.is_some() && error.kind() == io::ErrorKind::StorageFull {
@@ -232,6 +258,9 @@ impl Transfers {
             })?;
             this.room.forget(&name);
             ensure!(has_members || !has_files(&stored)?, NO_MEMBERS);
+            if !has_members && matches!(transfer, Transfer::Import { .. }) {
+                stored.content().context("the archive is empty or no tar")?;
+            }
             // Only a descriptor that is older than a failed write is sure to learn of it.
             rustix::fs::syncfs(root)?;
             Handle::current().block_on(this.marked(&name, &transfer.to_string()))?;
@@ -326,6 +355,20 @@ fn check_unused(stored: &Stored) -> io::Result<()> {
     Ok(())
 }
 
+fn is_released(volume: &PersistentVolume) -> bool {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Released" | "Failed"))
+}
+
+/// Gives new content the owner and mode of the volume's directory, for an archive without `./`.
+fn inherit_access(stored: &Stored, root: &File) -> io::Result<()> {
+    // An import also replaces a file system that cannot be mounted.
+    let Ok(Some(path)) = stored.find() else { return Ok(()) };
+    let old = in_host_namespace(|| path.metadata())?;
+    std::os::unix::fs::fchown(root, Some(old.uid()), Some(old.gid()))?;
+    root.set_permissions(old.permissions())
+}
+
 fn has_files(stored: &Stored) -> io::Result<bool> {
     let Some(path) = stored.find()? else { return Ok(false) };
     in_host_namespace(|| fs::read_dir(&path)?.next().transpose().map(|first| first.is_some()))
@@ -333,7 +376,7 @@ fn has_files(stored: &Stored) -> io::Result<bool> {
 
 /// The directory of a volume; `None` if no pod has used it yet.
 fn open(stored: &Stored) -> io::Result<Option<File>> {
-    let Some(path) = stored.find()? else { return stored.check_not_moved().map(|()| None) };
+    let Some(path) = stored.content()? else { return Ok(None) };
     in_host_namespace(|| {
         let path = path.canonicalize()?;
         match mount_points::below(&path)?.into_iter().find(|row| row.0 != path) {
