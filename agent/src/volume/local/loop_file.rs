@@ -6,9 +6,9 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, fstatvfs};
@@ -23,6 +23,9 @@ use crate::volume::mounts::ensure_dir;
 /// Large blocks even for a small volume, which may grow, and none kept for root. Discarding
 /// and lazy initialization would give reserved space back.
 const FORMAT: &str = "mkfs.ext4 -q -F -T default -i 8192 -m 0 -E nodiscard,lazy_itable_init=0";
+/// Exit codes of `e2fsck`.
+const REPAIRED: i32 = 1;
+const UNREPAIRED: i32 = 4;
 
 /// The file and its mount point.
 pub(super) struct LoopFile {
@@ -60,7 +63,11 @@ impl LoopFile {
             remove_if_empty(&self.point)?;
             // If a container still has the file system, `mount` takes the same device.
             if self.device()?.is_none() {
-                self.run("e2fsck -p", &[&self.file])?;
+                self.check(&self.file)?;
+                // `fstrim` gives reserved space back.
+                if let Err(error) = self.allocate(self.size()?.unwrap_or_default()) {
+                    tracing::warn!(%error, "space of a volume not reserved");
+                }
             }
             ensure_dir(&self.point, 0o000)?;
             if let Err(error) = self.run("mount -t ext4 -o loop", &[&self.file, &self.point]) {
@@ -132,11 +139,30 @@ impl LoopFile {
         // The tools refuse a device that is mounted in any namespace, but not its file.
         let device = self.device()?;
         let (target, size) = (device.as_ref().unwrap_or(&self.file), self.size()?);
-        let grown =
-            self.run("e2fsck -f -p", &[target]).and_then(|_| self.run("resize2fs", &[target]));
+        // Without `-f`, `resize2fs` demands a forced check, which fails without a free inode.
+        let grown = self.check(target).and_then(|()| self.run("resize2fs -f", &[target]));
         grown.map_err(|error| if device.is_some() { busy(error.to_string()) } else { error })?;
         // `resize2fs` cuts off a rest that is too short for it.
         self.allocate(size.unwrap_or_default())
+    }
+
+    /// Replays the journal, and repairs a file system that is marked as faulty.
+    fn check(&self, target: &Path) -> io::Result<()> {
+        let output = self.output("e2fsck -p", &[target])?;
+        match output.status.code() {
+            Some(0 | REPAIRED) => Ok(()),
+            Some(UNREPAIRED) if self.lacks_only_lost_and_found(target)? => Ok(()),
+            _ => Err(self.failure("e2fsck", &output)),
+        }
+    }
+
+    /// Whether a whole check finds no other fault. A full volume has no room for that directory.
+    fn lacks_only_lost_and_found(&self, target: &Path) -> io::Result<bool> {
+        let output = self.output("e2fsck -f -n", &[target])?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        let questions = said.lines().filter(|line| line.ends_with("? no"));
+        let faults: Vec<_> = questions.filter(|line| !line.ends_with("Optimize? no")).collect();
+        Ok(said.contains("Pass 5") && faults == ["/lost+found not found.  Create? no"])
     }
 
     /// Whether the host has a second mount of the file system.
@@ -160,7 +186,8 @@ impl LoopFile {
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         let file = File::options().write(true).open(&self.file)?;
         let (length, disk) = (file.metadata()?.len(), fstatvfs(&file)?);
-        let (needed, free) = (bytes.saturating_sub(length), disk.f_bavail * disk.f_frsize);
+        let reserved = length.min(file.metadata()?.blocks() * 512);
+        let (needed, free) = (bytes.saturating_sub(reserved), disk.f_bavail * disk.f_frsize);
         // Checked first, because the attempt would fill the disk for a moment.
         if needed > free {
             let message = format!(
@@ -178,9 +205,18 @@ impl LoopFile {
         file.sync_all()
     }
 
+    /// Runs a tool that has to succeed, and returns its standard output.
+    fn run(&self, command: &str, paths: &[&Path]) -> io::Result<String> {
+        let output = self.output(command, paths)?;
+        if !output.status.success() {
+            return Err(self.failure(command.split(' ').next().unwrap_or_default(), &output));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
     /// Runs a tool and returns its output. The tool holds a lock on the file, so one that
     /// outlives a killed agent finishes before the next one starts.
-    fn run(&self, command: &str, paths: &[&Path]) -> io::Result<String> {
+    fn output(&self, command: &str, paths: &[&Path]) -> io::Result<Output> {
         let lock = File::open(&self.file)?;
         flock(&lock, FlockOperation::LockExclusive)?;
         let mut words = command.split(' ');
@@ -188,19 +224,18 @@ impl LoopFile {
         let search = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".into());
         let mut tool = Command::new(program);
         tool.args(words).args(paths).env("PATH", search + ":/usr/sbin:/sbin").stdin(lock);
-        let output = tool.output().map_err(|error| {
+        tool.env("LC_ALL", "C").output().map_err(|error| {
             let message = format!(
                 "cannot run {program}: {error}; a size limit needs e2fsprogs and util-linux on the node"
             );
             io::Error::new(error.kind(), message)
-        })?;
-        let is_repaired = program == "e2fsck" && output.status.code() == Some(1);
-        if output.status.success() || is_repaired {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
+        })
+    }
+
+    fn failure(&self, program: &str, output: &Output) -> io::Error {
         let said = String::from_utf8_lossy(&output.stderr);
         let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
-        Err(io::Error::other(format!("{program} failed for {}: {said}", self.file.display())))
+        io::Error::other(format!("{program} failed for {}: {said}", self.file.display()))
     }
 }
 

@@ -124,3 +124,49 @@ fn a_limit_hides_no_files() {
     assert!(node.volume.open(Some(16 * MIB)).is_err());
     assert_eq!(names(node.volume.path()), ["big"]);
 }
+
+#[test]
+fn a_lost_volume_is_neither_created_again_nor_empty() {
+    for (limit, expected) in [(None, Expected::Directory), (Some(16 * MIB), Expected::LoopFile)] {
+        let Some(node) = Node::new() else { return };
+        assert_eq!(node.volume.content().unwrap(), None, "never used");
+        let lost = Stored { expected, ..node.volume.clone() };
+        if limit.is_some() {
+            fs::create_dir_all(lost.path()).unwrap();
+        }
+        for error in [lost.content().err(), lost.open(limit).err(), lost.reserve(32 * MIB).err()] {
+            assert!(error.unwrap().to_string().contains("volume import"));
+        }
+        assert_eq!(list(&node.volumes()).unwrap().len(), 0);
+        lost.remove().unwrap();
+        lost.stage(limit).unwrap().commit().unwrap();
+        lost.open(limit).unwrap();
+        assert_eq!(Vec::from_iter(list(&node.volumes()).unwrap()), [lost.name()]);
+    }
+}
+
+#[test]
+fn a_volume_without_free_inodes_grows() {
+    for is_marked_faulty in [false, true] {
+        let Some(node) = Node::new() else { return };
+        let (path, disk) = (node.volume.open(Some(16 * MIB)).unwrap(), node.volume.disk());
+        assert!((0..9000).any(|count| File::create(path.join(count.to_string())).is_err()));
+        if is_marked_faulty {
+            disk.unmount().unwrap();
+            let forced = Command::new("/sbin/e2fsck").arg("-fp").arg(&disk.file).output().unwrap();
+            assert_eq!(forced.status.code(), Some(4));
+        }
+        node.volume.reserve(200 * MIB).unwrap();
+        assert_eq!(node.write(1), Ok(()), "{is_marked_faulty}");
+    }
+}
+
+#[test]
+fn a_mount_reserves_trimmed_space_again() {
+    let Some(node) = Node::new() else { return };
+    let (path, disk) = (node.volume.open(Some(16 * MIB)).unwrap(), node.volume.disk());
+    assert!(Command::new("/sbin/fstrim").arg(&path).status().unwrap().success());
+    disk.unmount().unwrap();
+    disk.mount().unwrap();
+    assert!(disk.file.metadata().unwrap().blocks() * 512 >= 16 * MIB);
+}
