@@ -318,6 +318,13 @@ impl VolumeBinder {
         let bound::Plan::Release(reclaim) = bound::plan(&volume, claim.as_ref()) else {
             return Err(Error::Unfinished(format!("the caches lag behind volume {key}")));
         };
+        let is_fresh = self.local.fresh().contains(&key.name);
+        if reclaim == Reclaim::DeleteDirectory
+            && !is_fresh
+            && bound::may_be_imported(&volume, claim.as_ref())
+        {
+            return self.keep(&volume, claim.as_ref()).await.map(|()| Next::OnChange);
+        }
         if !bound::is_released(&volume) {
             volume = self.volume_phase(&volume, "Released", "").await?;
         }
@@ -346,6 +353,29 @@ impl VolumeBinder {
             }
         }
         Ok(Next::OnChange)
+    }
+
+    /// Keeps the files of a volume whose claim is unknown, even if its object is deleted.
+    async fn keep(
+        &self,
+        volume: &PersistentVolume,
+        namesake: Option<&PersistentVolumeClaim>,
+    ) -> Result<(), Error> {
+        if meta::is_deleting(&volume.metadata) {
+            return self.local.remove_finalizer(volume).await;
+        }
+        let name = meta::name(&volume.metadata);
+        let patch = json!({"spec": {"claimRef": {"uid": null}}});
+        let message = format!(
+            "volume {name} keeps its files, because its claimRef has a uid that is unknown here; \
+             bind it to the claim of that name with `skiffctl patch pv {name} -p '{patch}'`"
+        );
+        let note = Note { severity: Severity::Warning, reason: "ClaimUnknown", message };
+        if let Some(claim) = namesake {
+            self.record(claim, note.clone());
+        }
+        self.record(volume, note);
+        Ok(())
     }
 
     async fn live<K: Resource<DynamicType = ()> + DeserializeOwned>(
@@ -421,10 +451,14 @@ impl Controller for VolumeBinder {
                 Some(claim) => self.claim(&claim).await,
                 None => Ok(Next::OnChange),
             },
-            Task::Volume(key) => match caches.volumes.get(key) {
-                Some(volume) => self.volume(&volume).await,
-                None => Ok(Next::OnChange),
-            },
+            Task::Volume(key) => {
+                let volume = caches.volumes.get(key);
+                if volume.as_deref().and_then(volume_phase) != Some("Pending") {
+                    self.local.fresh().remove(&key.name);
+                }
+                let Some(volume) = volume else { return Ok(Next::OnChange) };
+                self.volume(&volume).await
+            }
         }
     }
 }

@@ -72,6 +72,19 @@ pub(super) fn reclaim(volume: &PersistentVolume) -> Reclaim {
     }
 }
 
+/// Whether the reference to a missing claim may come from saved objects, whose uids no cluster
+/// takes over. Then nobody has deleted that claim here. `namesake` has its name now.
+pub(super) fn may_be_imported(
+    volume: &PersistentVolume,
+    namesake: Option<&PersistentVolumeClaim>,
+) -> bool {
+    let is_own = namesake.is_some_and(|claim| claim.metadata.uid.as_deref() == claim_uid(volume));
+    let is_wanted = namesake.and_then(volume_name) == Some(meta::name(&volume.metadata));
+    // The server drops the status of a new object.
+    let was_bound = volume_phase(volume) == Some("Bound");
+    !(is_own || is_unfinished(volume) || is_released(volume)) && (is_wanted || !was_bound)
+}
+
 /// Whether the controller wrote the volume's reference to its claim.
 pub(super) fn controller_bound_it(volume: &PersistentVolume) -> bool {
     meta::annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_some()
@@ -100,6 +113,27 @@ mod tests {
     fn claim(uid: &str, volume: &str) -> Option<PersistentVolumeClaim> {
         let claim = json!({"metadata": {"name": "data", "namespace": "a", "uid": uid}, "spec": {"volumeName": volume}});
         typed(claim)
+    }
+
+    #[test]
+    fn only_a_claim_of_this_cluster_releases_files() {
+        for (phase, namesake, is_kept) in [
+            ("Pending", None, true),
+            ("Available", claim("u2", ""), true),
+            ("Bound", claim("u2", "v"), true),
+            ("Pending", claim("u1", "w"), false),
+            ("Bound", claim("u2", ""), false),
+            ("Bound", None, false),
+            ("Released", None, false),
+        ] {
+            let mut volume = volume("Delete", None, json!({"uid": "u1"}));
+            volume.status = typed(json!({"phase": phase}));
+            assert_eq!(
+                may_be_imported(&volume, namesake.as_ref()),
+                is_kept,
+                "{phase} {namesake:?}"
+            );
+        }
     }
 
     #[test]

@@ -6,8 +6,8 @@
 //! then a finalizer keeps the object. The directory of a node that has left the
 //! cluster counts as deleted. Volumes of the provisioner in `shared` take the same steps.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::Request;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
@@ -40,6 +40,7 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Creates and deletes local volumes.
 pub(super) struct Local {
     context: Context,
+    fresh: Mutex<BTreeSet<String>>,
 }
 
 /// Reason why a claim gets no volume.
@@ -56,7 +57,13 @@ enum Refusal {
 
 impl Local {
     pub(super) fn new(context: &Context) -> Self {
-        Self { context: context.clone() }
+        Self { context: context.clone(), fresh: Mutex::default() }
+    }
+
+    /// The volumes that this process has provisioned and not yet seen bound. Their claims were
+    /// this cluster's, which their objects do not show yet.
+    pub(super) fn fresh(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates the claim's volume on the node that the scheduler selected.
@@ -118,7 +125,12 @@ impl Local {
         }
         let name = meta::name(&volume.metadata).to_owned();
         let api: Api<PersistentVolume> = Api::all(self.context.client.clone());
-        match api.create(&PostParams::default(), &volume).await {
+        let is_first = self.fresh().insert(name.clone());
+        let created = api.create(&PostParams::default(), &volume).await;
+        if is_first && created.is_err() {
+            self.fresh().remove(&name);
+        }
+        match created {
             // An earlier pass created it, and the cache lags behind.
             Err(error) if is_already_exists(&error) => return Ok(()),
             created => created
@@ -183,7 +195,7 @@ impl Local {
         removed.doing(|| format!("delete the directory of volume {name} on node {node}"))
     }
 
-    async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
+    pub(super) async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
         if !meta::has_finalizer(&volume.metadata, FINALIZER) {
             return Ok(());
         }
