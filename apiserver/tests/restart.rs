@@ -75,6 +75,21 @@ async fn a_master_starts_although_its_writes_are_refused() {
 }
 
 #[tokio::test]
+async fn local_comes_back_without_displacing_the_default_class() {
+    let (first, default) = (start().await, skiff_api::volume::DEFAULT_CLASS);
+    appears(&first, CLASS).await;
+    let metadata = json!({"name": "own", "annotations": {default: "true"}});
+    let own = json!({"metadata": metadata, "provisioner": "example.com/disks"});
+    first.post(&CLASS.replace("/local", ""), own).await.expect(201);
+    first.delete(CLASS, Value::Null).await.expect(200);
+    first.server.shutdown().await;
+
+    let server = join_on(first.store, |config| config).await;
+    appears(&server, CLASS).await;
+    assert_eq!(server.get(CLASS).await.expect(200)["metadata"]["annotations"], Value::Null);
+}
+
+#[tokio::test]
 async fn local_learns_to_expand_and_static_volumes_keep_the_name_shared() {
     let (first, shared) = (start().await, CLASS.replace("local", "shared"));
     appears(&first, CLASS).await;

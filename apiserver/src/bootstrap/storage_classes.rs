@@ -2,12 +2,13 @@
 
 use http::Method;
 use kube::Client;
+use kube::api::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_api::meta;
 use skiff_api::untyped::items;
 use skiff_api::volume::{
     DEFAULT_CLASS, LOCAL_PROVISIONER, PROVISIONED_BY, SHARED_CLASS, SHARED_PROVISIONER,
-    WAIT_FOR_CONSUMER,
+    WAIT_FOR_CONSUMER, default_class,
 };
 
 use super::{Desired, apply_all, find};
@@ -31,6 +32,10 @@ pub(crate) async fn ensure(client: &Client) -> Result<(), kube::Error> {
         }
     }
     match find(client, &format!("{CLASSES}/local")).await? {
+        // The newest default class wins, so this one would displace the user's.
+        None if has_default(client).await? => {
+            desired.push(class(json!({"name": "local"}), LOCAL_PROVISIONER));
+        }
         None => {
             let metadata = json!({"name": "local", "annotations": {DEFAULT_CLASS: "true"}});
             desired.push(class(metadata, LOCAL_PROVISIONER));
@@ -45,6 +50,13 @@ pub(crate) async fn ensure(client: &Client) -> Result<(), kube::Error> {
         Some(_) => {}
     }
     apply_all(client, desired).await
+}
+
+async fn has_default(client: &Client) -> Result<bool, kube::Error> {
+    let classes = send(client, Method::GET, CLASSES, None).await?;
+    let decode = |class: &Value| skiff_codec::decode::<ObjectMeta>(&class["metadata"]).ok();
+    let classes: Vec<_> = items(&classes["items"]).iter().filter_map(decode).collect();
+    Ok(default_class(&classes).is_some())
 }
 
 /// Whether the user pairs this volume with claims by the name `shared`. With a class of that
