@@ -20,6 +20,7 @@ mod watch;
 mod memo;
 mod model;
 
+mod foreign;
 mod gateway_api;
 mod ingress;
 mod isolation;

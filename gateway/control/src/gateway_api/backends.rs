@@ -1,10 +1,11 @@
 //! Resolves the `backendRefs` of a route.
 
 use serde_json::Value;
-use skiff_gateway::table::{Backend, Upstream};
+use skiff_gateway::table::{Backend, Route, Upstream};
 
 use super::gateway::Gateway;
 use super::route::Rules;
+use crate::foreign;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::references::{Problem, permitted, supported};
@@ -50,6 +51,17 @@ impl Builder<'_> {
         };
         let service = permitted(reader, key, reference, &[Kind::Service], "InvalidKind")
             .map_err(|problem| self.unresolved(problem))?;
+        let own = Route { policies: policies.traffic_of(reader, key, ""), ..Route::default() };
+        for annotated in [key, &service] {
+            foreign::check_object(&reader.get(annotated).unwrap_or_default(), &own).map_err(
+                |error| {
+                    self.unresolved(Problem::new(
+                        "UnsupportedValue",
+                        format!("{annotated}: {error}"),
+                    ))
+                },
+            )?;
+        }
         let protocol = if key.kind == Kind::UdpRoute { "UDP" } else { "TCP" };
         let resolved = services.resolve(reader, &service, &reference["port"], protocol);
         let (mut upstream, port) =

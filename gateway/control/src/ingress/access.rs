@@ -32,8 +32,7 @@ pub(super) fn read(
     let status = scope.settings.parsed::<StatusCode>(key).filter(|code| code.as_u16() >= 400);
     policy.limit_status = status.or(policy.limit_status);
     let results = [
-        ranges(annotations, ["allowlist-source-range", "whitelist-source-range"])
-            .map(|ranges| policy.allow = ranges),
+        allowed_ranges(annotations).map(|ranges| policy.allow = ranges),
         ranges(annotations, ["denylist-source-range"]).map(|ranges| policy.deny = ranges),
         Authentication::read(scope, annotations, &mut policy, route)
             .map(|read| authentication = read),
@@ -92,6 +91,15 @@ fn size_bytes(text: &str) -> Result<u64, String> {
         ["", "k", "m", "g"].iter().position(|unit| text[digits.len()..].eq_ignore_ascii_case(unit));
     let bytes = unit.and_then(|unit| digits.parse::<u64>().ok()?.checked_mul(1 << (10 * unit)));
     bytes.ok_or_else(|| format!("{text:?} is not a size such as 512k or 8m"))
+}
+
+/// The allow-list. As in ingress-nginx, an empty one is invalid only under its newer name.
+fn allowed_ranges(annotations: &mut Annotations<'_>) -> Result<Vec<IpNet>, String> {
+    let [name, older] = ["allowlist-source-range", "whitelist-source-range"];
+    if annotations.is_blank(name) && annotations.peek(older).is_none() {
+        return Err(format!("annotation {name} is empty; list the clients, or remove it"));
+    }
+    ranges(annotations, [name, older])
 }
 
 /// The address ranges in the first of the annotations that is set.

@@ -13,6 +13,7 @@ use skiff_gateway::table::snippet::{Compiler, Text};
 use skiff_gateway::table::{Policy, Route, Template};
 
 use super::defaults::Defaults;
+use crate::foreign;
 use crate::json::Json as _;
 use crate::references::Problem;
 use crate::settings::{Dialect, Settings};
@@ -20,8 +21,6 @@ use crate::settings::{Dialect, Settings};
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The prefix before ingress-nginx 0.9.
 const OLD_PREFIX: &str = "ingress.kubernetes.io/";
-/// Prefixes of other controllers' annotations.
-const FOREIGN: [&str; 4] = [".ingress.kubernetes.io/", "nginx.org/", "haproxy.org/", "konghq.com/"];
 /// Values are copied into every route of their Ingress.
 const MAX_BYTES: usize = 4096;
 
@@ -35,9 +34,12 @@ const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering
     session-cookie-conditional-samesite-none=false affinity-canary-behavior=sticky \
     enable-modsecurity=false enable-owasp-core-rules=false enable-global-auth limit-rate=0";
 
-/// Guards that Skiff cannot enforce, after the prefix of any controller.
+/// Guards that close their Ingress if nothing has read them.
 const GUARDS: &str = "enable-modsecurity whitelist-source-range allow-list deny-list whitelist \
     blacklist basic-auth-secret auth-type auth-url";
+
+/// Guards that an empty value turns off, as in ingress-nginx.
+const OFF_IF_EMPTY: &str = "whitelist-source-range auth-type auth-url auth-tls-secret";
 
 pub(super) struct Annotations<'a> {
     /// Values by full name.
@@ -51,9 +53,7 @@ pub(super) struct Annotations<'a> {
 impl<'a> Annotations<'a> {
     pub(super) fn of(ingress: &'a Value) -> Self {
         let all = ingress["metadata"]["annotations"].as_object().into_iter().flatten();
-        let meant = all.filter(|(name, _)| {
-            name.starts_with(OLD_PREFIX) || FOREIGN.iter().any(|part| name.contains(part))
-        });
+        let meant = all.filter(|(name, _)| foreign::is_for_controller(name));
         Self {
             unread: meant.map(|(name, value)| (name.as_str(), value.text().trim())).collect(),
             defaults: None,
@@ -165,26 +165,36 @@ impl<'a> Annotations<'a> {
         self.warnings.push(Problem::new("AnnotationIgnored", message));
     }
 
-    /// Fails for a guard that nothing has read. Charts carry the annotations of several
-    /// controllers, so a foreign one counts only if the Ingress has no guard otherwise.
-    pub(super) fn check_guards(&mut self, is_guarded: bool) -> Result<(), String> {
-        let guard = self.unread.iter().find(|(name, value)| {
-            let own = name.starts_with(PREFIX) || name.starts_with(OLD_PREFIX);
-            (own || !is_guarded)
-                && GUARDS.split(' ').any(|guard| Some(guard) == name.rsplit('/').next())
-                && !matches!(**value, "" | "none")
-                && flag(value) != Ok(false)
+    /// Whether the annotation is there without a value, as a template leaves it.
+    pub(super) fn is_blank(&self, name: &str) -> bool {
+        let has = |prefix: &&str| self.unread.contains_key(&*format!("{prefix}{name}"));
+        self.peek(name).is_none() && [PREFIX, OLD_PREFIX].iter().any(has)
+    }
+
+    /// Returns an error for each guard that nothing has read and that `route` lacks.
+    pub(super) fn unenforced_guards(&mut self, route: &Route) -> Vec<String> {
+        let mut errors = Vec::new();
+        self.unread.retain(|name, value| {
+            let is_on = !matches!(*value, "" | "none") && flag(value) != Ok(false);
+            let checked = if is_on && is_among(name, GUARDS) {
+                Err(format!("Skiff cannot enforce {name}; replace or remove it"))
+            } else if name.starts_with(PREFIX) {
+                Ok(())
+            } else {
+                foreign::check(name, value, route)
+            };
+            checked.map_err(|error| errors.push(error)).is_ok()
         });
-        let Some(name) = guard.map(|(name, _)| *name) else { return Ok(()) };
-        self.unread.remove(name);
-        Err(format!("Skiff cannot enforce {name}; replace or remove it"))
+        errors
     }
 
     /// All warnings, with one for each annotation that nothing has read.
     pub(super) fn finish(mut self, is_canary: bool) -> Vec<Problem> {
-        for (name, _) in self.unread.iter().filter(|(name, value)| !is_harmless(name, value)) {
+        for (name, value) in self.unread.iter().filter(|(name, value)| !is_harmless(name, value)) {
             let why = if is_canary {
                 "a canary has the settings of its main Ingress"
+            } else if value.is_empty() {
+                "it is empty, so it keeps nobody out; fill it in or remove it"
             } else {
                 "it is not supported, or needs another annotation; see docs/ingress.md"
             };
@@ -227,11 +237,17 @@ impl Variables {
     }
 }
 
+/// Whether an annotation has one of ingress-nginx's prefixes and one of these names.
+fn is_among(name: &str, names: &str) -> bool {
+    let own = name.strip_prefix(PREFIX).or(name.strip_prefix(OLD_PREFIX));
+    own.is_some_and(|own| names.split(' ').any(|one| one == own))
+}
+
 fn is_harmless(name: &str, value: &str) -> bool {
-    let name = name.strip_prefix(PREFIX).or(name.strip_prefix(OLD_PREFIX)).unwrap_or(name);
-    let pair = format!("{name}={value}");
-    value.is_empty()
-        || HARMLESS.split(' ').any(|one| one == name || one.eq_ignore_ascii_case(&pair))
+    if value.is_empty() {
+        return !is_among(name, OFF_IF_EMPTY);
+    }
+    is_among(name, HARMLESS) || is_among(&format!("{name}={}", value.to_lowercase()), HARMLESS)
 }
 
 fn flag(text: &str) -> Result<bool, String> {

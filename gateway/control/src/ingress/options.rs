@@ -110,7 +110,7 @@ impl Options {
         if !planned.own.is_empty() {
             self.route.policies.push(policy("edits", planned.own));
         }
-        let unread = annotations.check_guards(self.route.is_guarded()).err();
+        let unread = annotations.unenforced_guards(&self.route);
         let global = scope.settings.closed().map(str::to_owned);
         for error in planned.errors.into_iter().chain(unread).chain(global) {
             access::refuse(annotations, &mut self.route, error);

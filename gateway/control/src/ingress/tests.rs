@@ -37,7 +37,8 @@ pub(crate) fn ingress(age: usize, words: &str) -> Value {
     let (mut annotations, mut rules, mut tls, mut default) = (json!({}), vec![], vec![], None);
     for word in words.replace("guard", "allowlist-source-range=10.0.0.0/8").split(' ') {
         if let Some((name, value)) = word.split_once('=') {
-            annotations[format!("nginx.ingress.kubernetes.io/{name}")] = json!(value);
+            let prefix = if name.contains('.') { "" } else { "nginx.ingress.kubernetes.io/" };
+            annotations[format!("{prefix}{name}")] = json!(value);
         } else if let Some((host, secret)) =
             word.strip_prefix("tls:").and_then(|rest| rest.split_once(':'))
         {
@@ -239,6 +240,54 @@ fn namespaces_that_meet_are_both_told() {
             "{ingresses}"
         );
     }
+}
+
+#[test]
+fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
+    for (words, replacement) in [
+        ("T/router.tls=true T/router.entrypoints=lan,websecure T/router.middlewares=", None),
+        ("haproxy.org/timeout-server=5s konghq.com/strip-path=true nginx.org/hsts=true", None),
+        ("ingress.kubernetes.io/backends={} haproxy.org/allow-list=10.0.0.0/8 guard", None),
+        ("T/router.middlewares=a auth-url=http://web.a.svc.cluster.local/", None),
+        ("T/router.Middlewares=a", Some("auth-url")),
+        ("T/router.middlewares=a guard denylist-source-range=192.0.2.1", Some("auth-url")),
+        ("T/router.entrypoints=lan", Some("allowlist-source-range")),
+        ("T/router.tls.options=mtls", Some("auth-tls-secret")),
+        ("haproxy-ingress.github.io/denylist-source-range=x", Some("kubernetes.io/denylist")),
+        ("haproxy.com/backend-config-snippet=x", Some("TrafficPolicy")),
+        ("haproxy.org/of-a-later-version=x", Some("TrafficPolicy")),
+        ("ingress.kubernetes.io/auth-secret=users", Some("auth-type")),
+        ("konghq.com/plugins=a", Some("TrafficPolicy")),
+        ("plugins.konghq.com=a", Some("TrafficPolicy")),
+        ("konghq.com/headers.x-key=a", Some("HTTPRoute")),
+        ("allowlist-source-range=", Some("list the clients")),
+        ("allowlist-source-range= whitelist-source-range=10.0.0.0/8", None),
+    ] {
+        let words = words.replace("T/", "traefik.ingress.kubernetes.io/");
+        let cluster = cluster(false, &format!("a/1 h.x/ {words}"));
+        let is_closed = answer(&cluster.node_table(), "http://h.x/") == Answer::Status(503);
+        let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, "a/1")).unwrap();
+        let said = String::from_iter(warnings.into_iter().map(|warning| warning.message));
+        assert_eq!(is_closed, replacement.is_some(), "{words}: {said}");
+        assert!(said.contains(replacement.unwrap_or_default()), "{words}: {said}");
+    }
+}
+
+#[test]
+fn a_guard_on_the_service_closes_its_paths_until_it_is_removed() {
+    let mut cluster = cluster(false, "a/1 h.x/");
+    for (name, is_closed) in [("konghq.com/plugins", true), ("konghq.com/path", false)] {
+        let service =
+            json!({"metadata": {"annotations": {name: "a"}}, "spec": {"ports": [{"port": 80}]}});
+        cluster.put(Kind::Service, "a/web", &service.to_string());
+        assert_eq!(answer(&cluster.node_table(), "http://h.x/") == Answer::Status(503), is_closed);
+    }
+}
+
+#[test]
+fn a_guard_that_is_off_for_lack_of_a_value_is_reported() {
+    let cluster = cluster(false, "a/1 h.x/ whitelist-source-range= auth-url= rewrite-target=");
+    assert_eq!(reasons(&cluster, "a/1"), ["AnnotationIgnored"; 2]);
 }
 
 fn reasons(cluster: &Cluster, ingress: &str) -> Vec<&'static str> {

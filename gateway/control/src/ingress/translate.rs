@@ -18,6 +18,7 @@ use super::canary::Canary;
 use super::certificates::{self, Loaded};
 use super::options::Options;
 use super::paths::{self, Path, Role, by_path};
+use crate::foreign;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::references::Problem;
@@ -316,17 +317,29 @@ impl Builder<'_> {
                 .filters
                 .push(Filter::Refuse(StatusCode::NOT_FOUND, "no route matches".to_owned())),
         }
-        if let Some(Err(error)) = self
-            .options
-            .authentication
-            .as_ref()
-            .map(|own| own.complete(self.scope, &mut route, host, path))
-        {
+        let unenforced = backend.and_then(|backend| self.unenforced_guard(backend));
+        if unenforced.is_some() {
+            // The main Ingress takes a canary's backend, but not its refusal.
+            route.backends.clear();
+        }
+        let authentication = self.options.authentication.as_ref();
+        let incomplete =
+            authentication.and_then(|own| own.complete(self.scope, &mut route, host, path).err());
+        if let Some(error) = unenforced.or(incomplete) {
             self.warn("InvalidAnnotation", format!("{error}; requests get a 503"));
             route.filters.insert(0, Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error));
         }
         route.affinity = self.options.cookie.as_ref().map(|cookie| Box::new(cookie.affinity("")));
         Ok(route)
+    }
+
+    /// Describes another controller's guard on the backend's Service.
+    fn unenforced_guard(&self, backend: &Value) -> Option<String> {
+        let name = backend["service"]["name"].as_str()?;
+        let key = Key::new(Kind::Service, &self.scope.key.namespace, name);
+        let error =
+            foreign::check_object(&self.scope.reader.get(&key)?, &self.options.route).err()?;
+        Some(format!("{key}: {error}"))
     }
 
     fn backend(&mut self, backend: &Value) -> Backend {

@@ -106,7 +106,8 @@ pub(crate) struct KeySource {
 }
 
 impl Traffic {
-    pub(crate) fn authenticates(&self) -> bool {
+    /// Whether clients need a key, a token, a certificate or a login at another service.
+    pub fn authenticates(&self) -> bool {
         self.api_keys.is_some()
             || self.jwt.is_some()
             || self.access.client_certificate.is_some()

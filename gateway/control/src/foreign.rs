@@ -1,0 +1,163 @@
+//! Finds guards among the annotations of other ingress controllers.
+//!
+//! Skiff applies none of these annotations, so a route that one of them guards must close. For
+//! Traefik, HAProxy and Kong the harmless names are listed, and every other name counts as a
+//! guard. For the remaining controllers only the known guards count.
+
+use serde_json::Value;
+use skiff_gateway::table::{Policy, Route};
+
+use crate::json::Json as _;
+
+/// Domains, with their subdomains, whose harmless annotations are listed.
+const LISTED: [(&str, &str); 6] = [
+    ("traefik.ingress.kubernetes.io", TRAEFIK),
+    ("haproxy.org", HAPROXY),
+    ("haproxy.com", HAPROXY),
+    ("haproxy-ingress.github.io", HAPROXY),
+    ("haproxy.router.openshift.io", HAPROXY),
+    ("konghq.com", KONG),
+];
+/// Domains, with their subdomains, of the remaining controllers.
+const UNLISTED: [&str; 3] = ["ingress.kubernetes.io", "nginx.org", "nginx.com"];
+
+// In these lists `*` stands for any text. A name in `GUARDS` is never harmless.
+const TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
+    router.pathmatcher router.rulesyntax router.observability.* service.* affinity app-root auth-* \
+    *browser-xss-* buffering circuit-breaker-* content-* custom-* error-pages force-hsts frame-deny \
+    hsts-* is-development load-balancer-method max-conn-* pass-* preserve-host priority protocol \
+    proxy-headers public-key rate-limit redirect-* referrer-policy request-modifier \
+    responseforwarding-* rewrite-target rule-type service-weights session-cookie-* ssl-* whitelist-*";
+const HAPROXY: &str = "abortonclose acme-* affinity agent-check-* allowlist-source-header app-root \
+    assign-backend-* auth-* backend-* balance* blue-green-* cert-signer check* cookie-* cors-* \
+    disable_cookies dynamic-scaling fcgi-app *forwarded-* forwardfor headers health-check-* hsts* \
+    http-connection-mode http-keep-alive http-response-* http-server-close ingress.class \
+    initial-weight limit-* load-balance max* oauth-* path-* pod-* proxy-body-size *proxy-protocol \
+    rate-limit* redirect-* request-* response-* rewrite-target scale-server-slots secure-* server* \
+    service-upstream session-cookie-* set-host slots-min-free source-address-intf src-ip-header \
+    ssl-* standalone-backend timeout* tls-alpn use-resolver var-namespace waf-mode";
+const KONG: &str = "ca-certificates* client-cert headers-separator host-* https-redirect-status-code \
+    path path-handling preserve-host protocol protocols regex-* *-buffering retries rewrite snis \
+    strip-path tags *-timeout tls-verify* upstream-policy";
+
+const ENTRY_POINTS: &str = "router.entrypoints frontend-entry-points";
+/// Traefik's usual names for ports 80 and 443. Any other entry point may be a private port.
+const PUBLIC_ENTRY_POINTS: &str = "web websecure web-secure http https";
+
+const GUARDS: [(Guard, &str); 7] = [
+    (Guard::AllowList, ENTRY_POINTS),
+    (
+        Guard::AllowList,
+        "allow-list whitelist allowlist-source-range whitelist-source-range ip_allowlist ip_whitelist",
+    ),
+    (Guard::DenyList, "deny-list blacklist denylist-source-range"),
+    (Guard::Login, "auth-type auth-secret auth-url basic-auth-secret jwt-key oauth"),
+    (Guard::ClientCertificate, "auth-tls-secret client-ca router.tls.options"),
+    (Guard::Match, "allowed-hosts headers.* http-header-match* methods route-acl"),
+    (
+        Guard::Unknown,
+        "*middlewares plugins *config-snippet config-backend* cr-backend enable-modsecurity waf",
+    ),
+];
+
+#[derive(Clone, Copy)]
+enum Guard {
+    AllowList,
+    DenyList,
+    Login,
+    ClientCertificate,
+    /// A condition on requests.
+    Match,
+    /// A middleware, plug-in or snippet, which may do anything.
+    Unknown,
+}
+
+/// Whether an annotation is meant for an ingress controller.
+pub(crate) fn is_for_controller(name: &str) -> bool {
+    LISTED.iter().map(|(domain, _)| domain).chain(&UNLISTED).any(|domain| is_in(name, domain))
+}
+
+/// Fails for an annotation that guards more than `route` does.
+pub(crate) fn check(name: &str, value: &str, route: &Route) -> Result<(), String> {
+    match Guard::of(name, value) {
+        Some(guard) if !route.policies.iter().any(|policy| guard.is_replaced_by(policy)) => {
+            Err(format!("Skiff cannot enforce {name}; replace it with {}", guard.replacement()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks a Service or a Gateway API route, where Kong, HAProxy and Traefik read guards too.
+pub(crate) fn check_object(object: &Value, route: &Route) -> Result<(), String> {
+    let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
+    all.filter(|(name, _)| is_for_controller(name) && !name.starts_with("nginx."))
+        .try_for_each(|(name, value)| check(name, value.text(), route))
+}
+
+impl Guard {
+    fn of(name: &str, value: &str) -> Option<Self> {
+        // Traefik ignores the case of names.
+        let key = name.rsplit('/').next()?.to_ascii_lowercase();
+        let value = value.trim().to_ascii_lowercase();
+        let is_off = matches!(&*value, "" | "none" | "false" | "f" | "off" | "0");
+        let is_public = lists(ENTRY_POINTS, &key)
+            && value.split(',').any(|entry| lists(PUBLIC_ENTRY_POINTS, entry.trim()));
+        if is_off || is_public || (key == "router.tls.options" && value == "default") {
+            return None;
+        }
+        if let Some((guard, _)) = GUARDS.iter().find(|(_, names)| lists(names, &key)) {
+            return Some(*guard);
+        }
+        let (_, harmless) = LISTED.iter().find(|(domain, _)| is_in(name, domain))?;
+        (!lists(harmless, &key)).then_some(Self::Unknown)
+    }
+
+    /// Charts spell one guard for several controllers, so an own guard of the same kind suffices.
+    fn is_replaced_by(self, policy: &Policy) -> bool {
+        let traffic = policy.traffic.as_deref();
+        let either = traffic.and_then(|it| it.access.satisfy_any.as_ref());
+        match self {
+            Self::AllowList => !either.map_or(&policy.allow, |it| &it.allow).is_empty(),
+            Self::DenyList => !either.map_or(&policy.deny, |it| &it.deny).is_empty(),
+            Self::Login | Self::Unknown => {
+                policy.basic_auth.is_some() || traffic.is_some_and(|it| it.authenticates())
+            }
+            Self::ClientCertificate => {
+                traffic.is_some_and(|it| it.access.client_certificate.is_some())
+            }
+            Self::Match => false,
+        }
+    }
+
+    fn replacement(self) -> &'static str {
+        match self {
+            Self::AllowList => "nginx.ingress.kubernetes.io/allowlist-source-range",
+            Self::DenyList => "nginx.ingress.kubernetes.io/denylist-source-range",
+            Self::Login => "nginx.ingress.kubernetes.io/auth-url, or auth-type and auth-secret",
+            Self::ClientCertificate => "nginx.ingress.kubernetes.io/auth-tls-secret",
+            Self::Match => "the matches of an HTTPRoute",
+            Self::Unknown => {
+                "a TrafficPolicy or with nginx.ingress.kubernetes.io/auth-url, auth-type or \
+                 allowlist-source-range, or just remove it if it guards nothing"
+            }
+        }
+    }
+}
+
+/// Kong's oldest annotations, such as `plugins.konghq.com`, are only a domain.
+fn is_in(name: &str, domain: &str) -> bool {
+    let subdomain = name.split('/').next().and_then(|own| own.strip_suffix(domain));
+    subdomain.is_some_and(|start| start.is_empty() || start.ends_with('.'))
+}
+
+fn lists(patterns: &str, key: &str) -> bool {
+    patterns.split(' ').any(|pattern| {
+        let text = pattern.trim_matches('*');
+        match (pattern.starts_with('*'), pattern.ends_with('*')) {
+            (true, true) => key.contains(text),
+            (true, false) => key.ends_with(text),
+            (false, true) => key.starts_with(text),
+            (false, false) => key == text,
+        }
+    })
+}
