@@ -22,11 +22,13 @@ use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::gateway::NGINX_DEFAULTS;
+use skiff_api::meta;
 
 use crate::aggregation;
 use crate::client::send;
 use crate::config::Config;
 use crate::pki::Pki;
+use crate::stored::workload::VALIDATED_SINCE;
 
 /// Namespace of the nodes' heartbeats, the only one of the system that users can delete.
 const LEASES: &str = "kube-node-lease";
@@ -64,7 +66,20 @@ pub(crate) async fn ensure(
             other => ensured = ensured.and(other),
         }
     }
+    ensured = ensured.and(ensure_validation_date(client).await);
     api_services::ensure(client).await.and(ensured)
+}
+
+/// Sets [`VALIDATED_SINCE`] once.
+async fn ensure_validation_date(client: &Client) -> Result<(), kube::Error> {
+    let path = "/api/v1/namespaces/kube-system";
+    let system = find(client, path).await?;
+    if system.is_some_and(|system| meta::annotation(&system, VALIDATED_SINCE).is_none()) {
+        let now = meta::rfc3339(jiff::Timestamp::now());
+        let patch = json!({"metadata": {"annotations": {VALIDATED_SINCE: now}}});
+        send(client, Method::PATCH, path, Some(&patch)).await?;
+    }
+    Ok(())
 }
 
 async fn ensure_lease_namespace(client: &Client) -> Result<(), kube::Error> {

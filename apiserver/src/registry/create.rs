@@ -19,7 +19,7 @@ use crate::allocate::Allocator;
 use crate::definitions;
 use crate::error::ApiError;
 use crate::request_info::RequestInfo;
-use crate::stored::object;
+use crate::stored::{Objects, object, workload};
 
 /// Time that a refusal waits for the newest roles.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -72,14 +72,15 @@ impl Registry {
 
         // Mutate: admission may edit the object. Derived fields follow, since a pod's QoS
         // class depends on the requests that a LimitRange has added.
-        let info = self.mutate_new(call, &mut object, &mut name_base, seen).await?;
+        let sent = object.clone();
+        let info = self.mutate_new(call, &mut object, &sent, &mut name_base, seen).await?;
         behaviour.prepare_create(&mut object);
         if definitions::is_definition(call.stored) {
             self.kinds.accept(&mut object, &object::timestamp(Timestamp::now()));
         }
 
         // Validate: the rules of the kind, and then admission, may refuse the final object.
-        check_new(call, &object)?;
+        check_new(call, &self.admission.objects, &object, sent)?;
         cel_policy::check_types(&self.kinds, call.stored, &mut object);
         let attributes = self.attributes(call, &info, Operation::Create, None);
         if Allocator::serves(call.stored) {
@@ -103,6 +104,7 @@ impl Registry {
         &self,
         call: &Call,
         object: &mut Value,
+        sent: &Value,
         name_base: &mut Option<String>,
         seen: Revision,
     ) -> Result<RequestInfo, ApiError> {
@@ -111,11 +113,10 @@ impl Registry {
             generated_name: name_base.is_some(),
             ..self.attributes(call, &info, Operation::Create, None)
         };
-        let sent = object.clone();
         let changed = match self.admission.mutate(&attributes, object).await {
             Err(refused) if self.is_outdated(&refused, seen).await? => {
                 // A webhook would add its sidecar twice.
-                *object = sent;
+                object.clone_from(sent);
                 self.admission.mutate(&attributes, object).await?
             }
             result => result?,
@@ -169,16 +170,19 @@ impl Registry {
     }
 }
 
-/// Validates a new object by the rules of its kind.
-fn check_new(call: &Call, object: &Value) -> Result<(), ApiError> {
-    // Controllers copy stored templates, and nodes mirror their static pods.
-    let derives =
-        call.user.name == "system:kube-controller-manager" || call.user.in_group("system:nodes");
-    let mut errors = if derives {
-        call.stored.validate_derived(object)
-    } else {
-        call.stored.behaviour.validate_create(object)
-    };
+/// Validates a new object by the rules of its kind. `sent` is the object before admission.
+fn check_new(call: &Call, objects: &Objects, object: &Value, sent: Value) -> Result<(), ApiError> {
+    let is_controller = call.user.name == "system:kube-controller-manager";
+    let mut errors = call.stored.behaviour.validate_create(object);
+    // Controllers copy stored templates, and nodes mirror their static pods. Both may be older
+    // than a rule, but that does not excuse the changes of a LimitRange or a webhook.
+    if !errors.is_empty() && (is_controller || call.user.in_group("system:nodes")) {
+        errors = call.stored.validate_derived(object);
+        let is_replica = is_controller && call.stored.plural == "pods";
+        if errors.is_empty() && is_replica && !workload::predates_validation(objects, object) {
+            errors = call.stored.validate_mutations(object, sent);
+        }
+    }
     warn_of_finalizers(call, object, &Value::Null);
     call.resource.excuse(&mut errors);
     // An old version of its own type may have stricter rules than the stored kind.

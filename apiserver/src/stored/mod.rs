@@ -8,6 +8,7 @@ pub(crate) mod object;
 pub(crate) mod parsed;
 mod parts;
 pub(crate) mod scale;
+pub(crate) mod workload;
 
 use std::sync::{Arc, Mutex, PoisonError};
 

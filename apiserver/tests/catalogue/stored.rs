@@ -53,6 +53,30 @@ async fn only_controllers_create_pods_that_break_a_portability_rule() {
 }
 
 #[tokio::test]
+async fn only_a_workload_of_an_earlier_release_gets_pods_that_admission_makes_invalid() {
+    let server = start().await;
+    let limits = json!([{"type": "Container", "default": {"memory": "256Mi"}}]);
+    let range = json!({"metadata": {"name": "x"}, "spec": {"limits": limits}});
+    server.post("/api/v1/namespaces/default/limitranges", range).await.expect(201);
+    let owner = server.post(DEPLOYMENTS, deployment("x")).await.expect(201)["metadata"].take();
+    let mut object = pod("x");
+    object["spec"]["resources"] = json!({"limits": {"memory": "64Mi"}});
+    object["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": "apps/v1", "kind": "Deployment", "name": "x", "uid": owner["uid"],
+        "controller": true,
+    }]);
+    let headers = [("content-type", "application/json")];
+    let create = || {
+        let user = UserInfo::new("system:kube-controller-manager", ["system:authenticated"]);
+        server.send_as(user, Method::POST, PODS, &headers, object.to_string())
+    };
+    assert!(create().await.expect(422).to_string().contains("pod limits"));
+    let created = owner["creationTimestamp"].as_str().unwrap();
+    rewrite(&server, "apps", "deployments", created, "2020-01-01T00:00:00Z").await;
+    create().await.expect(201);
+}
+
+#[tokio::test]
 async fn a_newer_default_is_no_change_of_an_immutable_field() {
     let server = start().await;
     server.post(PODS, pod("x")).await.expect(201);

@@ -1,0 +1,31 @@
+//! Recognizes the pods of workloads from a release that did not validate admission's changes.
+//!
+//! A LimitRange or a webhook may make such pods invalid, and they have to keep running.
+
+use serde_json::Value;
+use skiff_api::meta;
+use skiff_api::untyped::{items, text};
+
+use super::Objects;
+
+/// Annotation of the namespace `kube-system`: the first start of a master that validates them.
+pub(crate) const VALIDATED_SINCE: &str = "skiff.dev/pods-validated-since";
+
+/// Whether the pod's controller, or its Deployment or CronJob, is older than [`VALIDATED_SINCE`].
+pub(crate) fn predates_validation(objects: &Objects, pod: &Value) -> bool {
+    let system = objects.get("", "namespaces", "", "kube-system").unwrap_or_default();
+    let since = meta::annotation(&system, VALIDATED_SINCE).and_then(meta::parse_time);
+    let owners = std::iter::successors(controller(objects, pod), |one| controller(objects, one));
+    let created = |owner: Value| meta::parse_time(meta::text(&owner, "creationTimestamp"));
+    owners.take(2).filter_map(created).any(|created| since.is_none_or(|since| created < since))
+}
+
+fn controller(objects: &Objects, object: &Value) -> Option<Value> {
+    let owners = items(&object["metadata"]["ownerReferences"]);
+    let owner = owners.iter().find(|owner| owner["controller"] == true)?;
+    let (group, _) = meta::split_api_version(text(&owner["apiVersion"]));
+    // The plurals of all built-in workloads are regular.
+    let plural = format!("{}s", text(&owner["kind"]).to_lowercase());
+    let found = objects.get(group, &plural, meta::namespace(object), text(&owner["name"]))?;
+    (owner["uid"] == meta::uid(&found)).then_some(found)
+}
