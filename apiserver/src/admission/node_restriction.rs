@@ -4,9 +4,11 @@
 
 use serde_json::{Value, json};
 use skiff_api::node::HOLLOW;
-use skiff_api::untyped::{Place as _, items};
+use skiff_api::pod::PREFERRED_POD_CIDRS;
+use skiff_api::untyped::{Place as _, items, text};
 use skiff_api::{gateway, mesh, meta};
 
+use super::pod_cidrs::cidrs;
 use super::{Attributes, Operation, Plugin};
 use crate::authz::node::{claim_name, node_name, refers_to_objects};
 use crate::error::ApiError;
@@ -14,24 +16,17 @@ use crate::user::UserInfo;
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const HOSTNAME: &str = "kubernetes.io/hostname";
+const POD_CIDR_FIELDS: [&str; 2] = ["podCIDR", "podCIDRs"];
 const LEASES: &str = "kube-node-lease";
 
 pub(super) struct NodeRestriction;
 
 impl Plugin for NodeRestriction {
-    /// Gives a mirror pod its Node as the owner. A ReplicaSet would adopt one without an owner,
-    /// and the node could so displace real pods until one of them is scheduled to it.
-    fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
-        if let Some(name) = node_name(request.user)
-            && request.creates("", "pods")
-            && items(&pod["metadata"]["ownerReferences"]).is_empty()
-            && let Some(node) = request.objects.get("", "nodes", "", name)
-        {
-            let owners = json!([{
-                "apiVersion": "v1", "kind": "Node", "name": name, "uid": meta::uid(&node),
-                "controller": true,
-            }]);
-            pod.put(&["metadata", "ownerReferences"], owners);
+    fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<(), ApiError> {
+        match node_name(request.user) {
+            Some(node) if request.creates("", "pods") => own_mirror_pod(request, node, object),
+            Some(_) if request.creates("", "nodes") => prefer_pod_cidrs(request, object),
+            _ => {}
         }
         Ok(())
     }
@@ -64,6 +59,35 @@ impl Plugin for NodeRestriction {
 pub(crate) fn check_target(user: &UserInfo, name: &str, pod: &Value) -> Result<(), ApiError> {
     let Some(node) = node_name(user) else { return Ok(()) };
     check_reporter(pod, node).map_err(|why| ApiError::forbidden("", "pods", name, &why))
+}
+
+/// Gives a mirror pod its Node as the owner. A ReplicaSet would adopt one without an owner,
+/// and the node could so displace real pods until one of them is scheduled to it.
+fn own_mirror_pod(request: &Attributes<'_>, name: &str, pod: &mut Value) {
+    if items(&pod["metadata"]["ownerReferences"]).is_empty()
+        && let Some(node) = request.objects.get("", "nodes", "", name)
+    {
+        let owners = json!([{
+            "apiVersion": "v1", "kind": "Node", "name": name, "uid": meta::uid(&node),
+            "controller": true,
+        }]);
+        pod.put(&["metadata", "ownerReferences"], owners);
+    }
+}
+
+/// Turns the ranges that a registering node names into a preference, because all nodes route
+/// them to it. A refusal would lock out the agents of the second release, which name theirs.
+fn prefer_pod_cidrs(request: &Attributes<'_>, node: &mut Value) {
+    let named = Vec::from_iter(cidrs(node).iter().map(ToString::to_string)).join(",");
+    if let Some(spec) = node.get_mut("spec").and_then(Value::as_object_mut) {
+        spec.retain(|field, _| !POD_CIDR_FIELDS.contains(&field.as_str()));
+    }
+    if !named.is_empty() {
+        request.recorder.warn(format!(
+            "spec.podCIDR: the node gets {named} only if that is a free part of the cluster CIDR"
+        ));
+        node.put(&["metadata", "annotations", PREFERRED_POD_CIDRS], named);
+    }
 }
 
 fn check_reporter(pod: &Value, node: &str) -> Result<(), String> {
@@ -155,6 +179,11 @@ fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<()
             ensure(taints(old) == taints(object), || {
                 format!("node {node:?} is not allowed to modify taints")
             })?;
+            // Validation keeps a range that is set.
+            let has_range = |node: &Value| !text(&node["spec"]["podCIDR"]).is_empty();
+            ensure(has_range(old) || !has_range(object), || {
+                format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
+            })?;
             let is_cordoned = |node: &Value| node["spec"]["unschedulable"] == true;
             ensure(is_cordoned(object) || !is_cordoned(old), || {
                 format!("node {node:?} is not allowed to uncordon itself")
@@ -180,8 +209,12 @@ fn attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> 
     match label {
         gateway::NODE_LABEL => request.old.is_some() && value != Some("false"),
         HOLLOW => value.is_none(),
-        HOSTNAME => value.is_some_and(|name| {
-            name != request.info.name && request.objects.entry("", "nodes", "", name).is_some()
+        // Local volumes name their node by it, also a node that is deleted or has yet to join.
+        HOSTNAME => value.filter(|name| *name != request.info.name).is_some_and(|name| {
+            let has_it = |node: &Value| {
+                meta::name(node) == name || meta::label(node, HOSTNAME) == Some(name)
+            };
+            request.old.is_some() || request.objects.list("", "nodes", "").iter().any(has_it)
         }),
         _ => false,
     }

@@ -1,4 +1,4 @@
-//! UniquePodCidrs: refuses a pod CIDR that overlaps that of another Node.
+//! UniquePodCidrs: refuses a pod CIDR that overlaps that of another Node, or hides a master.
 //!
 //! Both nodes would hand out the same addresses, and the field cannot be changed. Only
 //! new CIDRs are checked, so that a Node with an overlap can still be updated.
@@ -6,6 +6,7 @@
 //! Left out: two writes at the same moment do not see each other. Within Skiff only the
 //! node IPAM controller assigns parts of the cluster CIDR, one at a time.
 
+use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use ipnet::IpNet;
@@ -36,23 +37,33 @@ impl Plugin for UniquePodCidrs {
             let overlaps = |taken: &IpNet| taken.contains(&new) || new.contains(taken);
             let nodes = NODES.read(&request.objects.store().snapshot());
             let mut others = nodes.iter().map(AsRef::as_ref).filter(|(other, _)| other != name);
-            if let Some((owner, _)) = others.find(|(_, taken)| taken.iter().any(overlaps)) {
-                let error = FieldError {
-                    field: "spec.podCIDRs".to_owned(),
-                    reason: FieldReason::Invalid,
-                    value: new.to_string().into(),
-                    detail: format!(
-                        "overlaps that of node {owner}; leave it out to get a free one"
-                    ),
-                };
-                return Err(ApiError::invalid("", "Node", name, vec![error]));
-            }
+            let fault = match others.find(|(_, taken)| taken.iter().any(overlaps)) {
+                Some((owner, _)) => format!("overlaps that of node {owner}"),
+                None if hides_a_master(request, new) => "contains a master's address".to_owned(),
+                None => continue,
+            };
+            let error = FieldError {
+                field: "spec.podCIDRs".to_owned(),
+                reason: FieldReason::Invalid,
+                value: new.to_string().into(),
+                detail: format!("{fault}; leave it out to get a free one"),
+            };
+            return Err(ApiError::invalid("", "Node", name, vec![error]));
         }
         Ok(())
     }
 }
 
-fn cidrs(node: &Value) -> Vec<IpNet> {
+/// Whether agents that route the range would lose the API, and so never learn of a correction.
+/// The controller is exempt: it would offer a refused part of the cluster CIDR again and again.
+fn hides_a_master(request: &Attributes<'_>, range: IpNet) -> bool {
+    let masters = request.objects.get("", "endpoints", "default", "kubernetes").unwrap_or_default();
+    let addresses = items(&masters["subsets"][0]["addresses"]).iter();
+    let mut addresses = addresses.filter_map(|one| one["ip"].as_str()?.parse::<IpAddr>().ok());
+    request.user.name != "system:kube-controller-manager" && addresses.any(|ip| range.contains(&ip))
+}
+
+pub(super) fn cidrs(node: &Value) -> Vec<IpNet> {
     let all = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
     let mut all: Vec<_> = all.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();
     all.dedup();

@@ -6,9 +6,10 @@
 
 use std::collections::{HashMap, HashSet};
 
+use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 use skiff_api::untyped::items;
-use skiff_api::volume::{PROVISIONED_BY, is_built_in};
+use skiff_api::volume::{PROVISIONED_BY, home, is_built_in};
 
 use super::{Attributes, Decision};
 use crate::pod_identity;
@@ -43,8 +44,8 @@ pub struct NodeGraph {
     volume_of_claim: HashMap<(String, String), String>,
     /// The secrets of a volume's driver.
     secrets_of_volume: HashMap<String, VolumeSecrets>,
-    /// The volumes of Skiff's provisioners. Agents check moves and clones against them.
-    built_in: HashSet<String>,
+    /// The volumes of Skiff's provisioners, with their homes. Agents check requests against them.
+    built_in: HashMap<String, Option<String>>,
 }
 
 /// The Secrets of a volume and its claim, each by namespace and name.
@@ -79,7 +80,8 @@ impl NodeGraph {
         let Some(volume) = volume else { return };
         self.secrets_of_volume.insert(name.to_owned(), volume_secrets(volume));
         if skiff_api::meta::annotation(volume, PROVISIONED_BY).is_some_and(is_built_in) {
-            self.built_in.insert(name.to_owned());
+            let typed = skiff_codec::decode::<PersistentVolume>(volume).ok();
+            self.built_in.insert(name.to_owned(), typed.as_ref().and_then(home).map(str::to_owned));
         }
     }
 
@@ -125,10 +127,23 @@ impl NodeGraph {
         self.counts.contains_key(&slot)
     }
 
+    /// The volume that a claim names, if it names the claim too.
+    fn bound_volume(&self, claim: &(String, String)) -> Option<&str> {
+        let volume = self.volume_of_claim.get(claim)?;
+        (self.secrets_of_volume.get(volume)?.claim == *claim).then_some(volume.as_str())
+    }
+
     fn refers_to_volume(&self, node: &str, volume: &str) -> bool {
-        self.volume_of_claim.iter().any(|((namespace, claim), bound)| {
-            bound == volume && self.refers(node, "persistentvolumeclaims", namespace, claim)
+        self.secrets_of_volume.get(volume).is_some_and(|VolumeSecrets { claim, .. }| {
+            self.bound_volume(claim) == Some(volume)
+                && self.refers(node, "persistentvolumeclaims", &claim.0, &claim.1)
         })
+    }
+
+    /// Whether the node has the claim's files. It checks an expansion against the claim.
+    fn holds_claim(&self, node: &str, namespace: &str, name: &str) -> bool {
+        let volume = self.bound_volume(&(namespace.to_owned(), name.to_owned()));
+        volume.and_then(|volume| self.built_in.get(volume)?.as_deref()) == Some(node)
     }
 
     fn refers_to_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
@@ -162,14 +177,15 @@ pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision
         }
         ("", "persistentvolumeclaims", "") => {
             let known = graph.refers(node, "persistentvolumeclaims", namespace, name);
-            allow(reads_one && known, no_path)
+            let is_held = verb == "get" && graph.holds_claim(node, namespace, name);
+            allow(is_held || reads_one && known, no_path)
         }
         ("", "persistentvolumeclaims", "status") => {
             let known = graph.refers(node, "persistentvolumeclaims", namespace, name);
             allow(matches!(verb, "update" | "patch") && known, no_path)
         }
         ("", "persistentvolumes", "") => {
-            let is_open = verb == "get" && graph.built_in.contains(name);
+            let is_open = verb == "get" && graph.built_in.contains_key(name);
             allow(is_open || reads_one && graph.refers_to_volume(node, name), no_path)
         }
         ("", "pods", "") if verb == "get" => allow(graph.runs(node, namespace, name), no_path),
@@ -447,12 +463,24 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_for_the_volume_of_another_grants_no_secret() {
+    fn a_claim_for_the_volume_of_another_grants_nothing() {
         let mut graph = graph();
         graph.apply("pods", "b", "p", Some(&pod("n2")));
         let claim = json!({ "spec": { "volumeName": "pv1" } });
         graph.apply("persistentvolumeclaims", "b", "data", Some(&claim));
         assert!(!ask(&graph, "n2", "get", "", "secrets", ("csi", "stage")));
+        assert!(!ask(&graph, "n2", "get", "", "persistentvolumes", ("", "pv1")));
+    }
+
+    #[test]
+    fn the_home_of_a_volume_reads_its_claim() {
+        let mut graph = graph();
+        let notes = json!({ PROVISIONED_BY: "skiff.dev/shared", "skiff.dev/home": "n2" });
+        let spec = json!({ "claimRef": { "namespace": "a", "name": "data" } });
+        let volume = json!({ "metadata": { "annotations": notes }, "spec": spec });
+        graph.apply("persistentvolumes", "", "pv1", Some(&volume));
+        let reads = |node| ask(&graph, node, "get", "", "persistentvolumeclaims", ("a", "data"));
+        assert_eq!(["n2", "n3"].map(reads), [true, false]);
     }
 
     #[test]

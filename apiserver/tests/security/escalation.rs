@@ -83,6 +83,7 @@ async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
         ("skiff.dev/hollow: null", 403),
         ("kubernetes.io/hostname: n1", 200),
         ("kubernetes.io/hostname: n2", 403),
+        ("kubernetes.io/hostname: absent", 403),
     ] {
         for uri in ["/api/v1/nodes/n1", "/api/v1/nodes/n1/status"] {
             let patch = format!("metadata: {{labels: {{{label}}}}}");
@@ -117,4 +118,22 @@ async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
         let pods = "/api/v1/namespaces/kube-system/pods";
         ask(&server, &n1, "POST", pods, &pod.to_string()).await.expect(code);
     }
+}
+
+#[tokio::test]
+async fn only_the_control_plane_and_administrators_set_a_pod_range() {
+    let (server, n1, uri) = (common::start().await, as_node("n1"), "/api/v1/nodes/n1");
+    let node = "{metadata: {name: n1}, spec: {podCIDRs: [10.9.0.0/24, 'fd09::/64']}}";
+    let made = ask(&server, &n1, "POST", "/api/v1/nodes", node).await.expect(201);
+    assert!(!made["spec"].to_string().contains("podCIDR"), "{made}");
+    let preferred = &made["metadata"]["annotations"]["skiff.dev/preferred-pod-cidrs"];
+    assert_eq!(preferred, "10.9.0.0/24,fd09::/64");
+    for patch in ["spec: {podCIDR: 10.9.0.0/24}", "spec: {podCIDRs: [10.9.0.0/24]}"] {
+        ask(&server, &n1, "PATCH", uri, patch).await.expect(403);
+    }
+    // The first range has the master's address.
+    for (range, code) in [("192.0.0.0/4", 422), ("10.9.0.0/24", 200)] {
+        server.patch(uri, "merge-patch", json!({"spec": {"podCIDR": range}})).await.expect(code);
+    }
+    ask(&server, &n1, "PATCH", uri, "metadata: {labels: {a: b}}").await.expect(200);
 }
