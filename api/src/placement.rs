@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::field::text;
+use crate::gateway;
 
 /// The one field of a node that a selector may name.
 pub const NODE_NAME_FIELD: &str = "metadata.name";
@@ -147,6 +148,14 @@ fn host_ports(spec: &PodSpec) -> Vec<(i32, &str, &str)> {
             Some((number, port.protocol.as_deref().unwrap_or("TCP"), text(&port.host_ip)))
         })
         .collect()
+}
+
+/// The container's name, if this is a pod of Skiff's gateway or mesh. In an update such a pod
+/// starts beside its predecessor and takes its work over. With equal requests the two share
+/// their room, so that the overlap preempts nobody.
+pub fn built_in_daemon<'a>(namespace: &str, spec: &'a PodSpec) -> Option<&'a str> {
+    let container = spec.containers.first().filter(|_| namespace == gateway::NAMESPACE)?;
+    (container.image.as_deref() == Some(gateway::IMAGE)).then_some(container.name.as_str())
 }
 
 #[cfg(test)]

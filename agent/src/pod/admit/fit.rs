@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skiff_api::placement::{HostPorts, NodeView, untolerated};
+use skiff_api::placement::{HostPorts, NodeView, built_in_daemon, untolerated};
 use skiff_api::pod::{is_static, is_terminal, parse_quantity, requests, spec};
 use skiff_api::quantity::Quantity as Amount;
 
@@ -63,7 +63,20 @@ impl<'a> Place<'a> {
     }
 }
 
+/// Whether the pod shares the room of its predecessor, see [`built_in_daemon`].
+fn takes_over(pod: &Pod, place: &Place<'_>) -> bool {
+    fn daemon(pod: &Pod) -> Option<&str> {
+        built_in_daemon(pod.metadata.namespace.as_deref()?, spec(pod))
+    }
+    let precedes =
+        |other: &Pod| daemon(other) == daemon(pod) && requests(other, None) == requests(pod, None);
+    daemon(pod).is_some() && place.pods().any(precedes)
+}
+
 fn shortage(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
+    if takes_over(pod, place) {
+        return None;
+    }
     let short = |resource: &str, asked: i64, used: i64, capacity: i64| {
         let message = format!(
             "Node didn't have enough resource: {resource}, requested: {asked}, used: {used}, \
@@ -275,6 +288,25 @@ mod tests {
             let found = judge(&pod, node, &others);
             let found = found.as_ref().map(|(reason, message)| (reason.as_str(), message.as_str()));
             assert_eq!(found, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_built_in_daemon_shares_the_room_of_its_predecessor() {
+        let daemon = |namespace: &str, name: &str| {
+            let mut pod =
+                pod(json!({"containers": [{"name": name, "image": skiff_api::gateway::IMAGE,
+                "resources": {"requests": {"cpu": "2"}}}]}));
+            pod.metadata.namespace = Some(namespace.into());
+            pod
+        };
+        for (namespace, name, fits) in [
+            ("kube-system", "mesh", true),
+            ("kube-system", "gateway", false),
+            ("shop", "mesh", false),
+        ] {
+            let refusal = judge(&daemon(namespace, name), json!({}), &[daemon(namespace, "mesh")]);
+            assert_eq!(refusal.is_none(), fits, "{namespace}/{name}");
         }
     }
 }
