@@ -90,6 +90,16 @@ impl Binder {
         Ok(())
     }
 
+    /// Whether a binding failed because the pod is gone or has a node. A webhook may refuse
+    /// with the same codes, so the pod itself has to confirm it.
+    pub(crate) async fn is_needless(&self, pod: &PodInfo, error: &kube::Error) -> bool {
+        let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace);
+        let waits = |live: PodInfo| live.uid == pod.uid && live.node.is_none() && !live.terminating;
+        matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409))
+            && (until_certain(|| api.get_opt(&pod.name)).await)
+                .is_ok_and(|live| !live.as_ref().and_then(PodInfo::of).is_some_and(waits))
+    }
+
     /// Writes the volumes or nodes chosen for the pod's claims. If a claim or
     /// volume has changed meanwhile, the write fails and the pod is scheduled
     /// again.

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::Taint;
-use skiff_api::placement::{HostPorts, is_tolerated, untolerated};
+use skiff_api::placement::{HostPorts, built_in_daemon, is_tolerated, untolerated};
 
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
@@ -189,6 +189,11 @@ pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     short_of(pod, node)
 }
 
+/// Whether `node` refuses the pod, whatever other pods it has.
+pub(crate) fn rules_out(pod: &PodInfo, node: &NodeInfo) -> bool {
+    !filter(pod, node).iter().all(Refusal::yields_to_preemption)
+}
+
 /// All refusals of `node`, for people who want to know what has to change.
 pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     RULES.into_iter().filter_map(|rule| rule(pod, node)).chain(short_of(pod, node)).collect()
@@ -226,6 +231,9 @@ fn port_taken(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
 /// node.
 fn short_of(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut short = Vec::new();
+    if takes_over(pod, node) {
+        return short;
+    }
     if node.pods.len() >= node.properties.max_pods {
         short.push(Refusal::TooManyPods);
     }
@@ -237,6 +245,16 @@ fn short_of(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
         }
     });
     short
+}
+
+/// Whether the pod shares the room of its predecessor, see [`built_in_daemon`].
+fn takes_over(pod: &PodInfo, node: &NodeInfo) -> bool {
+    let daemon = built_in_daemon(&pod.namespace, &pod.spec);
+    daemon.is_some()
+        && node.pods.iter().any(|other| {
+            built_in_daemon(&other.namespace, &other.spec) == daemon
+                && other.requests == pod.requests
+        })
 }
 
 /// The name of a resource. The common ones need no copy for each of thousands of nodes.

@@ -11,8 +11,8 @@
 //! A pod that is tried again queues behind those of its priority that wait
 //! already. So pods that fit nowhere do not delay the others.
 //!
-//! A pod whose binding failed is tried again after a delay that doubles each
-//! time. There is a timer only while pods wait.
+//! A pod whose binding or nomination failed is tried again after a delay that doubles
+//! each time. There is a timer only while pods wait.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -52,7 +52,7 @@ struct Waiting {
     pod: Arc<PodInfo>,
     order: Order,
     state: State,
-    /// Failed bindings.
+    /// Failed bindings and nominations.
     failures: u32,
     /// Refusals by every node.
     refusals: u32,
@@ -161,6 +161,10 @@ impl Queue {
         self.pods.remove(uid);
     }
 
+    pub(crate) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
     /// Takes the next ready pod.
     pub(crate) fn pop(&mut self) -> Option<Arc<PodInfo>> {
         let (_, uid) = self.ready.pop_first()?;
@@ -188,11 +192,20 @@ impl Queue {
         }
         let state = |uid: &String| {
             let waiting = self.pods.get(uid)?;
-            let State::Unschedulable { backoff_until, hope, .. } = waiting.state else {
+            let State::Unschedulable { due, backoff_until, hope } = waiting.state else {
                 return None;
             };
-            if !hope.changes.meets(changes) || hope.is_local && !fits(&waiting.pod) {
+            if !hope.changes.meets(changes) {
                 return None;
+            }
+            if hope.is_local && !fits(&waiting.pod) {
+                // A node that is new, or has lost a taint, may lack nothing but room.
+                let wider = Hope { changes: hope.changes | Changes::POD_GONE, ..hope };
+                return (wider != hope).then_some(State::Unschedulable {
+                    due,
+                    backoff_until,
+                    hope: wider,
+                });
             }
             let at_once = hope.is_local || backoff_until <= now || changes.meets(Changes::NODE);
             Some(if at_once { State::Ready } else { State::Backoff(backoff_until) })
@@ -205,7 +218,7 @@ impl Queue {
         }
     }
 
-    /// Delays a pod whose binding failed, twice as long each time.
+    /// Delays a pod whose binding or nomination failed, twice as long each time.
     pub(crate) fn back_off(&mut self, pod: Arc<PodInfo>, now: Instant) {
         let uid = pod.uid.clone();
         if !self.pods.contains_key(&uid) {

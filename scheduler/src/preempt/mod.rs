@@ -7,6 +7,7 @@
 //! where they make enough room.
 //!
 //! The rules are those of upstream's plug-in `DefaultPreemption`, its messages too.
+//! Unlike upstream, all nodes are compared: a sample could miss room that is coming anyway.
 //!
 //! Left out, as upstream: victims on several nodes, for rules that span them.
 
@@ -16,14 +17,9 @@ use std::sync::Arc;
 
 use crate::assessment::Assessment;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::filter::{Refusal, filter};
+use crate::filter::{Refusal, filter, rules_out};
 use crate::place::{Placer, counted};
 use crate::volumes::Wants;
-
-/// Nodes with victims that are compared: a tenth of those where preemption may
-/// help, but at least this number (upstream's `minCandidateNodesAbsolute`).
-const LEAST_CANDIDATES: usize = 100;
-const CANDIDATES_DIVISOR: usize = 10;
 
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
@@ -42,12 +38,25 @@ pub struct Preemption {
 /// `nominated` node. Then there must be no second one.
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
-    let hopeless = |refusal: &Refusal| !refusal.yields_to_preemption();
-    !filter(pod, node).iter().any(hopeless)
+    !rules_out(pod, node)
         && node
             .pods
             .iter()
             .any(|other| other.terminating && other.preempted && other.priority < pod.priority)
+}
+
+/// Whether pods that are ending make enough room for `pod` on its `nominated` node.
+pub(crate) fn awaits_room(
+    pod: &Arc<PodInfo>,
+    nominated: &str,
+    placer: &mut Placer,
+    cluster: &Cluster,
+) -> bool {
+    let (Ok(index), Ok(wants)) = (cluster.position(nominated), cluster.wants(pod)) else {
+        return false;
+    };
+    let found = victims(pod, index, placer.assess(pod, cluster), &wants, cluster);
+    found.is_ok_and(|candidate| candidate.victims.is_empty())
 }
 
 /// Whether `pod` may run on one of the `changed` nodes: it fits, or it could preempt
@@ -101,26 +110,22 @@ pub fn plan_preemption(
         }
         return Err(counted(nodes.len(), &reasons));
     }
-    let enough = LEAST_CANDIDATES.max(promising.len() / CANDIDATES_DIVISOR);
 
-    // In large clusters every preemption begins at another node.
-    let start = usize::try_from(cluster.version()).unwrap_or(0) % promising.len().max(1);
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
     reasons.insert(NOT_HELPFUL.to_owned(), nodes.len() - promising.len());
-    let (mut found, mut respects_budgets, mut best) = (0, false, None::<Candidate>);
-    for &index in promising[start..].iter().chain(&promising[..start]) {
+    let mut best = None::<Candidate>;
+    for index in promising {
+        let at_best = || Candidate::at_best(index, &nodes[index]);
+        if best.as_ref().is_some_and(|best| best.cost() < at_best().cost()) {
+            continue;
+        }
         match victims(pod, index, assessment, &wants, cluster) {
             Ok(candidate) => {
-                found += 1;
-                respects_budgets |= candidate.violations == 0;
                 if best.as_ref().is_none_or(|best| candidate.cost() < best.cost()) {
                     best = Some(candidate);
                 }
             }
             Err(why) => why.into_iter().for_each(|why| *reasons.entry(why).or_default() += 1),
-        }
-        if found >= enough && respects_budgets {
-            break;
         }
     }
     let Some(best) = best else {
@@ -139,6 +144,13 @@ struct Candidate {
 }
 
 impl Candidate {
+    /// A lower bound for the cost of a node: its least important pod, or nothing if one is ending.
+    fn at_best(index: usize, node: &NodeInfo) -> Self {
+        let least = node.pods.iter().max_by_key(|pod| (pod.terminating, importance(pod)));
+        let victims = least.filter(|pod| !pod.terminating).cloned().into_iter().collect();
+        Self { index, violations: 0, victims }
+    }
+
     /// Upstream's order: the fewest violated budgets, the lowest highest priority,
     /// the lowest sum of priorities, the fewest victims, and the most important
     /// victims that started last. Then the first name.

@@ -301,7 +301,8 @@ prop_compose! {
 proptest! {
     #[test]
     fn the_choice_is_that_of_a_plain_model(
-        mut nodes in prop::collection::vec(prop::collection::vec(plain_pod(), 0..5), 1..5),
+        mut nodes in prop_oneof![15 => 1..5usize, 1 => 150..300usize]
+            .prop_flat_map(|count| prop::collection::vec(prop::collection::vec(plain_pod(), 0..5), count)),
         mut pod in plain_pod(),
         allowed in [0..3i32, 0..3i32],
     ) {
@@ -310,14 +311,20 @@ proptest! {
             labels: [("app".to_owned(), APPS[pod.app].to_owned())].into(),
             ..runs(&pod.name, pod.cores, pod.priority, pod.started)
         };
-        let names = ["a", "b", "c", "d"];
+        let names: Vec<_> = (0..nodes.len()).map(|index| format!("n{index:03}")).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
         let mut bound = Vec::new();
-        for (node, name) in nodes.iter_mut().zip(names) {
+        for (node, &name) in nodes.iter_mut().zip(&names) {
             let mut used = 0;
             node.retain(|pod| {
                 used += pod.cores;
                 used <= CORES
             });
+            // Another pod takes the room that would make preemption needless.
+            let free = CORES - node.iter().map(|pod| pod.cores).sum::<i64>();
+            if free >= pod.cores {
+                node.push(Plain { cores: free, priority: 2, ..pod.clone() });
+            }
             for (index, pod) in node.iter_mut().enumerate() {
                 // Equal ages would leave the order open.
                 pod.started = pod.started * 8 + index as i64;
@@ -325,13 +332,12 @@ proptest! {
                 bound.push((info(pod), name));
             }
         }
-        let every: Vec<_> = names[..nodes.len()].iter().map(|name| (*name, json!({}))).collect();
+        let every: Vec<_> = names.iter().map(|name| (*name, json!({}))).collect();
         let mut cluster = cluster(&every, bound);
         for (app, allowed) in APPS.into_iter().zip(allowed) {
             cluster.budgets_mut().upsert(&budget(app, allowed));
         }
         let preemptor = info(&pod);
-        prop_assume!(place(&preemptor, &cluster).is_err());
         let planned = plan(preemptor.clone(), &cluster).ok().map(|(node, mut victims)| {
             victims.sort();
             (names.iter().position(|name| *name == node).unwrap(), victims)

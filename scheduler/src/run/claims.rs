@@ -12,6 +12,7 @@ use super::writes::Lane;
 use super::{Scheduler, Update};
 use crate::bind::Nomination;
 use crate::cluster::PodInfo;
+use crate::filter::rules_out;
 use crate::volumes::Choice;
 use crate::volumes::obstacle::{FIRST_SIGN, Obstacle, SLOW};
 
@@ -43,15 +44,15 @@ impl Scheduler {
     }
 
     /// Binds waiting pods whose claims are bound. Schedules those again whose
-    /// claims cannot be bound on their node.
+    /// claims cannot be bound on their node, or whose node has been cordoned or tainted meanwhile.
     pub(super) fn bind_waiting(&mut self) {
         let waiting: Vec<_> = self.waiting.values().cloned().collect();
         self.next_check = None;
         for Waiting { pod, node, since } in waiting {
             let volumes = self.cluster.volumes();
             let wants = self.cluster.wants(&pod);
+            let here = self.cluster.node(&node).filter(|node| !rules_out(&pod, node));
             let served = wants.as_ref().is_ok_and(|wants| {
-                let here = self.cluster.node(&node);
                 !wants.must_wait() && here.is_some_and(|node| volumes.filter(wants, node).is_ok())
             });
             if served {
@@ -59,7 +60,7 @@ impl Scheduler {
                 self.bind(pod, node);
                 continue;
             }
-            let is_over = !volumes.is_binding(&pod) || self.cluster.node(&node).is_none();
+            let is_over = !volumes.is_binding(&pod) || here.is_none();
             self.plan_check(since);
             if let Some(obstacle) = self.obstacle(&pod) {
                 self.report(&pod, obstacle.to_string(), Nomination::Keep);

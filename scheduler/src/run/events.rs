@@ -156,7 +156,6 @@ impl Scheduler {
                 }
             }
             Update::NotReported(pod) => self.queue.forget_report(&pod.uid),
-            Update::Gone(pod) => self.free(&pod.uid),
             // The watch has shown its binding or its deletion.
             Update::NotBound(pod) if self.queue.get(&pod.uid).is_none() => {}
             Update::NotBound(pod) => {

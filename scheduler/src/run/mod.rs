@@ -5,11 +5,14 @@
 //! state. Other tasks write the bindings. If a binding fails, its resources are
 //! freed and the pod is scheduled again. `events` applies the watches' events.
 //!
+//! Decisions and updates take turns in rounds of limited length, so neither starves the other.
+//!
 //! A pod that fits nowhere may preempt others ([`crate::preempt`]). It becomes the
-//! nominee of the node, for which room is kept, and is tried again as they end.
+//! nominee of the node, for which room is kept, and is tried again as they end (`nominees`).
 
 mod claims;
 mod events;
+mod nominees;
 mod quarantine;
 mod start;
 mod writes;
@@ -33,7 +36,7 @@ use skiff_panics::{Work, catch, subtask};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use self::claims::Waiting;
 use self::quarantine::{Quarantine, Subject};
@@ -46,7 +49,7 @@ use crate::filter::Refusal;
 use crate::metrics;
 use crate::place::{Placement, Placer, Unschedulable};
 use crate::pod_info::SharedSpecs;
-use crate::preempt::{Preemption, awaits_victims, may_run, plan_preemption};
+use crate::preempt::may_run;
 use crate::queue::{Hope, Queue};
 use crate::volumes::csi::CsiChange;
 use crate::volumes::{Choice, ClaimKey};
@@ -57,6 +60,8 @@ const EVENT_QUEUE: usize = 1024;
 const UNWRITTEN_EVENTS: usize = 16_384;
 /// Time spent on decisions before other tasks of the program may run.
 const TIME_SLICE: Duration = Duration::from_millis(2);
+/// Time spent on decisions before the updates are read again.
+const ROUND: Duration = Duration::from_millis(50);
 /// Number of changed nodes that are compared with every unschedulable pod.
 const LOOKS: usize = 256;
 /// Number of questions that wait for an answer. When it is reached, callers wait.
@@ -84,8 +89,6 @@ enum Update {
     NotReported(Arc<PodInfo>),
     /// A binding failed and may be tried again.
     NotBound(Arc<PodInfo>),
-    /// A binding was refused because the pod is deleted.
-    Gone(Arc<PodInfo>),
     /// A victim of this pod was not evicted.
     NotEvicted(Arc<PodInfo>, Arc<PodInfo>),
 }
@@ -230,7 +233,21 @@ impl Scheduler {
                 Err(rebuild) => return rebuild,
             };
             metrics::pending(self.queue.lengths());
+            if self.writes.collect().is_err() {
+                return Rebuild::AfterPause;
+            }
+            let is_idle = self.synced.all() && !self.queue.has_ready();
             tokio::select! {
+                // Rare events first, and updates before the next round.
+                biased;
+                _ = &mut self.event_writer => return Rebuild::AfterPause,
+                // Only after the other pods have had their turn.
+                () = skiff_clock::sleep_until(quarantine.next_release()), if is_idle => {
+                    return Rebuild::WithReleased;
+                }
+                () = skiff_clock::sleep_until(self.next_check.map(Into::into)) => {
+                    (self.next_check, self.changes) = (None, self.changes | Changes::STORAGE);
+                }
                 // Never closed: the scheduler has a sender itself.
                 _ = updates_rx.recv_many(&mut batch, EVENT_QUEUE) => {
                     let handle = |update| self.handle_guarded(update, quarantine);
@@ -238,48 +255,38 @@ impl Scheduler {
                         return rebuild;
                     }
                 }
-                () = skiff_clock::sleep_until(next_due.map(Into::into)) => {}
-                () = skiff_clock::sleep_until(self.next_check.map(Into::into)) => {
-                    (self.next_check, self.changes) = (None, self.changes | Changes::STORAGE);
-                }
-                // Only after the other pods have had their turn.
-                () = skiff_clock::sleep_until(quarantine.next_release()), if self.synced.all() => {
-                    return Rebuild::WithReleased;
-                }
-                _ = &mut self.event_writer => return Rebuild::AfterPause,
                 Some(finished) = self.writes.join_next() => {
                     if finished.is_err() {
                         return Rebuild::AfterPause;
                     }
                 }
+                () = skiff_clock::sleep_until(next_due.map(Into::into)) => {}
             }
         }
     }
 
-    /// Schedules all pods that are ready or that recent changes may help.
-    /// Returns the time at which the next pod becomes ready.
+    /// One round: schedules pods that are ready or that recent changes may help.
+    /// Returns the time at which the next round is due.
     async fn decide(&mut self) -> Result<Option<Instant>, Rebuild> {
-        loop {
-            let now = Instant::now();
-            if !self.synced.all() {
-                return Ok(self.queue.advance(now));
-            }
-            if self.changes.meets(Changes::STORAGE | Changes::NODE) {
-                self.bind_waiting();
-            }
-            let changes = std::mem::take(&mut self.changes);
-            self.wake(changes, now);
-            let next_due = self.queue.advance(now);
-            // An unschedulable pod may need the pod that was just placed
-            // (affinity).
-            if !self.place_ready().await? && self.changes == Changes::NONE {
-                return Ok(next_due);
-            }
+        let now = Instant::now();
+        let next_due = self.queue.advance(now);
+        if !self.synced.all() {
+            return Ok(next_due);
         }
+        if self.changes.meets(Changes::STORAGE | Changes::NODE) {
+            self.bind_waiting();
+        }
+        self.wake(now);
+        self.place_ready().await?;
+        // An unschedulable pod may need one that was just placed (affinity).
+        self.wake(now);
+        let next_due = self.queue.advance(now);
+        Ok(if self.queue.has_ready() { Some(now) } else { next_due })
     }
 
-    /// Makes unschedulable pods ready that `changes` may help.
-    fn wake(&mut self, changes: Changes, now: Instant) {
+    /// Makes unschedulable pods ready that the recent changes may help.
+    fn wake(&mut self, now: Instant) {
+        let changes = std::mem::take(&mut self.changes);
         if changes == Changes::NONE {
             return;
         }
@@ -291,13 +298,14 @@ impl Scheduler {
         self.queue.wake(changes, now, |pod| many || may_run(pod, &changed, cluster));
     }
 
-    /// Schedules all ready pods. Returns false if there was none.
-    async fn place_ready(&mut self) -> Result<bool, Rebuild> {
-        let (mut any, mut began) = (false, Instant::now());
+    /// Schedules ready pods until the round is over.
+    async fn place_ready(&mut self) -> Result<(), Rebuild> {
+        let (round, mut slice) = (Instant::now(), Instant::now());
         let mut refused = RefusedReplicas::default();
-        loop {
+        while round.elapsed() < ROUND
+            && let Some(pod) = self.queue.pop()
+        {
             let attempted = Instant::now();
-            let Some(pod) = self.queue.pop() else { return Ok(any) };
             let kept = self.cluster.nominated_node(&pod.uid).map(str::to_owned);
             let decide = || self.schedule_one(pod.clone(), &mut refused);
             let result = catch(Work::Scheduling, || Subject::pending(&pod).name, decide)
@@ -305,15 +313,19 @@ impl Scheduler {
             if kept.is_some() && kept.as_deref() != self.cluster.nominated_node(&pod.uid) {
                 // Others may take the room that was kept for it.
                 self.changes = self.changes | Changes::POD_GONE;
+                // Nominees that drive each other off their nodes must slow down.
+                if self.cluster.pods_by_uid(&pod.uid).is_none() {
+                    self.queue.back_off(pod, attempted);
+                }
             }
-            any = true;
             metrics::attempt(result, attempted.elapsed());
-            if began.elapsed() >= TIME_SLICE {
+            if slice.elapsed() >= TIME_SLICE {
                 metrics::pending(self.queue.lengths());
                 tokio::task::yield_now().await;
-                began = Instant::now();
+                slice = Instant::now();
             }
         }
+        Ok(())
     }
 
     /// The scheduling cycle for the most important pod. Returns its result for the metrics.
@@ -321,9 +333,9 @@ impl Scheduler {
         // Room that was kept for the pod is free for this attempt.
         let nominated = self.cluster.withdraw(&pod.uid);
         // A replica like one that was just refused gets the same answer, without a search.
-        if let Some(why) = refused.like(&pod).filter(|_| nominated.is_none()) {
+        if let Some((why, hope)) = refused.like(&pod).filter(|_| nominated.is_none()) {
             let nomination = self.lost_nomination(&pod, None);
-            self.refuse(&pod, why, nomination);
+            self.refuse(&pod, why, hope, nomination);
             return "unschedulable";
         }
 
@@ -332,7 +344,7 @@ impl Scheduler {
             Ok(placement) => placement,
             Err(why) => {
                 match self.preempt(&pod, nominated, why) {
-                    Some(why) => refused.add(pod, why),
+                    Some((why, hope)) => refused.add(pod, why, hope),
                     None => refused.clear(),
                 }
                 return "unschedulable";
@@ -350,84 +362,6 @@ impl Scheduler {
             Some(choices) => self.choose(pod, node, choices),
         }
         "scheduled"
-    }
-
-    /// Makes room for a pod that no node fits. If that is impossible, returns the
-    /// reasons.
-    fn preempt(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        nominated: Option<String>,
-        mut why: Unschedulable,
-    ) -> Option<Unschedulable> {
-        if let Some(node) = &nominated
-            && awaits_victims(pod, node, &self.cluster)
-        {
-            self.cluster.nominate(pod.clone(), node);
-            self.queue.mark_unschedulable(&pod.uid, hope(&why), Instant::now());
-            return None;
-        }
-        let planned = plan_preemption(pod, &mut self.placer, &self.cluster);
-        metrics::preemption(planned.as_ref().ok().map(|plan| plan.victims.len()));
-        match planned {
-            Ok(plan) if plan.victims.is_empty() && nominated.as_ref() == Some(&plan.node) => {
-                self.cluster.nominate(pod.clone(), &plan.node);
-                self.queue.mark_unschedulable(&pod.uid, hope(&why), Instant::now());
-                None
-            }
-            Ok(plan) => {
-                self.evict(pod, plan, &why);
-                None
-            }
-            Err(reason) => {
-                why.preemption = Some(reason);
-                let nomination = self.lost_nomination(pod, nominated);
-                self.refuse(pod, &why, nomination);
-                Some(why)
-            }
-        }
-    }
-
-    /// The change in the API for a pod for which no room is kept any more.
-    fn lost_nomination(&mut self, pod: &PodInfo, nominated: Option<String>) -> Nomination {
-        let was_displaced = self.displaced.remove(&pod.uid);
-        if was_displaced || nominated.is_some() { Nomination::Clear } else { Nomination::Keep }
-    }
-
-    /// Keeps the room of the victims for `pod` and evicts them.
-    fn evict(&mut self, pod: &Arc<PodInfo>, preemption: Preemption, why: &Unschedulable) {
-        let Preemption { node, victims } = preemption;
-        let nominees = self.cluster.node(&node).map(|node| node.nominees.clone());
-        for displaced in nominees.unwrap_or_default() {
-            if displaced.priority < pod.priority {
-                self.cluster.withdraw(&displaced.uid);
-                self.queue.hurry(&displaced.uid);
-                self.displaced.insert(displaced.uid.clone());
-            }
-        }
-        for victim in &victims {
-            self.cluster.budgets_mut().use_for(victim);
-            let ending = PodInfo { terminating: true, preempted: true, ..(**victim).clone() };
-            self.cluster.upsert_pod(Arc::new(ending));
-            self.evicting.insert(victim.uid.clone(), victim.clone());
-        }
-        self.displaced.remove(&pod.uid);
-        self.cluster.nominate(pod.clone(), &node);
-        // Spread constraints do not count pods that are ending.
-        self.changes = self.changes | Changes::POD_GONE;
-        info!(pod = %pod.name, namespace = %pod.namespace, %node, victims = victims.len(), "preempting");
-        // First the nomination: the next leader must know for whom the victims go.
-        self.refuse(pod, why, Nomination::Set(node.clone()));
-        let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
-        self.writes.start(Lane::Urgent, pod, |binder, pod| async move {
-            for victim in victims {
-                if let Err(error) = binder.evict(&victim, &pod, &node).await {
-                    warn!(pod = %victim.name, namespace = %victim.namespace, error = chain(&error), "cannot preempt a pod");
-                    // A closed channel means that the scheduler is stopping.
-                    let _ = updates_tx.send(Update::NotEvicted(pod.clone(), victim)).await;
-                }
-            }
-        });
     }
 
     /// Frees the resources of a pod, and the room that is kept for it.
@@ -465,26 +399,28 @@ impl Scheduler {
                 Ok(()) => info!(pod = %pod.name, namespace = %pod.namespace, %node, "bound"),
                 Err(error) => {
                     debug!(pod = %pod.name, namespace = %pod.namespace, %node, error = chain(&error), "binding refused");
-                    let update = match &error {
-                        kube::Error::Api(status) if status.is_not_found() => Update::Gone(pod),
-                        // It is bound already: the watch reports its node.
-                        kube::Error::Api(status) if status.code == 409 => return,
-                        _ => {
-                            let note = format!("Binding to {node} rejected: {}", chain(&error));
-                            binder.record_failure(&pod, note);
-                            Update::NotBound(pod)
-                        }
-                    };
+                    // The watch reports its node or its deletion.
+                    if binder.is_needless(&pod, &error).await {
+                        return;
+                    }
+                    let note = format!("Binding to {node} rejected: {}", chain(&error));
+                    binder.record_failure(&pod, note);
                     // A closed channel means that the scheduler is stopping.
-                    let _ = updates_tx.send(update).await;
+                    let _ = updates_tx.send(Update::NotBound(pod)).await;
                 }
             }
         });
     }
 
     /// Lets the pod wait, and reports why it has no node.
-    fn refuse(&mut self, pod: &Arc<PodInfo>, why: &Unschedulable, nomination: Nomination) {
-        self.queue.mark_unschedulable(&pod.uid, hope(why), Instant::now());
+    fn refuse(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        why: &Unschedulable,
+        hope: Hope,
+        nomination: Nomination,
+    ) {
+        self.queue.mark_unschedulable(&pod.uid, hope, Instant::now());
         let mut message = why.to_string();
         if let Some(obstacle) = self.obstacle(pod) {
             let end = message.find(" preemption:").unwrap_or(message.len());
@@ -508,16 +444,16 @@ impl Scheduler {
 /// The last refused pod of each shared spec, by its address, until a pod is placed or
 /// preempted: equal replicas get the same result.
 #[derive(Default)]
-struct RefusedReplicas(HashMap<usize, (Arc<PodInfo>, Unschedulable)>);
+struct RefusedReplicas(HashMap<usize, (Arc<PodInfo>, Unschedulable, Hope)>);
 
 impl RefusedReplicas {
-    fn like(&self, pod: &PodInfo) -> Option<&Unschedulable> {
-        let (sibling, why) = self.0.get(&Arc::as_ptr(&pod.spec).addr())?;
-        (sibling.labels == pod.labels && sibling.asks_like(pod)).then_some(why)
+    fn like(&self, pod: &PodInfo) -> Option<(&Unschedulable, Hope)> {
+        let (sibling, why, hope) = self.0.get(&Arc::as_ptr(&pod.spec).addr())?;
+        (sibling.labels == pod.labels && sibling.asks_like(pod)).then_some((why, *hope))
     }
 
-    fn add(&mut self, pod: Arc<PodInfo>, why: Unschedulable) {
-        self.0.insert(Arc::as_ptr(&pod.spec).addr(), (pod, why));
+    fn add(&mut self, pod: Arc<PodInfo>, why: Unschedulable, hope: Hope) {
+        self.0.insert(Arc::as_ptr(&pod.spec).addr(), (pod, why, hope));
     }
 
     fn clear(&mut self) {

@@ -111,11 +111,21 @@ impl Writes {
     /// Waits for the end of a write, or its panic. `None` if there is no write.
     pub(super) async fn join_next(&mut self) -> Option<Result<(), JoinError>> {
         let ended = self.tasks.join_next().await?;
-        Some(ended.map(|uid| {
-            if self.pods.get(&uid).is_some_and(|shared| Arc::strong_count(shared) == 1) {
-                self.pods.remove(&uid);
-            }
-        }))
+        Some(ended.map(|uid| self.release(&uid)))
+    }
+
+    /// Collects all writes that have ended. Fails if one has panicked.
+    pub(super) fn collect(&mut self) -> Result<(), JoinError> {
+        while let Some(ended) = self.tasks.try_join_next() {
+            self.release(&ended?);
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, uid: &str) {
+        if self.pods.get(uid).is_some_and(|shared| Arc::strong_count(shared) == 1) {
+            self.pods.remove(uid);
+        }
     }
 
     #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Event sequences of pods and nodes, with an API that never answers.
 
+mod large;
+
 use std::convert::Infallible;
 
 use kube::client::Body;
@@ -265,7 +267,7 @@ async fn hopeless_pods_are_not_tried_when_others_end() {
     (0..3).for_each(|number| scheduler.see_pod(&format!("giant-{number}"), None, giant.clone()));
     scheduler.settle().await;
     scheduler.see_end("low");
-    scheduler.wake(Changes::POD_GONE, Instant::now());
+    scheduler.wake(Instant::now());
     assert!(scheduler.queue.pop().is_none());
 }
 
@@ -292,7 +294,7 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
             let pod = typed(pending(name, Some(owner), json!({})));
             scheduler.handle_guarded(Update::Pod(Box::new(Change::Put(pod))), quarantine)?;
         }
-        scheduler.decide().await?;
+        while scheduler.decide().await?.is_some() {}
         Ok(pods.map(|(name, _)| scheduler.node_of(name).is_some()))
     }
     for place in ["Pod default/bug-1", "placement of Pod default/bug-1"] {
@@ -359,4 +361,72 @@ async fn a_change_during_a_failed_binding_counts_for_the_next_attempt() {
     scheduler.see_pod("low", None, json!({"tolerations": [{"operator": "Exists"}]}));
     scheduler.handle(Update::NotBound(pod));
     assert!(scheduler.queue.get("low").unwrap().spec.tolerations.is_some());
+}
+
+#[tokio::test]
+async fn a_pod_gets_the_room_of_a_node_that_was_full_when_it_was_uncordoned() {
+    let mut scheduler = full().await;
+    scheduler.see_pod("web", None, wants_all(0));
+    for is_cordoned in [true, false] {
+        let status = json!({"allocatable": {"cpu": "1"}});
+        scheduler.see_node("a", json!({"spec": {"unschedulable": is_cordoned}, "status": status}));
+        scheduler.settle().await;
+    }
+    scheduler.see_end("low");
+    scheduler.settle().await;
+    assert_eq!(scheduler.node_of("web"), Some("a"));
+}
+
+#[tokio::test]
+async fn a_pod_preempts_once_its_affinity_is_met() {
+    let (mut scheduler, mut spec) = (full().await, wants_all(10));
+    spec["affinity"] = near("cache")["affinity"].take();
+    scheduler.see_pod("web", None, spec);
+    scheduler.settle().await;
+    scheduler.see_pod("cache", None, json!({"priority": 10}));
+    scheduler.settle().await;
+    assert_eq!(scheduler.cluster.nominated_node("web"), Some("a"));
+}
+
+#[tokio::test]
+async fn a_pod_that_waits_for_its_claims_is_not_bound_to_a_cordoned_node() {
+    let mut scheduler = full().await;
+    scheduler.choose(scheduler.queue.get("low").unwrap().clone(), "a".into(), Vec::new());
+    scheduler.see_node("a", json!({"spec": {"unschedulable": true}}));
+    scheduler.settle().await;
+    assert_eq!(scheduler.node_of("low"), None);
+}
+
+#[tokio::test]
+async fn the_successor_of_a_built_in_daemon_preempts_nobody() {
+    let mut scheduler = full().await;
+    scheduler.see_node("a", json!({"status": {"allocatable": {"cpu": "2"}}}));
+    for (name, daemon) in [("old", "mesh"), ("new", "mesh"), ("other", "gateway")] {
+        let mut pod = pending(name, None, wants_all(10));
+        pod["metadata"]["namespace"] = json!("kube-system");
+        pod["spec"]["containers"][0]["name"] = json!(daemon);
+        pod["spec"]["containers"][0]["image"] = json!(skiff_api::gateway::IMAGE);
+        scheduler.see(pod);
+        scheduler.settle().await;
+        assert_eq!(scheduler.node_of(name).is_some(), daemon == "mesh", "{name}");
+        assert!(scheduler.evicting.is_empty(), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_binding_is_repeated_unless_the_pod_has_a_node() {
+    for (code, node, is_repeated) in [(404, "", true), (409, "", true), (409, "a", false)] {
+        let api = tower::service_fn(move |request: http::Request<Body>| async move {
+            let (code, body) = match request.method().as_str() {
+                "GET" => (200_u16, pending("web", None, json!({"nodeName": node}))),
+                _ => (code, json!({"status": "Failure", "code": code})),
+            };
+            http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()))
+        });
+        let (updates_tx, mut updates_rx) = mpsc::channel(1);
+        let mut scheduler = Scheduler::new(Client::new(api, "default"), updates_tx);
+        scheduler.bind(Arc::new(crate::testing::pod("web", json!({}))), "a".into());
+        scheduler.writes.join_next().await.unwrap().unwrap();
+        assert_eq!(matches!(updates_rx.try_recv(), Ok(Update::NotBound(_))), is_repeated, "{code}");
+    }
 }

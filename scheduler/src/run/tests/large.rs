@@ -1,0 +1,185 @@
+//! Generated clusters of more than 100 nodes. The scheduler with its shortcuts (kept
+//! assessments, refused replicas, selective wake-ups, sampling) must agree with a plain search.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::assessment::Assessment;
+use crate::preempt::plan_preemption;
+use crate::sampling::ENOUGH;
+
+const ZONE: &str = "topology.kubernetes.io/zone";
+/// Number of different specs.
+const SPECS: usize = 6;
+
+/// The spec of the app `app-KIND`. All but the last take a whole node.
+fn spec(kind: usize, priority: i32) -> Value {
+    let app = |kind: usize| json!({"matchLabels": {"app": format!("app-{kind}")}});
+    let term = |kind| json!({"requiredDuringSchedulingIgnoredDuringExecution": [{"labelSelector": app(kind), "topologyKey": ZONE}]});
+    let mut spec = wants_all(priority);
+    match kind {
+        0 => {}
+        1 => spec["nodeSelector"] = json!({"kubernetes.io/hostname": "n0"}),
+        2 => spec["affinity"] = json!({"podAffinity": term(5)}),
+        3 => spec["affinity"] = json!({"podAntiAffinity": term(3)}),
+        4 => {
+            spec["topologySpreadConstraints"] = json!([{"maxSkew": 1, "topologyKey": ZONE,
+            "whenUnsatisfiable": "DoNotSchedule", "labelSelector": app(4)}])
+        }
+        _ => spec["containers"] = json!([{"name": "c"}]),
+    }
+    spec
+}
+
+/// The plain search: all nodes that fit, from a new assessment.
+fn fitting<'a>(pod: &Arc<PodInfo>, cluster: &'a Cluster) -> Vec<&'a str> {
+    let assessment = Assessment::new(pod.clone(), cluster);
+    let floors = assessment.floors();
+    let fits = |index: &usize| {
+        assessment.local(*index, cluster).refusals.is_empty()
+            && assessment.check(*index, &floors).is_ok()
+    };
+    (0..cluster.nodes().len()).filter(fits).map(|index| cluster.nodes()[index].name()).collect()
+}
+
+/// Nodes `nN`, each filled by a pod `old-N`.
+fn full_cluster(nodes: usize) -> Scheduler {
+    let mut scheduler = scheduler();
+    for index in 0..nodes {
+        scheduler.see_small_node(index, false);
+        scheduler.see_bound(&format!("old-{index}"), &format!("n{index}"), 0);
+    }
+    scheduler
+}
+
+impl Scheduler {
+    fn see_small_node(&mut self, index: usize, is_cordoned: bool) {
+        let patch = json!({"metadata": {"labels": {ZONE: format!("z{}", index % 3)}},
+            "spec": {"unschedulable": is_cordoned}, "status": {"allocatable": {"cpu": "1"}}});
+        self.see_node(&format!("n{index}"), patch);
+    }
+
+    fn see_ending(&mut self, index: usize) {
+        let name = format!("old-{index}");
+        let Some(node) = self.node_of(&name) else { return };
+        let mut pod = pending(&name, None, wants_all(0));
+        pod["spec"]["nodeName"] = json!(node);
+        pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        self.see(pod);
+    }
+
+    /// Runs rounds, and skips the back-offs, until no pod is ready.
+    async fn come_to_rest(&mut self) {
+        for _ in 0..1000 {
+            self.decide().await.unwrap();
+            self.queue.advance(Instant::now() + Duration::from_secs(10));
+            if !self.queue.has_ready() {
+                return;
+            }
+        }
+        panic!("the scheduler never rests");
+    }
+
+    /// Checks that no node is overcommitted, and that none of `pods` waits without need.
+    fn check(&self, pods: &[String]) {
+        assert!(self.cluster.nodes().iter().all(|node| node.requested.cpu_milli <= 1000));
+        let mut cluster = self.cluster.clone();
+        let waiting = pods.iter().filter(|uid| self.node_of(uid).is_none());
+        for pod in waiting.filter_map(|uid| self.queue.get(uid)) {
+            let nominated = cluster.withdraw(&pod.uid);
+            assert_eq!(fitting(pod, &cluster), [""; 0], "{} fits", pod.name);
+            if let Some(node) = nominated {
+                cluster.nominate(pod.clone(), &node);
+            } else {
+                let plan = plan_preemption(pod, &mut Placer::default(), &cluster);
+                assert!(plan.is_err(), "{} could preempt", pod.name);
+            }
+        }
+    }
+
+    /// Checks the next decision for a pod of this kind.
+    fn check_choice(&mut self, kind: usize, priority: i32) {
+        let pod = pending("next", Some(&format!("app-{kind}")), spec(kind, priority));
+        let pod = Arc::new(PodInfo::of(&typed(pod)).unwrap());
+        let (placed, fitting) =
+            (self.placer.place(&pod, None, &self.cluster), fitting(&pod, &self.cluster));
+        assert_eq!(placed, Placer::default().place(&pod, None, &self.cluster));
+        assert_eq!(placed.as_ref().map_or(0, |placed| placed.fitting), fitting.len().min(ENOUGH));
+        assert!(placed.iter().all(|placed| fitting.contains(&placed.node.as_str())));
+    }
+}
+
+/// An action, a number that selects its object, and a priority.
+type Step = (usize, usize, i32);
+
+async fn play(nodes: usize, steps: Vec<Step>) {
+    let (mut scheduler, mut pods) = (full_cluster(nodes), Vec::<String>::new());
+    for (action, number, priority) in steps {
+        // Half of the changes concern the node that some pods select.
+        let (index, kind) = (if number < 500 { 0 } else { number % nodes }, number % SPECS);
+        match action {
+            0 => scheduler.see_small_node(index, priority == 0),
+            1 => scheduler.see_ending(index),
+            2 => scheduler.see_end(&format!("old-{index}")),
+            3 => pods.iter().skip(kind).step_by(4).for_each(|uid| scheduler.see_end(uid)),
+            4 => {
+                let ending = scheduler.cluster.pods().filter(|pod| pod.terminating);
+                let ending: Vec<_> = ending.map(|pod| pod.uid.clone()).collect();
+                ending.iter().for_each(|uid| scheduler.see_end(uid));
+            }
+            _ => {
+                for _ in 0..=number % 5 {
+                    let (name, app) = (format!("new-{}", pods.len()), format!("app-{kind}"));
+                    scheduler.see_pod(&name, Some(&app), spec(kind, priority));
+                    pods.push(name);
+                }
+            }
+        }
+        scheduler.come_to_rest().await;
+        scheduler.check(&pods);
+        scheduler.check_choice(kind, priority);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn shortcuts_agree_with_the_plain_search(
+        nodes in prop_oneof![3 => 101..160usize, 1 => ENOUGH + 1..ENOUGH + 60],
+        steps in prop::collection::vec((0..8usize, 0..1000usize, 0..3i32), 1..40),
+    ) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(play(nodes, steps));
+    }
+}
+
+#[tokio::test]
+async fn nominees_keep_the_nodes_of_ending_pods_and_evict_nobody() {
+    for (nodes, ending) in [(211, 0..211), (307, 237..307)] {
+        let mut scheduler = full_cluster(nodes);
+        ending.for_each(|index| scheduler.see_ending(index));
+        let pods: Vec<_> = (0..70).map(|number| format!("high-{number}")).collect();
+        pods.iter().for_each(|name| scheduler.see_pod(name, Some("high"), wants_all(10)));
+        let nominations = |scheduler: &Scheduler| {
+            Vec::from_iter(
+                pods.iter().map(|uid| scheduler.cluster.nominated_node(uid).unwrap().to_owned()),
+            )
+        };
+        scheduler.come_to_rest().await;
+        let before = nominations(&scheduler);
+        scheduler.see_ending(0);
+        scheduler.come_to_rest().await;
+        assert_eq!((nominations(&scheduler), scheduler.evicting.len()), (before, 0), "{nodes}");
+    }
+}
+
+#[tokio::test]
+async fn a_round_ends_though_pods_are_ready() {
+    let mut scheduler = full_cluster(101);
+    (0..2000).for_each(|number| scheduler.see_pod(&format!("p{number}"), None, wants_all(10)));
+    // Uses up the round when the scheduler first yields.
+    tokio::spawn(async { std::thread::sleep(ROUND) });
+    let due = scheduler.decide().await.unwrap().unwrap();
+    assert!(scheduler.queue.has_ready() && due <= Instant::now());
+}
