@@ -1,5 +1,9 @@
 //! Back-off for replacing failed pods. A pod that its node rejects (too little disk,
 //! an unknown sysctl, a port in use) would fail again at once.
+//!
+//! [`Failures`] delays the deletion of a failed pod that holds a node or an ordinal, so its
+//! reason stays visible. [`Attempts`] delays a workload's new pods while none of them starts,
+//! whether they fail, end or are deleted.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,6 +13,58 @@ use tokio::time::Instant;
 
 /// Back-off after the first failure, doubled for each further one.
 const FIRST: Duration = Duration::from_secs(1);
+
+/// Attempts in a row without a back-off: a user may delete a pending pod a few times.
+const FREE_ATTEMPTS: usize = 5;
+/// Longest time between two attempts.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
+/// The state of a workload. Any change of it ends the back-off of [`Attempts`].
+#[derive(Debug, PartialEq)]
+pub(crate) struct Progress {
+    pub(crate) uid: String,
+    pub(crate) generation: Option<i64>,
+    pub(crate) desired: usize,
+    pub(crate) running: usize,
+}
+
+/// The pods that a workload has created without progress. One attempt creates as many pods
+/// as do not run.
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    progress: Progress,
+    created: usize,
+    until: Instant,
+}
+
+impl Attempts {
+    pub(crate) fn new(progress: Progress, now: Instant) -> Self {
+        Self { progress, created: 0, until: now }
+    }
+
+    /// Whether they still count: nothing has changed, and the last one is recent.
+    pub(crate) fn apply_to(&self, progress: &Progress, now: Instant) -> bool {
+        self.progress == *progress && now.saturating_duration_since(self.until) < LONGEST_PAUSE
+    }
+
+    /// Time until the next attempt.
+    pub(crate) fn rest(&self, now: Instant) -> Option<Duration> {
+        Some(self.until.saturating_duration_since(now)).filter(|rest| !rest.is_zero())
+    }
+
+    /// Counts a created pod.
+    pub(crate) fn note(&mut self, now: Instant) {
+        self.created += 1;
+        self.until = self.until.max(now);
+        let size = self.progress.desired.saturating_sub(self.progress.running).max(1);
+        if self.created.is_multiple_of(size)
+            && let Some(doublings) = (self.created / size).checked_sub(FREE_ATTEMPTS)
+        {
+            let rest = FIRST.saturating_mul(1 << doublings.min(16)).min(LONGEST_PAUSE);
+            self.until = skiff_clock::after(now, rest);
+        }
+    }
+}
 
 /// The recent failures of pods, by the place that the pod has in its workload.
 #[derive(Debug)]

@@ -5,15 +5,19 @@
 //! another pod that took the name.
 
 use std::borrow::Borrow;
+use std::collections::HashMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::Resource;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use skiff_client::Api;
+use tokio::time::Instant;
 
+use crate::backoff::{Attempts, Progress};
 use crate::context::Context;
 use crate::error::{
     Doing, Error, chain, is_already_exists, is_namespace_terminating, is_not_found,
@@ -21,6 +25,7 @@ use crate::error::{
 use crate::events::Severity::{self, Normal, Warning};
 use crate::expectations::Expectations;
 use crate::meta::{self, Key};
+use crate::pods;
 
 /// Largest number of pods that one pass creates or deletes; the events of these
 /// pods queue the next pass.
@@ -56,6 +61,7 @@ pub(crate) struct PodControl {
     wording: Wording,
     /// Writes to the pods of each object.
     pub(crate) expectations: Expectations<Key>,
+    attempts: Mutex<HashMap<Key, Attempts>>,
 }
 
 impl PodControl {
@@ -67,7 +73,47 @@ impl PodControl {
     /// The same, with events in other words.
     pub(crate) fn worded(context: &Context, component: &'static str, wording: Wording) -> Self {
         let (context, expectations) = (context.clone(), Expectations::of_pods());
-        Self { context, component, wording, expectations }
+        Self { context, component, wording, expectations, attempts: Mutex::default() }
+    }
+
+    /// Forgets an object that is gone.
+    pub(crate) fn forget(&self, key: &Key) {
+        self.expectations.forget(key);
+        self.attempts().remove(key);
+    }
+
+    /// Time for which `owner` must create no pod, because its last ones never ran. Every pass
+    /// calls this, so that no progress goes unseen, and says whether its plan `creates` pods.
+    pub(crate) fn back_off<'a>(
+        &self,
+        key: &Key,
+        owner: &impl Resource<DynamicType = ()>,
+        desired: i32,
+        observed: impl IntoIterator<Item = &'a Arc<Pod>>,
+        creates: bool,
+    ) -> Option<Duration> {
+        let runs = |pod: &&Arc<Pod>| pods::is_active(pod) && pods::phase(pod) == "Running";
+        let progress = Progress {
+            uid: meta::uid(owner.meta()).to_owned(),
+            generation: owner.meta().generation,
+            desired: usize::try_from(desired).unwrap_or(0),
+            running: observed.into_iter().filter(runs).count(),
+        };
+        let (mut all, now) = (self.attempts(), Instant::now());
+        if all.get(key).is_some_and(|attempts| !attempts.apply_to(&progress, now)) {
+            all.remove(key);
+        }
+        if !creates {
+            return None;
+        }
+        let rest = all.entry(key.clone()).or_insert(Attempts::new(progress, now)).rest(now)?;
+        let message = "Back-off creating pods: the last ones failed or were deleted before they ran; see their status and Events";
+        self.of(key, owner).report(Warning, "ReplacementBackOff", message.into());
+        Some(rest)
+    }
+
+    fn attempts(&self) -> MutexGuard<'_, HashMap<Key, Attempts>> {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// For the pods of `owner`, whose key this is.
@@ -134,6 +180,9 @@ impl OwnedPods<'_> {
         match self.api.create(&PostParams::default(), pod).await {
             Ok(created) => {
                 self.control.expectations.wrote(self.key, &created.metadata);
+                if let Some(attempts) = self.control.attempts().get_mut(self.key) {
+                    attempts.note(Instant::now());
+                }
                 self.record(Action::Create, meta::name(&created.metadata), None);
                 Ok(Made::Object)
             }
@@ -243,5 +292,25 @@ mod tests {
         let many: Vec<_> = (0..2 * BURST).map(|_| Arc::new(pod.clone())).collect();
         pods.delete(&many).await.unwrap();
         assert_eq!(asked.lock().unwrap().len(), 2 * BURST);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_that_never_run_are_replaced_ever_more_slowly() {
+        let control = PodControl::new(&testing::context(testing::server([200]).0), "test");
+        let (key, pod) = (Key::new("default", "web"), testing::pod("web"));
+        let running = ["a"; 8].map(|name| Arc::new(testing::ready_pod(name, testing::at(0))));
+        let back_off = |count: usize| control.back_off(&key, &pod, 10, &running[..count], true);
+        let mut rests = Vec::new();
+        for _ in 0..13 {
+            let rest = back_off(7).unwrap_or_default();
+            rests.push(rest.as_secs());
+            tokio::time::advance(rest).await;
+            for _ in 7..10 {
+                assert_eq!(back_off(7), None);
+                control.of(&key, &pod).create_one(&pod).await.unwrap();
+            }
+        }
+        assert_eq!(rests, [0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(back_off(8), None, "a pod has started");
     }
 }

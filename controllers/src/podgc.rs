@@ -187,7 +187,8 @@ fn plan_removal(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<Why> 
     (deleting && node.is_some_and(is_out_of_service)).then_some(Why::OutOfService)
 }
 
-/// The ended pods beyond `kept`: evicted ones first, then the oldest.
+/// The ended pods beyond `kept`: first those that their node has evicted or rejected, so that
+/// a failing workload does not push out the logs of others, then the oldest.
 fn plan_surplus(pods: Vec<Arc<Pod>>, kept: usize) -> Vec<Arc<Pod>> {
     let mut ended: Vec<Arc<Pod>> = pods
         .into_iter()
@@ -196,7 +197,8 @@ fn plan_surplus(pods: Vec<Arc<Pod>>, kept: usize) -> Vec<Arc<Pod>> {
     let surplus = ended.len().saturating_sub(kept);
     ended.sort_by_key(|pod| {
         let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
-        (reason != Some("Evicted"), pod.metadata.creation_timestamp.clone())
+        let is_by_node = reason.is_some_and(|reason| reason != "DeadlineExceeded");
+        (!is_by_node, pod.metadata.creation_timestamp.clone())
     });
     ended.truncate(surplus);
     ended
@@ -260,7 +262,10 @@ mod tests {
                 Some(meta::time(Timestamp::from_second(second).unwrap()));
             Arc::new(pod)
         };
+        let mut rejected = ended("rejected", 40);
+        Arc::make_mut(&mut rejected).status.as_mut().unwrap().reason = Some("OutOfcpu".into());
         let pods = vec![
+            rejected,
             ended("new", 30),
             ended("old", 10),
             Arc::new(testing::pod("live")),
@@ -268,7 +273,7 @@ mod tests {
         ];
         let surplus = plan_surplus(pods, 1);
         let names: Vec<&str> = surplus.iter().map(|pod| meta::name(&pod.metadata)).collect();
-        assert_eq!(names, ["old", "middle"]);
+        assert_eq!(names, ["rejected", "old", "middle"]);
     }
 
     #[tokio::test]

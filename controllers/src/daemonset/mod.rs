@@ -128,7 +128,7 @@ impl Controller for DaemonSets {
         let caches = &self.context.caches;
         let (own, observed) = (caches.daemon_sets.revision(), caches.pods.revision());
         let Some(set) = caches.daemon_sets.get(key) else {
-            self.pods.expectations.forget(key);
+            self.pods.forget(key);
             self.own.forget(key);
             self.revisions.forget(key);
             return Ok(Next::OnChange);
@@ -163,8 +163,13 @@ impl Controller for DaemonSets {
         };
         let nodes = caches.nodes.all();
         let rest = |node: &str| self.failures().rest(&Self::place(&set, node), Instant::now());
-        let (plan, status, next) = plan(&set, &nodes, &owned, &hash, rest, meta::now());
+        let (mut plan, status, next) = plan(&set, &nodes, &owned, &hash, rest, meta::now());
         let settled = plan == Plan::default();
+        let (desired, creates) = (status.desired_number_scheduled, !plan.create.is_empty());
+        let back_off = self.pods.back_off(key, &*set, desired, &owned, creates);
+        if back_off.is_some() {
+            plan.create.clear();
+        }
         let applied = self.apply(key, &set, &hash, plan).await;
         self.write_status(key, &set, status).await?;
         applied?;
@@ -175,7 +180,7 @@ impl Controller for DaemonSets {
             };
             self.revisions.clean_up(key, &set, &history, is_used).await?;
         }
-        Ok(next.into())
+        Ok(next.into_iter().chain(back_off).min().into())
     }
 }
 

@@ -82,7 +82,7 @@ impl<O: Replicated> ReplicaSets<O> {
         pods: &[Arc<Pod>],
         failed: Option<&Failed>,
         now: Timestamp,
-    ) -> Result<Next, Error> {
+    ) -> Result<Option<Duration>, Error> {
         let failure = failed.map(|failed| Failure {
             reason: failed.reason.to_owned(),
             message: failed.error.cause(),
@@ -96,7 +96,7 @@ impl<O: Replicated> ReplicaSets<O> {
             // would only run into a conflict.
             self.own.wrote(key, updated.meta());
         }
-        Ok(next.into())
+        Ok(next)
     }
 
     /// The pods of all sets under the same Deployment as this one.
@@ -122,7 +122,7 @@ impl<O: Replicated> Controller for ReplicaSets<O> {
         // Revisions are read before objects: those may be newer, never older.
         let (own, observed) = (self.sets.revision(), self.context.caches.pods.revision());
         let Some(set) = self.sets.get(key) else {
-            self.pods.expectations.forget(key);
+            self.pods.forget(key);
             self.own.forget(key);
             return Ok(Next::OnChange);
         };
@@ -150,11 +150,14 @@ impl<O: Replicated> Controller for ReplicaSets<O> {
         } else {
             plan_pods(set.replicas(), &owned, |active| self.related(&set, active), now)
         };
-        let failed = self.apply(key, &set, plan).await.err();
+        // Pods that never start are replaced after a back-off.
+        let creates = matches!(plan, PodPlan::Create(_));
+        let rest = self.pods.back_off(key, &*set, set.replicas(), &owned, creates);
+        let failed = if rest.is_none() { self.apply(key, &set, plan).await.err() } else { None };
 
         // Report: the counts, and a failure as a condition.
         let next = self.report(key, &set, &owned, failed.as_ref(), now).await?;
-        failed.map_or(Ok(next), |failed| Err(failed.error))
+        failed.map_or(Ok(next.into_iter().chain(rest).min().into()), |failed| Err(failed.error))
     }
 }
 
@@ -351,5 +354,22 @@ mod tests {
         assert_eq!(again, reported.status());
         let (recovered, _) = plan_status(&reported, &[], None, at(10));
         assert_eq!(recovered.failure, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_set_whose_pods_vanish_backs_off() {
+        let (client, asked) = testing::server([200]);
+        let context = testing::context(client);
+        let spec = serde_json::json!({"replicas": 3, "selector": {}, "template": {}});
+        let set =
+            ReplicaSet { metadata: testing::meta("web"), spec: testing::typed(spec), status: None };
+        context.caches.replica_sets.apply(set);
+        let (controller, _) = ReplicaSets::new(&context, &context.caches.replica_sets);
+        let mut next = Next::OnChange;
+        for _ in 0..20 {
+            next = controller.pass(&Key::new("default", "web")).await.unwrap();
+        }
+        let created = asked.lock().unwrap().iter().filter(|one| one.0.starts_with("POST")).count();
+        assert_eq!((created, next), (15, Next::After(Duration::from_secs(1))));
     }
 }

@@ -160,9 +160,9 @@ impl Controller for StatefulSets {
         let revisions =
             [caches.stateful_sets.revision(), caches.claims.revision(), caches.pods.revision()];
         let Some(set) = caches.stateful_sets.get(key) else {
-            for known in [&self.pods.expectations, &self.own, &self.claims] {
-                known.forget(key);
-            }
+            self.pods.forget(key);
+            self.own.forget(key);
+            self.claims.forget(key);
             self.revisions.forget(key);
             return Ok(Next::OnChange);
         };
@@ -209,7 +209,11 @@ impl Controller for StatefulSets {
             rest: &|ordinal| self.failures().rest(&Self::place(&set, ordinal), Instant::now()),
             now: meta::now(),
         };
-        let ((status, changes), plan) = (plan_status(&view), plan(&view));
+        let ((status, changes), mut plan) = (plan_status(&view), plan(&view));
+        let is_new = |step: &Step| matches!(step, Step::Create(..));
+        let (desired, creates) = (spec.replicas.unwrap_or(1), plan.steps.iter().any(is_new));
+        let back_off = self.pods.back_off(key, &*set, desired, owned.values(), creates);
+        plan.steps.retain(|step| back_off.is_none() || !is_new(step));
         let is_used = |revision: &ControllerRevision| {
             let name = meta::name(&revision.metadata);
             [view.current, view.update].contains(&name)
@@ -217,7 +221,7 @@ impl Controller for StatefulSets {
         };
         self.write_status(key, &set, status).await?;
         let cleaned = self.revisions.clean_up(key, &set, &history, is_used).await;
-        let next = plan.next.into_iter().chain(changes).min();
+        let next = plan.next.into_iter().chain(changes).chain(back_off).min();
         Apply { controller: self, key, set: &set, spec, current, pods: self.pods.of(key, &*set) }
             .run(plan.steps)
             .await?;
