@@ -246,14 +246,19 @@ impl Plan {
         });
         let bound = usize::try_from(bound).unwrap_or(1);
         // All ordinals count, with or without a pod, and below the partition too.
-        let (available, unavailable): (Vec<i32>, Vec<i32>) = (view.ordinals().rev())
+        let (available, mut unavailable): (Vec<i32>, Vec<i32>) = (view.ordinals().rev())
             .partition(|ordinal| view.pods.get(ordinal).is_some_and(|pod| view.is_available(pod)));
         let outdated = |ordinal: &i32| {
             let pod = view.pods.get(ordinal).filter(|_| ordinals.contains(ordinal));
             pod.filter(|pod| view.is_outdated(pod) && pods::is_active(pod))
         };
-        // A replaced pod keeps its turn until its successor is available. A pod that is
-        // ready serves, even before `minReadySeconds` have passed.
+        // A replaced pod keeps its turn until its successor is available. In a rollback the
+        // highest ordinals go first: the update may never have touched the lower ones.
+        if view.current != view.update {
+            let is_untouched = |pod: &Arc<Pod>| view.is_outdated(pod) && pods::is_active(pod);
+            unavailable.sort_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_untouched));
+        }
+        // A pod that is ready serves, even before `minReadySeconds` have passed.
         let idle = (unavailable.iter().take(bound).filter_map(outdated))
             .filter(|pod| view.availability(pod) == Availability::Unready);
         let spare = bound.saturating_sub(unavailable.len());

@@ -177,12 +177,14 @@ fn parallel_updates_replace_unavailable_pods_first() {
     let old = |ordinal, state| pod(ordinal, "old", state);
     let new = |ordinal, state| pod(ordinal, "new", state);
     type Case<'a> = (&'a str, i32, Vec<Arc<Pod>>, &'a [&'a str]);
-    let cases: [Case<'_>; 9] = [
+    let cases: [Case<'_>; 11] = [
         ("all broken", 0, vec![old(0, "x"), old(1, "x"), old(2, "x")], &["-2"]),
         ("the first of them ends", 0, vec![old(0, "x"), old(1, "x"), old(2, "deleting")], &[]),
         ("its successor starts", 0, vec![old(0, "x"), old(1, "x"), new(2, "x")], &[]),
         ("its successor is ready", 0, vec![old(0, "x"), old(1, "x"), new(2, "ready")], &["-1"]),
-        ("rolled back", 0, vec![new(0, "x"), new(1, "x"), old(2, "x")], &["-2"]),
+        ("stalled below", 0, vec![new(0, "x"), old(1, "x"), old(2, "ready")], &[]),
+        ("one ends below", 0, vec![old(0, "deleting"), old(1, "ready"), old(2, "x")], &[]),
+        ("one is missing below", 0, vec![old(1, "x"), old(2, "x")], &["+0 new"]),
         ("one broken", 0, vec![old(0, "x"), old(1, "ready"), old(2, "ready")], &["-0"]),
         ("waits", 0, vec![old(0, "ready"), old(1, "ready"), new(2, "x")], &[]),
         (
@@ -200,6 +202,14 @@ fn parallel_updates_replace_unavailable_pods_first() {
         spec.update_strategy = Some(rolling(partition, None));
         assert_eq!(planned(&set, &pods), expected, "{name}");
     }
+}
+
+#[test]
+fn a_rollback_does_not_wait_for_pods_that_the_update_never_reached() {
+    let mut set = set(3);
+    set.spec.as_mut().unwrap().pod_management_policy = Some("Parallel".into());
+    let pods = [(0, "old"), (1, "old"), (2, "new")].map(|(at, of)| (at, pod(at, of, "x"))).into();
+    assert_eq!(short(&plan(&View { update: "old", ..view(&set, &pods) }).steps), ["-2"]);
 }
 
 #[test]
