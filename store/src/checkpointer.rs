@@ -15,8 +15,8 @@
 //! If the log grows much faster than the checkpointer works, the driver waits:
 //! slow writes are better than a full disk.
 //!
-//! A tree that takes far more space than its content is deleted and rewritten.
-//! One that could not be saved is deleted too.
+//! A tree that takes far more space than its content is deleted and rewritten,
+//! after a save or at the start. One that could not be saved is deleted too.
 //!
 //! If the disk has no room for a snapshot, the log is kept instead, and the
 //! next checkpoint tries again. Only a failed write to the log itself stops the
@@ -42,7 +42,7 @@ use crate::log::Position;
 use crate::snapshot_file::{self, SnapshotError};
 use crate::state::{Change, Meta, Save, StateError, StateStore};
 use crate::state_machine::Entries;
-use crate::types::{Event, Revision, StoreError};
+use crate::types::{Revision, StoreError};
 use crate::view::{Shared, View};
 
 /// The driver waits when the log exceeds this multiple of the amount after
@@ -207,10 +207,10 @@ impl DiskCheckpointer {
     /// Starts the thread. `uncovered` is the amount of log that no snapshot
     /// covers yet.
     pub(crate) fn start(
-        work: Work,
+        mut work: Work,
         driver_tx: WeakSender<Request>,
         snapshot_log_bytes: u64,
-        uncovered: u64,
+        mut uncovered: u64,
     ) -> Result<Self, StoreError> {
         // One job at a time: the driver waits for the result before it sends
         // another.
@@ -218,6 +218,13 @@ impl DiskCheckpointer {
         let (done_tx, done_rx) = sync_channel(1);
         let (snapshots, cipher) = (work.snapshots.clone(), work.cipher.clone());
         let saved_bytes = work.shared.view().bytes;
+        if work.is_oversized(saved_bytes) {
+            // At once: it may have filled the disk that the first write needs.
+            work.wipe()?;
+            // Makes a checkpoint due.
+            uncovered = snapshot_log_bytes.max(saved_bytes);
+        }
+        work.measure()?;
         let thread = std::thread::Builder::new()
             .name("skiff-keeper".into())
             .spawn(move || work.run(&jobs_rx, &done_tx, &driver_tx))
@@ -384,7 +391,11 @@ impl Work {
         if matches!(job, Job::Rewrite) {
             self.wipe()?;
         }
-        let saved = self.save();
+        let mut saved = self.save();
+        if saved.as_ref().is_ok_and(|bytes| self.is_oversized(*bytes)) {
+            self.wipe()?;
+            saved = self.save();
+        }
         if let Err(error) = &saved {
             // Snapshot and log hold all of its content.
             tracing::warn!(%error, "the state tree is not saved, removing it until the next time");
@@ -392,11 +403,22 @@ impl Work {
         }
         // Frees entries that only the previously saved state held.
         skiff_malloc::trim();
+        self.measure()?;
+        Ok(Outcome { covered, saved_bytes: saved.unwrap_or(0) })
+    }
+
+    /// Whether the tree's files are too large for a state of `state_bytes`.
+    fn is_oversized(&self, state_bytes: u64) -> bool {
+        self.state.bytes() > TREE_SLACK + TREE_FACTOR * state_bytes
+    }
+
+    /// Publishes the size of tree and snapshots.
+    fn measure(&self) -> Result<(), StoreError> {
         let snapshots = snapshot_file::bytes(&self.snapshots)
             .map_err(|error| StoreError::Disk(error.to_string()))?;
         let bytes = self.state.bytes() + snapshots;
         self.shared.counters.state_bytes.store(bytes, Ordering::Relaxed);
-        Ok(Outcome { covered, saved_bytes: saved.unwrap_or(0) })
+        Ok(())
     }
 
     /// Deletes the tree. The next save writes everything.
@@ -421,24 +443,7 @@ impl Work {
         })?;
         self.saved = entries;
         self.saved_revision = meta.revision;
-        if self.state.bytes() > TREE_SLACK + TREE_FACTOR * state_bytes {
-            self.rewrite(&meta)?;
-        }
         Ok(state_bytes)
-    }
-
-    /// Rewrites the tree without the space of deleted rows.
-    fn rewrite(&mut self, meta: &Meta) -> Result<(), StateError> {
-        let (events, floor) = {
-            let view = self.shared.view();
-            // The window may have moved on since `meta` was taken.
-            let floor = meta.floor.max(view.history.floor()).min(meta.revision);
-            let upto = |event: &&Arc<Event>| event.revision <= meta.revision;
-            (view.history.after(floor).take_while(upto).cloned().collect(), floor)
-        };
-        let meta = Meta { floor, ..meta.clone() };
-        self.state.wipe()?;
-        self.state.save(&Save { changes: changes(&Entries::new(), &self.saved), events, meta })
     }
 
     fn snapshot(&self) -> Result<Position, SnapshotError> {

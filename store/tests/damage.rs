@@ -361,6 +361,43 @@ async fn repeated_rewrites_take_limited_space() {
 }
 
 #[tokio::test]
+async fn the_tree_of_large_values_is_measured_and_bounded() {
+    const VALUE: u64 = 200_000;
+    for (keys, rounds, writes) in [(1, 4, 20), (40, 1, 40)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (config, value) = (StoreConfig::new(dir.path(), [5; 32]), "z".repeat(VALUE as usize));
+        for round in 0..rounds {
+            let store = Store::open(config.clone()).await.unwrap();
+            for n in 0..writes {
+                let (key, text) = (format!("key/{}", n % keys), format!("{round} {n} {value}"));
+                store.commit(put(&key, &text, false)).await.unwrap();
+            }
+            store.clone().close().await.unwrap();
+            let tree = size(&dir.path().join("state"));
+            assert!(tree <= store.stats().state_bytes);
+            assert!(tree < (33 << 20) + 4 * keys * VALUE, "{keys} keys, round {round}: {tree}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_oversized_tree_is_replaced_at_the_start() {
+    let (dir, was) = closed_store(100).await;
+    let leak = "head -c 40M /dev/zero > blobs/1
+        sha256sum $(find * -type f | LC_ALL=C sort) > ../state.sums";
+    let mut shell = std::process::Command::new("sh");
+    let leaked = shell.args(["-ec", leak]).current_dir(dir.path().join("state")).status();
+    assert!(leaked.unwrap().success());
+    for _ in 0..2 {
+        let store = Store::open(config(dir.path())).await.unwrap();
+        assert!(!dir.path().join("state/blobs/1").exists());
+        assert_eq!(visible(&store), was);
+        assert!(store.stats().loaded_index > 100, "from the tree");
+        store.close().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_newer_format_is_refused() {
     let (dir, _) = closed_store(1).await;
     let path = dir.path().join("FORMAT");

@@ -62,7 +62,7 @@ fn checksums(dir: &Path) -> std::io::Result<String> {
 }
 
 /// All files under `dir`, sorted.
-fn files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+pub(super) fn files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for file in std::fs::read_dir(dir)? {
         let file = file?;

@@ -18,7 +18,8 @@
 //!   except the history window.
 //! - Values above a quarter of a segment go to separate files that leak, so
 //!   records are split into rows of 16 KiB, with segments of 256 KiB. A page
-//!   of several full rows still gets such a file.
+//!   of several full rows still gets such a file, so the checkpointer measures
+//!   all files and replaces a tree that has grown too large.
 //! - A batch keeps all replaced values in memory until its end, so a save
 //!   consists of many small batches; the marker makes it atomic.
 //! - After a failed write, closing the tree may wait forever, and hold a lock
@@ -28,6 +29,7 @@
 use std::cell::Cell;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -224,9 +226,10 @@ impl StateStore for TreeState {
     }
 
     fn bytes(&self) -> u64 {
-        let Ok(files) = std::fs::read_dir(&self.dir) else { return 0 };
-        // An estimate: files that disappear meanwhile are ignored.
-        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
+        let files = checksums::files(&self.dir).unwrap_or_default();
+        let found = files.iter().filter_map(|file| file.metadata().ok());
+        // Holes count too: the checksums read them.
+        found.map(|file| file.len().max(file.blocks() * 512)).sum()
     }
 }
 
