@@ -130,8 +130,11 @@ impl<L: LogStore> Core<L> {
     fn successor(&self) -> Option<u64> {
         let voters = &self.applied.members.voters;
         let followers = self.group.followers().into_iter();
-        let candidates = followers.filter(|(id, _, active)| *active && voters.contains(id));
-        candidates.max_by_key(|(_, matched, _)| *matched).map(|(id, ..)| id)
+        let candidates = followers.filter(|(id, ..)| self.is_alive(*id) && voters.contains(id));
+        // On a quiet cluster, a voter that has just stopped is as far as the others.
+        let rank =
+            |&(id, matched, active): &(u64, u64, bool)| (active, matched, self.answered.get(&id));
+        candidates.max_by_key(rank).map(|(id, ..)| id)
     }
 
     /// Transfers the leadership, if this member leads and another one can. Returns

@@ -136,6 +136,8 @@ pub(crate) struct Core<L: LogStore> {
     /// This member was removed from the group; it or another member has applied
     /// that change.
     removed: bool,
+    /// A leader's evidence that the log has lost entries; the next turn fails with it.
+    damage: Option<String>,
     /// Tick of the last change of the group that this member proposed by
     /// itself.
     own_change_at: Option<u64>,
@@ -173,6 +175,7 @@ impl<L: LogStore> Core<L> {
             heard: 0,
             answered: BTreeMap::new(),
             removed,
+            damage: None,
             own_change_at: None,
             rewrites: Vec::new(),
             outbox: Vec::new(),
@@ -233,6 +236,8 @@ impl<L: LogStore> Core<L> {
                 }
                 if message.get_msg_type() == MessageType::MsgSnapshot {
                     self.offered(from, *message);
+                } else if let Err(damage) = self.group.check_heartbeat(&message) {
+                    self.damage = Some(damage);
                 } else {
                     self.group.step(*message);
                 }
@@ -255,6 +260,9 @@ impl<L: LogStore> Core<L> {
 
     /// Does all work that is possible now.
     pub(crate) fn turn(&mut self, outside: &mut impl Effects) -> Result<(), StoreError> {
+        if let Some(damage) = &self.damage {
+            return Err(StoreError::Damaged(damage.clone()));
+        }
         loop {
             while self.group.has_turn() {
                 let mut context = TurnContext {

@@ -169,6 +169,24 @@ impl<L: LogStore> Group<L> {
         self.settle_timeout();
     }
 
+    /// Fails if a leader's heartbeat shows that this member has lost entries.
+    ///
+    /// A heartbeat commits only entries that its receiver has acknowledged in the same term.
+    /// Raft relies on that: it panics if they are missing, and commits any others in their place.
+    pub(crate) fn check_heartbeat(&self, message: &Message) -> Result<(), String> {
+        let (term, last) = (self.term(), self.node.raft.raft_log.last_index());
+        let commits = message.get_msg_type() == MessageType::MsgHeartbeat
+            && message.commit > self.committed();
+        if commits && (message.term, message.commit) > (term, last) {
+            return Err(format!(
+                "the store is an earlier copy, or its disk has lost writes: it ends at entry \
+                 {last} in term {term}, but had acknowledged entry {} in term {}",
+                message.commit, message.term
+            ));
+        }
+        Ok(())
+    }
+
     /// Replaces the random election timeout, which Raft draws whenever its role
     /// or term changes, by one derived from seed, member and term. So a run can
     /// be repeated.

@@ -315,3 +315,39 @@ fn a_member_whose_join_response_was_lost_joins_again() {
     cluster.tick(1);
     assert!(matches!(cluster.answer(1, taken), Some(Err(StoreError::Membership(_)))));
 }
+
+#[test]
+fn a_quiet_leader_hands_over_at_any_tick() {
+    for ticks in 0..3 * SECOND {
+        let mut cluster = Cluster::new(3);
+        let leader = cluster.elect();
+        cluster.tick(ticks);
+        assert!(cluster.members.get_mut(&leader).unwrap().core.hand_over(), "{ticks}");
+        assert_ne!(cluster.elect(), leader, "{ticks}");
+    }
+}
+
+#[test]
+fn a_member_with_an_earlier_store_stops_with_the_cause() {
+    // Terms and entries by which the heartbeat is ahead of the store.
+    for (terms, entries, stops) in [(0, 1, true), (1, 1, true), (1, 0, true), (-1, 1, false)] {
+        let mut cluster = Cluster::new(3);
+        let id = cluster.elect();
+        // The store ends with an entry that no other member has.
+        cluster.cut.insert(id);
+        cluster.put(id, "a", vec![]);
+        cluster.settle();
+        let Member { core, outbox, .. } = cluster.members.get_mut(&id).unwrap();
+        let mut heartbeat = Message::default();
+        heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+        (heartbeat.from, heartbeat.to) = (id % 3 + 1, id);
+        heartbeat.term = core.group.term().saturating_add_signed(terms);
+        heartbeat.commit = core.group.log().last_index() + entries;
+        core.step(heartbeat.from, PeerMessage::Raft(Box::new(heartbeat)));
+        let turned = core.turn(outbox);
+        let is_told =
+            matches!(&turned, Err(StoreError::Damaged(why)) if why.contains("earlier copy"));
+        assert_eq!(is_told, stops, "{terms} {entries}: {turned:?}");
+        assert!(core.machine.entries().is_empty());
+    }
+}
