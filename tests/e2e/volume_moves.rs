@@ -275,7 +275,7 @@ fn archives_and_backups_bring_data_back() {
     kept.ctl("import", "out.tar --overwrite").ok();
     kept.assert_only_on("node-2");
 
-    step("back up, and lose the store and a volume");
+    step("back up");
     let empty = Volume::new(&lab, "empty", "local");
     shell(&empty.dir("node-1"), "rm ./*");
     lost.add_pod(None);
@@ -283,8 +283,28 @@ fn archives_and_backups_bring_data_back() {
     let (master, file) = (lab.path().join("master-1"), lost.scratch.path().join("backup"));
     let (master, file) = (master.to_str().unwrap(), file.to_str().unwrap());
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
-    lab.exec("master-1", &[&program, "backup", file, "--volumes", "--data-dir", master]).ok();
+    let backup = |rest: &str| {
+        let line = format!("{program} backup --volumes --data-dir {master} {rest}");
+        lab.exec("master-1", &["bash", "-o", "pipefail", "-c", &line])
+    };
+    let moved = Volume::new(&lab, "moved-since", "local");
+    backup(file).ok();
+    moved.ctl("move", "--to node-2").ok();
+    shell(&moved.dir("node-2"), "echo newer > file");
     lab.kubectl_line("delete pod lost").ok();
+
+    step("a backup that lacks a volume leaves the good one alone");
+    let good = std::fs::read(file).unwrap();
+    let away = lost.dir("node-1").with_file_name("away");
+    std::fs::rename(lost.dir("node-1"), &away).unwrap();
+    assert!(backup(file).refused().contains("cannot save claim default/lost"));
+    assert!(std::fs::read(file).unwrap() == good);
+    let rest = shell(lost.scratch.path(), "tar -tf backup.incomplete");
+    assert!(rest.contains(&kept.name) && !rest.contains(&lost.name) && rest.ends_with("objects"));
+    assert_eq!(backup("--skip-volume default/lost /dev/fd/1 | tar -ti").ok(), rest);
+    std::fs::rename(away, lost.dir("node-1")).unwrap();
+
+    step("lose the store and a volume");
     lab.lab(&["stop", "master-1", "node-1"]).ok();
     shell(&kept.dir("node-2"), "echo newer > file");
     shell(&lab.path(), &format!("mv master-1/store node-1/volumes/{} .", lost.name));
@@ -303,5 +323,13 @@ fn archives_and_backups_bring_data_back() {
     lost.wait_for_pod("logs", "kept");
     lost.assert_only_on("node-1");
     lab.wait("the report", LIMIT, &["describe", "pvc", "empty"], |said| said.contains("Restored"));
+
+    step("a volume that was moved after the backup waits for a decision");
+    let describe = ["describe", "pvc", moved.claim];
+    lab.wait("the advice", LIMIT, &describe, |said| said.contains("--to node-2 --adopt"));
+    assert!(!moved.dir("node-1").exists());
+    moved.ctl("move", "--to node-2 --adopt").ok();
+    lab.wait("the report", LIMIT, &describe, |said| said.contains("VolumeKept"));
+    assert_eq!(shell(&moved.dir("node-2"), "cat file"), "newer");
     lab.kubectl_line("delete pod lost").ok();
 }

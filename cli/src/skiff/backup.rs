@@ -1,19 +1,22 @@
 //! `skiff backup`: saves the cluster's state in one file.
 
-use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::{Arg, ArgAction, ArgMatches};
 use futures::AsyncReadExt;
 use kube::Client;
+use skiff_store::Contents;
+use tempfile::NamedTempFile;
 
 use super::args::BackupArgs;
-use super::{token, volume_backup};
+use super::token;
+use super::volume_backup::Writer;
+use crate::volumes::output::{Output, is_stdout, readable};
 
 const VOLUMES: &str = "volumes";
+const SKIP: &str = "skip-volume";
 
 /// The flag `--volumes`. It is no field of `BackupArgs`, which other crates build by literal.
 pub(super) fn volumes_flag() -> Arg {
@@ -21,66 +24,76 @@ pub(super) fn volumes_flag() -> Arg {
     flag.help("Include the files of all local and shared volumes")
 }
 
-/// Requests a backup from the API server, verifies it, and moves it to its
-/// final name.
+/// The flag `--skip-volume`.
+pub(super) fn skip_flag() -> Arg {
+    let flag = Arg::new(SKIP).long(SKIP).value_name("NAME").action(ArgAction::Append);
+    flag.requires(VOLUMES).help("Leave out the files of NAMESPACE/CLAIM or pv/NAME")
+}
+
+/// Writes and verifies a backup, and gives it its name only if it lacks nothing.
 pub(super) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
     let client = token::client(&args.master.kubeconfig())?;
-    let mut name = args.file.clone().into_os_string();
-    name.push(".part");
-    let part = PathBuf::from(name);
-    let fetched = async {
-        let mut bytes = fetch(&client, &part).await?;
-        let contents = skiff_store::inspect(&part).context("the backup did not arrive whole")?;
-        if skiff.subcommand().is_some_and(|(_, flags)| flags.get_flag(VOLUMES)) {
-            // The open file outlives its name.
-            bytes = volume_backup::write(&client, File::open(&part)?, create(&part)?).await?;
-        }
-        skiff_files::rename(&part, &args.file)?;
-        anyhow::Ok((bytes, contents))
+    let say: fn(&str) = match is_stdout(&args.file) {
+        true => |line| eprintln!("skiff: {line}"),
+        false => |line| println!("skiff: {line}"),
     };
-    let (bytes, contents) = match fetched.await {
-        Ok(fetched) => fetched,
-        Err(error) => {
-            // The first error is the useful one.
-            let _ = std::fs::remove_file(&part);
-            return Err(error.context(format!("{} was not written", args.file.display())));
-        }
+    let file = args.file.display();
+    let failed = || format!("{file} was not written");
+    let output = Output::open(&args.file).with_context(failed)?;
+    let part = output.part().with_context(failed)?;
+    let written = async {
+        let Some((_, flags)) = skiff.subcommand().filter(|(_, flags)| flags.get_flag(VOLUMES))
+        else {
+            return Ok((fetch(&client, &part).await?, Vec::new()));
+        };
+        let skipped = flags.get_many::<String>(SKIP).into_iter().flatten().cloned().collect();
+        let mut writer = Writer::new(&client, part.as_file(), skipped, say);
+        // The objects follow the files, so they know of the moves and deletions meanwhile.
+        writer.add_volumes().await?;
+        let objects = output.part()?;
+        let contents = fetch(&client, &objects).await?;
+        // They may also have new volumes. Those that failed get another try.
+        let failures = writer.add_volumes().await?;
+        writer.finish(objects.reopen()?)?;
+        anyhow::Ok((contents, failures))
     };
-    println!(
-        "skiff: backup of {} objects at revision {}, {bytes} bytes, in {}",
-        contents.keys,
-        contents.revision,
-        args.file.display()
-    );
+    let (Contents { keys, revision }, failures) = written.await.with_context(failed)?;
+    if !failures.is_empty() {
+        return set_aside(output, part, &args.file, &failures);
+    }
+    let bytes = part.as_file().metadata()?.len();
+    output.publish(part).with_context(failed)?;
+    say(&format!("backup of {keys} objects at revision {revision}, {bytes} bytes, in {file}"));
     Ok(())
 }
 
-/// Writes the server's response to `path`, durably and readable only by its
-/// owner.
-async fn fetch(client: &Client, path: &Path) -> anyhow::Result<u64> {
-    let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
-    let mut answer = client.request_stream(request).await.context("the master gave no backup")?;
-    let mut file = create(path).with_context(|| format!("cannot write {}", path.display()))?;
-    let mut buffer = vec![0; 64 << 10];
-    let mut bytes = 0;
-    loop {
-        let len = answer.read(&mut buffer).await.context("the connection to the master broke")?;
-        if len == 0 {
-            break;
+/// Publishes a backup that lacks volumes beside the former one, and fails.
+fn set_aside(
+    mut output: Output,
+    part: NamedTempFile,
+    file: &Path,
+    failures: &[anyhow::Error],
+) -> anyhow::Result<()> {
+    failures.iter().for_each(|error| eprintln!("skiff: {error:#}"));
+    let result = match &mut output {
+        Output::File(path) => {
+            path.as_mut_os_string().push(".incomplete");
+            format!("{} was not written, and the rest is in {}", file.display(), path.display())
         }
-        file.write_all(&buffer[..len])?;
-        bytes += len as u64;
-    }
-    file.sync_all()?;
-    Ok(bytes)
+        Output::Stream(_) => format!("{} got only the rest", file.display()),
+    };
+    output.publish(part).context("cannot save the other volumes either")?;
+    bail!("the backup lacks {} volume(s): {result}; --{SKIP} leaves one out", failures.len())
 }
 
-/// Creates a file that only its owner can read, in place of one from an earlier
-/// attempt.
-fn create(path: &Path) -> std::io::Result<File> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+/// Writes the server's backup of the objects to `part`, and verifies it.
+async fn fetch(client: &Client, mut part: &NamedTempFile) -> anyhow::Result<Contents> {
+    let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
+    let mut answer = client.request_stream(request).await.context("the master gave no backup")?;
+    let mut buffer = vec![0; 64 << 10];
+    let broke = "the connection to the master broke";
+    while let count @ 1.. = answer.read(&mut buffer).await.context(broke)? {
+        part.write_all(&buffer[..count])?;
     }
-    File::options().write(true).create_new(true).mode(0o600).open(path)
+    skiff_store::inspect(readable(part)).context("the backup did not arrive whole")
 }

@@ -3,7 +3,7 @@
 //! `skiff restore` leaves their archives in `DIR/store/volumes.new`. Before the master serves, it
 //! marks those volumes, so that no pod starts on them, and renames the directory to `volumes`.
 //! Then it sends each archive as soon as its node answers, removes the mark, and deletes the
-//! archive. A volume that has files keeps them.
+//! archive. A volume that has files keeps them, and one that has left its node since waits.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,13 @@ use skiff_apiserver::ApiServer;
 use skiff_apiserver::user::UserInfo;
 use skiff_client::{Api, Delays, Recorder, RecorderOptions, Severity};
 use skiff_store::Store;
+use tokio_util::either::Either;
 use tracing::{info, warn};
 
 use super::store_marker::store_dir;
 use super::supervise::Supervisor;
 use super::token;
-use super::volume_backup::SUFFIX;
+use super::volume_backup::{EMPTY_TAR, SUFFIX};
 use crate::volumes::{self, Agent, home_among, relocate, unmark, update};
 
 /// The directories of archives whose volumes are not marked yet, and of those that are.
@@ -143,11 +144,11 @@ impl Sender {
         let nodes = volumes::nodes(&self.objects).await?;
         let agent = Agent::new(&self.tunnels, home_among(volume, &nodes)?, volume)?;
         let archive = tokio::fs::File::open(archive).await?;
-        let is_taken = match archive.metadata().await?.len() {
-            // A volume without files needs only a node that answers.
-            0 => !agent.has_files().await?,
-            _ => agent.import(&Transfer::Restore, false, archive, &|_| {}).await?.is_some(),
+        let archive = match archive.metadata().await?.len() {
+            0 => Either::Left(EMPTY_TAR),
+            _ => Either::Right(archive),
         };
+        let is_taken = agent.import(&Transfer::Restore, false, archive, &|_| {}).await?.is_some();
         // The node may have registered another data directory than that of the backup.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;

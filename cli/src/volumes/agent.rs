@@ -23,6 +23,14 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// Receives the number of bytes so far.
 type Progress<'a> = &'a (dyn Fn(u64) + Sync);
 
+/// The result of an export.
+pub(crate) struct Exported {
+    /// The length of the tar.
+    pub(crate) bytes: u64,
+    /// The files that changed meanwhile, as a list for the user.
+    pub(crate) changes: Option<String>,
+}
+
 /// One volume on one node.
 pub(crate) struct Agent {
     client: Client,
@@ -65,28 +73,38 @@ impl Agent {
         self.run(Request::delete(self.url("/copy", None)), &|_| {}).await.map(drop)
     }
 
-    /// Writes the volume as a tar. Returns its length.
+    /// Writes the volume as a tar. Only a failure of `out` is an [`std::io::Error`].
     pub(crate) async fn export(
         &self,
         out: &mut dyn Write,
         progress: Progress<'_>,
-    ) -> anyhow::Result<u64> {
+    ) -> anyhow::Result<Exported> {
         let response = self.send(Request::get(self.url("/tar", None))).await?;
         let mut pieces = response.into_body().into_data_stream();
         let (mut held, mut written) = (Vec::<u8>::new(), 0);
         while let Ok(Ok(Some(piece))) = timeout(SILENCE, pieces.try_next()).await {
             held.extend_from_slice(&piece);
-            let ready = held.len().saturating_sub(TRAILER_BYTES);
+            // A list of changes may precede the report.
+            let ready = held.len().saturating_sub(2 * TRAILER_BYTES);
             out.write_all(&held[..ready])?;
             held.drain(..ready);
             written += ready as u64;
             progress(written);
         }
-        match serde_json::from_slice(&held) {
-            Ok(Report::Done(sent)) if sent == written => Ok(written),
+        let (last, report) = held.split_at(held.len().saturating_sub(TRAILER_BYTES));
+        let bytes = written + last.len() as u64;
+        match serde_json::from_slice(report) {
+            Ok(Report::Done(sent)) if sent == bytes => {}
             Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
-            _ => Err(self.lost()),
+            _ => return Err(self.lost()),
         }
+        // The list ends with spaces, a tar with zeros.
+        if last.ends_with(b" ") {
+            let changes = String::from_utf8_lossy(last.trim_ascii_end()).into_owned();
+            return Ok(Exported { bytes: written, changes: Some(changes) });
+        }
+        out.write_all(last)?;
+        Ok(Exported { bytes, changes: None })
     }
 
     /// Makes an archive the volume's content. Returns its length; `None` if the volume has data

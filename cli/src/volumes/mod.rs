@@ -1,14 +1,15 @@
 //! Local and shared volumes as `skiffctl volume`, `skiff backup` and a restore see them: their
-//! objects here, and their data in `agent`.
+//! objects here, and their data in `agent`. `output` writes the files of backups and exports.
 
 mod agent;
+pub(crate) mod output;
 
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
 use skiff_api::volume::{HOME, LOCAL_VOLUMES_DIR, home, is_home};
-use skiff_api::volume_transfer::{TRANSFER, Transfer};
+use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
 pub(crate) use agent::Agent;
@@ -76,6 +77,7 @@ pub(crate) fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyh
     let is_current = Transfer::of(volume).as_ref() == Some(transfer);
     ensure!(is_current, "another command has cancelled or taken over the transfer");
     volume.annotations_mut().remove(TRANSFER);
+    volume.annotations_mut().remove(RESTORE_ON);
     Ok(())
 }
 

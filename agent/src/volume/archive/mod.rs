@@ -7,6 +7,7 @@
 //! The `tar` crate only encodes header blocks here. Its reader takes a truncated archive for a
 //! whole one, splits binary attributes at line feeds, and knows no POSIX sparse files.
 
+mod changes;
 mod header;
 mod pack;
 mod unpack;

@@ -1,13 +1,13 @@
 //! Packs a directory tree.
 //!
 //! Pods may write meanwhile. Then a file that vanishes is left out, and one that changes its
-//! length is cut or filled with zeros, as by `tar`.
+//! length is cut or filled with zeros, as by `tar`. [`Changes`] names them.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::CStr;
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
@@ -16,6 +16,7 @@ use rustix::fs::{self, Dir, FileType, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use tar::EntryType;
 
+use super::changes::{Change, Changes, changed_at};
 use super::header::{BLOCK, Member, SECOND, padding};
 use super::{Directories, at, is_kept_attribute};
 
@@ -23,6 +24,9 @@ use super::{Directories, at, is_kept_attribute};
 const PIECE: usize = 512 << 10;
 /// The kernel's limit for an extended attribute, and for the list of their names.
 const ATTRIBUTE_BYTES: usize = 64 << 10;
+
+/// Device, inode and time of change: a new file may get the inode of a deleted one.
+type FileId = (u64, u64, (i64, i64));
 
 /// The approximate length of a tree's archive; zero only for an empty tree.
 pub(crate) fn measure(root: &Path) -> io::Result<u64> {
@@ -42,14 +46,15 @@ pub(crate) struct Packer<'a> {
     filled: usize,
     /// Pieces to use again when their receiver has dropped them; new memory costs page faults.
     sent: VecDeque<Bytes>,
-    /// The first path of each file with several names, by device and inode.
-    linked: HashMap<(u64, u64), Vec<u8>>,
+    /// The first path of each file with several names.
+    linked: HashMap<FileId, Vec<u8>>,
+    changes: Changes,
 }
 
 impl<'a> Packer<'a> {
     pub(crate) fn new(send: &'a mut dyn FnMut(Bytes) -> io::Result<()>) -> Self {
-        let piece = BytesMut::zeroed(PIECE);
-        Self { send, piece, filled: 0, sent: VecDeque::new(), linked: HashMap::new() }
+        let (piece, changes) = (BytesMut::zeroed(PIECE), Changes::from_now());
+        Self { send, piece, filled: 0, sent: VecDeque::new(), linked: HashMap::new(), changes }
     }
 
     /// Adds the directory `root` as `./`, and everything in it.
@@ -57,10 +62,15 @@ impl<'a> Packer<'a> {
         let mut directories = Directories::new(root);
         let mut waiting = vec![b"./".to_vec()];
         while let Some(path) = waiting.pop() {
-            let dir = match directories.open(&path, false) {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                opened => opened.map_err(|error| at(&path, &error))?,
+            let opened = match directories.open(&path, false) {
+                Ok(dir) => File::from(dir.try_clone_to_owned()?),
+                Err(error) if is_gone(&error) => {
+                    self.changes.note(Change::Vanished, &path);
+                    continue;
+                }
+                Err(error) => return Err(at(&path, &error)),
             };
+            let (dir, before) = (opened.as_fd(), opened.metadata()?);
             self.add(dir, c".", &path).map_err(|error| at(&path, &error))?;
             for entry in Dir::read_from(dir)? {
                 let entry = entry?;
@@ -70,14 +80,16 @@ impl<'a> Packer<'a> {
                     waiting.extend(self.add(dir, name, &path).map_err(|error| at(&path, &error))?);
                 }
             }
+            self.changes.check(&opened, &before, &path)?;
         }
         Ok(())
     }
 
     /// Marks the archive as whole.
-    pub(crate) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<Changes> {
         self.write(&[0; 2 * BLOCK as usize])?;
-        (self.send)(self.piece.freeze().slice(..self.filled))
+        (self.send)(self.piece.freeze().slice(..self.filled))?;
+        Ok(self.changes)
     }
 
     /// Adds one file, or returns the path of a subdirectory, which has to wait for its content.
@@ -90,7 +102,10 @@ impl<'a> Packer<'a> {
         // A handle opens no device or pipe, and stays with its file if a pod replaces the name.
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = match fs::openat(dir, name, flags, Mode::empty()) {
-            Err(Errno::NOENT) => return Ok(None),
+            Err(Errno::NOENT) => {
+                self.changes.note(Change::Vanished, path);
+                return Ok(None);
+            }
             opened => File::from(opened?),
         };
         let meta = handle.metadata()?;
@@ -99,7 +114,8 @@ impl<'a> Packer<'a> {
         }
         let Some(mut member) = describe(path, &meta) else { return Ok(None) };
         if !meta.is_dir() && meta.nlink() > 1 {
-            let first = self.linked.entry((meta.dev(), meta.ino())).or_insert(path.to_vec());
+            let id = (meta.dev(), meta.ino(), changed_at(&meta));
+            let first = self.linked.entry(id).or_insert(path.to_vec());
             if first.as_slice() != path {
                 (member.kind, member.link) = (EntryType::Link, first.clone());
                 return self.write(&member.encode()?).map(|()| None);
@@ -119,6 +135,7 @@ impl<'a> Packer<'a> {
     fn add_data(&mut self, mut member: Member, file: &File, meta: &Metadata) -> io::Result<()> {
         (member.size, member.extents) = (meta.len(), extents(file, meta)?);
         self.write(&member.encode()?)?;
+        let mut has_shrunk = false;
         for (mut offset, length) in member.extents.iter().copied() {
             let end = offset + length;
             while offset < end {
@@ -126,11 +143,15 @@ impl<'a> Packer<'a> {
                 let mut count = file.read_at(room, offset)?;
                 if count == 0 {
                     room.fill(0);
-                    count = room.len();
+                    (count, has_shrunk) = (room.len(), true);
                 }
                 self.filled += count;
                 offset += count as u64;
             }
+        }
+        match has_shrunk {
+            true => self.changes.note(Change::Shrank, &member.path),
+            false => self.changes.check(file, meta, &member.path)?,
         }
         self.write(&[0; BLOCK as usize][..padding(member.stored())])
     }
@@ -159,6 +180,11 @@ impl<'a> Packer<'a> {
         let length = wanted.min((PIECE - self.filled) as u64) as usize;
         Ok(&mut self.piece[self.filled..][..length])
     }
+}
+
+/// Whether a directory was removed, or replaced by a file or link.
+fn is_gone(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
 }
 
 /// A member without content. `None` for a socket, which ends with its process.

@@ -73,6 +73,40 @@ fn a_tree_survives() {
 }
 
 #[test]
+fn files_that_change_meanwhile_are_named() {
+    for (change, expected) in [
+        ("cat big d/e/file", None),
+        ("echo next > big", Some(r#""./big" (shrank, filled with zeros)"#)),
+        ("echo more >> big", Some(r#""./big""#)),
+        ("echo x | dd of=big conv=notrunc", Some(r#""./big""#)),
+        (": > d/e/file", Some(r#""./d/e/file""#)),
+        ("mv d/e/file d", Some(r#""./d/e/""#)),
+        ("rm -r d", Some(r#" (removed or renamed, left out), "./""#)),
+        ("mv d old; ln -s old d", Some(r#""./""#)),
+        ("cd d; touch $(seq -f %099g 500); : > ../big", Some("zeros)")),
+        ("cd d; touch $(seq 500)", Some(", and 401 more")),
+    ] {
+        let tree = tempdir().unwrap();
+        shell(tree.path(), "seq 200000 > big; mkdir -p d/e; echo a > d/e/file");
+        let mut archive = Vec::new();
+        let mut send = |piece: bytes::Bytes| {
+            // The first piece ends within `big`. The times of files advance in ticks.
+            if archive.is_empty() {
+                shell(tree.path(), &format!("sleep 0.03; {change}"));
+            }
+            io::Write::write_all(&mut archive, &piece)
+        };
+        let mut packer = Packer::new(&mut send);
+        packer.add_tree(&File::open(tree.path()).unwrap()).unwrap();
+        match (packer.finish().unwrap().summary(4096), expected) {
+            (Some(said), Some(part)) => assert!(said.contains(part) && said.len() < 4096, "{said}"),
+            (said, _) => assert_eq!(said.as_deref(), expected, "{change}"),
+        }
+        unpacked(&archive).unwrap();
+    }
+}
+
+#[test]
 fn every_truncation_is_noticed() {
     let tree = tempdir().unwrap();
     let zipped = shell(tree.path(), "head -c 2048 /dev/zero > a; echo b > b; tar -cz .");

@@ -28,6 +28,9 @@ pub(crate) type Progress = Arc<AtomicU64>;
 
 /// The archive of `root`, or an empty one, and then a [`Report`]. The archive is marked as whole
 /// only if `confirm` agrees.
+///
+/// If files changed meanwhile, their list stands between the two, padded like the report. A client
+/// that does not expect it takes it for part of the archive, and `tar` stops reading before it.
 pub(super) fn pack(
     root: Option<File>,
     confirm: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
@@ -43,7 +46,11 @@ pub(super) fn pack(
         let mut packer = Packer::new(&mut send);
         let packed = root.iter().try_for_each(|root| packer.add_tree(root));
         let packed = packed.map_err(anyhow::Error::from).and_then(|()| confirm());
-        let report = match packed.and_then(|()| Ok(packer.finish()?)) {
+        let finished = packed.and_then(|()| Ok(packer.finish()?)).and_then(|changes| {
+            let list = changes.summary(TRAILER_BYTES);
+            Ok(list.map_or(Ok(()), |list| send(padded(list.into_bytes())))?)
+        });
+        let report = match finished {
             Ok(()) => Report::Done(sent),
             Err(error) => {
                 let error = format!("{error:#}");
@@ -52,9 +59,7 @@ pub(super) fn pack(
                 Report::Failed(error.chars().take(TRAILER_BYTES / 7).collect())
             }
         };
-        let mut trailer = serde_json::to_vec(&report).unwrap_or_default();
-        trailer.resize(TRAILER_BYTES, b' ');
-        let _ = pieces_tx.blocking_send(trailer.into());
+        let _ = pieces_tx.blocking_send(padded(serde_json::to_vec(&report).unwrap_or_default()));
     });
     ReceiverStream::new(pieces_rx).map(Ok).boxed()
 }
@@ -91,6 +96,11 @@ pub(super) fn from_node(body: hyper::body::Incoming) -> Pieces {
         Err(_) => Err(io::Error::new(ErrorKind::TimedOut, "the other node is silent")),
     });
     pieces.boxed()
+}
+
+fn padded(mut trailer: Vec<u8>) -> Bytes {
+    trailer.resize(TRAILER_BYTES, b' ');
+    trailer.into()
 }
 
 struct Reader {

@@ -24,6 +24,7 @@ use super::progress::{Progress, size};
 use super::{bound_volume, claim_name, find, volume_name};
 use crate::skiffctl::connect::{Session, warn};
 use crate::skiffctl::wait;
+use crate::volumes::output::Output;
 use crate::volumes::{self, Agent, home_among, shown, unmark, update};
 
 /// Time for a new claim to get its volume.
@@ -72,17 +73,15 @@ pub(super) async fn export(session: &Session, args: ExportArgs) -> anyhow::Resul
     Ok(())
 }
 
-/// Replaces a regular file only by a whole archive, which only its owner can read.
 async fn save(agent: &Agent, path: &Path) -> anyhow::Result<u64> {
     let compress = path.extension().is_some_and(|end| end == "gz" || end == "tgz");
-    if path.metadata().is_ok_and(|found| !found.is_file()) {
-        return write(agent, &mut std::fs::File::create(path)?, compress).await;
+    let mut output = Output::open(path)?;
+    if let Output::Stream(stream) = &mut output {
+        return write(agent, stream, compress).await;
     }
-    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-    let mut part = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
+    let mut part = output.part()?;
     let bytes = write(agent, part.as_file_mut(), compress).await?;
-    part.as_file().sync_all()?;
-    skiff_files::rename(part.path(), &path)?;
+    output.publish(part)?;
     Ok(bytes)
 }
 
@@ -90,13 +89,19 @@ async fn write(agent: &Agent, out: &mut dyn Write, compress: bool) -> anyhow::Re
     // Measuring fails if a pod moves a directory meanwhile; the export does not.
     let progress = Progress::new(agent.usage().await.unwrap_or(0));
     let show = |bytes: u64| progress.show(bytes);
-    if !compress {
-        let bytes = agent.export(&mut *out, &show).await?;
-        return Ok(out.flush().map(|()| bytes)?);
+    let exported = if compress {
+        let mut out = GzEncoder::new(&mut *out, Compression::fast());
+        let exported = agent.export(&mut out, &show).await?;
+        out.finish().map(|_| exported)?
+    } else {
+        agent.export(&mut *out, &show).await?
+    };
+    out.flush()?;
+    drop(progress);
+    if let Some(changes) = exported.changes {
+        warn(&format!("files changed during the export: {changes}"));
     }
-    let mut out = GzEncoder::new(out, Compression::fast());
-    let bytes = agent.export(&mut out, &show).await?;
-    Ok(out.finish().map(|_| bytes)?)
+    Ok(exported.bytes)
 }
 
 pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
