@@ -67,7 +67,8 @@ fn diff_field(
 ) {
     let empty = Object::new();
     match (modified, current) {
-        (Some(Value::Null) | None, None) => {}
+        // A stored null is a value, which a null in the patch would remove.
+        (Some(Value::Null) | None, Some(Value::Null) | None) => {}
         (Some(Value::Null) | None, Some(_)) => _ = patch.insert(key.to_owned(), Value::Null),
         (Some(Value::Object(modified)), Some(Value::Object(current)))
             if !field.is_some_and(|field| field.replace) =>
@@ -449,7 +450,23 @@ mod tests {
         }
     }
 
+    /// Free-form objects with nulls at every depth, as in a chart's values.
+    fn free_form() -> impl Strategy<Value = Value> {
+        let leaf = prop::option::of(0..3).prop_map(|number| json!(number));
+        leaf.prop_recursive(3, 16, 3, |inner| {
+            prop::collection::btree_map("[a-c]", inner, 0..3).prop_map(|fields| json!(fields))
+        })
+    }
+
     proptest! {
+        #[test]
+        fn an_unchanged_field_is_in_no_patch(data in free_form()) {
+            let (from, to) = (json!({"data": data}), json!({"data": data, "revision": 1}));
+            for shape in [None, Struct::named("apps.v1.ControllerRevision")] {
+                prop_assert_eq!(three_way(&from, &to, &from, shape), json!({"revision": 1}));
+            }
+        }
+
         #[test]
         fn patched_object_contains_the_manifest(original in manifest(), modified in manifest(), current in manifest()) {
             let shape = deployment();
