@@ -73,6 +73,25 @@ pub fn resolve(
     Ok(env.entries)
 }
 
+/// Warnings for the variables that come from `binaryData`, which a kubelet does not read.
+pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> Vec<String> {
+    let warnings = container.env.iter().flatten().filter_map(|variable| {
+        let key = variable.value_from.as_ref()?.config_map_key_ref.as_ref()?;
+        binary_value(sources.config_maps.get(&key.name)?.as_deref()?, &key.key)?;
+        Some(format!(
+            "Variable {} reads the key {} from binaryData of ConfigMap {}. Kubernetes refuses that; move the key to data",
+            variable.name, key.key, key.name
+        ))
+    });
+    warnings.collect()
+}
+
+/// A key of `binaryData` as text, unless it has a zero byte, which no variable can hold.
+fn binary_value(map: &ConfigMap, key: &str) -> Option<String> {
+    let bytes = &map.binary_data.as_ref()?.get(key)?.0;
+    (!bytes.contains(&0)).then(|| String::from_utf8_lossy(bytes).into_owned())
+}
+
 /// Services whose variables the pod gets: those of its namespace, unless
 /// `enableServiceLinks` is false, and always that of the API server.
 fn visible_services<'a>(pod: &Pod, sources: &'a Sources) -> impl Iterator<Item = &'a Service> {
@@ -134,7 +153,10 @@ fn value_from(
         resource_value(pod, container, resource, &defaults).map(Some)
     } else if let Some(key) = &from.config_map_key_ref {
         let map = sources.config_maps.get(&key.name).cloned().flatten();
-        let found = map.as_ref().map(|map| map.data.as_ref()?.get(&key.key).cloned());
+        let found = map.as_ref().map(|map| {
+            let text = map.data.as_ref().and_then(|data| data.get(&key.key));
+            text.cloned().or_else(|| binary_value(map, &key.key))
+        });
         let kind = ("configmap", "ConfigMap");
         referenced(found, key.optional, kind, namespace, &key.name, &key.key)
     } else if let Some(key) = &from.secret_key_ref {

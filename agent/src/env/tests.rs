@@ -154,3 +154,20 @@ fn a_missing_limit_is_the_pods_or_the_nodes() {
 fn annotations_are_quoted_for_go() {
     assert_eq!(quoted("e\u{301}\"\n\u{1b}"), "\"e\u{301}\\\"\\n\\x1b\"");
 }
+
+#[test]
+fn a_key_of_binary_data_is_read_with_a_warning() {
+    let map: ConfigMap =
+        typed(json!({"data": {"text": "a"}, "binaryData": {"bytes": "Yg==", "zero": "AA=="}}));
+    let config_maps = [("conf".to_owned(), Some(Arc::new(map)))].into();
+    let sources = Sources { config_maps, ..Sources::default() };
+    for (key, value, warnings) in
+        [("text", Some("a"), 0), ("bytes", Some("b"), 1), ("zero", None, 0)]
+    {
+        let from = json!({"configMapKeyRef": {"name": "conf", "key": key, "optional": true}});
+        let (pod, container) = pod(json!({"name": "c", "env": [{"name": "A", "valueFrom": from}]}));
+        let env = resolve(&pod, &container, &sources).unwrap();
+        assert_eq!(env.first().map(|(_, value)| value.as_str()), value, "{key}");
+        assert_eq!(binary_data_warnings(&container, &sources).len(), warnings, "{key}");
+    }
+}

@@ -105,6 +105,9 @@ async fn container_spec(
     let mut sources = env_sources(ctx, pod, wanted, &start.ips).await.map_err(config_error)?;
     sources.files = env_files(wanted, &start.volumes).await;
     let mut env = env::resolve(pod, wanted, &sources).map_err(|error| config_error(error.0))?;
+    for warning in env::binary_data_warnings(wanted, &sources) {
+        ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, "BinaryDataInEnv", warning);
+    }
     let mut devices = ctx.devices.grant(pod, wanted).await.map_err(config_error)?;
     let of_plugins = ctx.devices.grant_of_plugins(pod, wanted).await.map_err(config_error)?;
     of_plugins.apply_env(&mut env, &mut devices);
