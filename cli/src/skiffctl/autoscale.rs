@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
 use super::args::WriteArgs;
-use super::connect::Session;
+use super::connect::{Session, warn};
 use super::select::SelectArgs;
 use super::target;
 use super::write::{Report, create};
@@ -74,14 +74,17 @@ fn plan(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Va
         args.cpu_percent.filter(|percent| *percent > 0).map(|percent| format!("{percent}%"));
     let cpu = args.cpu.clone().or(percent);
     let default = (cpu.is_none() && args.memory.is_none()).then(|| "80%".to_owned());
-    for (resource, unit, wanted) in
-        [("cpu", "m", cpu.or(default)), ("memory", "Mi", args.memory.clone())]
+    for (resource, unit, base, wanted) in
+        [("cpu", "m", "cores", cpu.or(default)), ("memory", "Mi", "bytes", args.memory.clone())]
     {
         let Some(wanted) = wanted else { continue };
         let target = match wanted.strip_suffix('%').map(str::parse::<i64>) {
             Some(Ok(percent)) => json!({"type": "Utilization", "averageUtilization": percent}),
             Some(Err(_)) => bail!("{wanted:?} is not a percentage"),
             None if wanted.parse::<f64>().is_ok() => {
+                warn(&format!(
+                    "--{resource}={wanted} means {wanted}{unit}, as in kubectl, not {base}; add a unit or %"
+                ));
                 json!({"type": "AverageValue", "averageValue": format!("{wanted}{unit}")})
             }
             None => json!({"type": "AverageValue", "averageValue": wanted}),

@@ -1,7 +1,9 @@
 //! Supported fields of a kustomization. All others are refused, at every depth.
 
 use anyhow::bail;
+use serde::Deserialize;
 use serde_json::{Value, json};
+use skiff_yaml::Scalar;
 
 /// Advice for everything that is not supported.
 const WAY_OUT: &str = "build with the program `kustomize`, and apply its output with -f -";
@@ -24,6 +26,36 @@ pub(super) fn check(kustomization: &Value) -> anyhow::Result<()> {
         bail!("the kustomization is empty; if that is meant, write `resources: []`");
     }
     check_below("", kustomization)
+}
+
+/// Turns each `newTag` that is an integer into text, and returns these tags. Their spelling
+/// comes from the file's `content`, because `8`, `010` and `8.0` are read as the same number.
+pub(super) fn quote_integer_tags(kustomization: &mut Value, content: &str) -> Vec<String> {
+    #[derive(Deserialize)]
+    struct Spelled {
+        images: Vec<Image>,
+    }
+    #[derive(Deserialize)]
+    struct Image {
+        #[serde(rename = "newTag")]
+        tag: Option<String>,
+    }
+    let is_integer = |tag: &String| {
+        tag.bytes().all(|byte| byte.is_ascii_digit()) || matches!(Scalar::of(tag), Scalar::Int(_))
+    };
+    let file = skiff_yaml::read_settings(content).ok();
+    let spelled = file.and_then(|file| Spelled::deserialize(&file).ok());
+    let mut quoted = Vec::new();
+    for (index, image) in spelled.into_iter().flat_map(|file| file.images).enumerate() {
+        if let Some(value) = kustomization.pointer_mut(&format!("/images/{index}/newTag"))
+            && value.is_number()
+            && let Some(tag) = image.tag.filter(is_integer)
+        {
+            *value = tag.as_str().into();
+            quoted.push(tag);
+        }
+    }
+    quoted
 }
 
 /// Fields of the mapping at a path; `None` if its keys are the user's.

@@ -27,7 +27,7 @@ use skiff_api::untyped::{items, text};
 
 pub(super) use self::generators::append_hash;
 use self::resource::{Resource, check_unique, group_and_version};
-use super::connect::Session;
+use super::connect::{Session, warn};
 use super::manifest;
 
 /// Names of the file, in the order of preference.
@@ -141,10 +141,15 @@ fn accumulate(
         _ => bail!("{shown} has several of {}; keep one", FILES.join(", ")),
     };
     let build = || {
-        let documents = skiff_yaml::read_all(&manifest::read(&file)?)?;
-        let [kustomization @ Value::Object(_)] = documents.as_slice() else {
+        let content = manifest::read(&file)?;
+        let mut documents = skiff_yaml::read_all(&content)?;
+        let [kustomization @ Value::Object(_)] = documents.as_mut_slice() else {
             bail!("expected one mapping, such as `resources: []`");
         };
+        for tag in fields::quote_integer_tags(kustomization, &content) {
+            let file = file.display();
+            warn(&format!("{file}: Kubernetes' kubectl refuses newTag: {tag}; put it in quotes"));
+        }
         fields::check(kustomization)?;
         if depth > 0 && parent.is_some() != (kustomization["kind"] == "Component") {
             bail!("list the kind Component under components, and Kustomization under resources");

@@ -59,6 +59,17 @@ fn overlays_change_their_bases() {
 }
 
 #[test]
+fn an_integer_tag_keeps_its_spelling() {
+    for tag in ["8", "010", "089", "2026_01", "123456789012345678901234"] {
+        let text = format!("resources: [a]\nimages: [{{name: b}}, {{name: nginx, newTag: {tag}}}]");
+        let objects =
+            build(directory(&[("kustomization.yaml", &text), ("a", WEB)]).path()).unwrap();
+        let container = &objects[0]["spec"]["template"]["spec"]["containers"][0];
+        assert_eq!(container["image"], format!("nginx:{tag}"));
+    }
+}
+
+#[test]
 fn mistakes_are_named() {
     let cases = [
         ("", "one mapping"),
