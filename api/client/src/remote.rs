@@ -21,6 +21,8 @@ use tower::ServiceBuilder;
 
 /// Idle time after which keep-alive probes are sent.
 const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Number of unanswered probes that end a connection without [`UNANSWERED`].
+const PROBES: u32 = 3;
 /// Time-out for unacknowledged data and probes.
 const UNANSWERED: Duration = Duration::from_secs(20);
 
@@ -90,11 +92,25 @@ fn connector() -> HttpConnector {
     tcp
 }
 
+/// A connector for uploads and standard input, whose reader may pause for long. Linux would
+/// apply [`UNANSWERED`] to the full window of a live peer, too.
+fn stream_connector() -> HttpConnector {
+    let mut tcp = connector();
+    tcp.set_tcp_user_timeout(None);
+    tcp.set_keepalive_retries(Some(PROBES));
+    tcp
+}
+
 /// Makes the client of a pod's ServiceAccount. Unlike that of `kube`, it notices a master that
 /// is switched off.
 pub fn connect_in_pod(config: kube::Config) -> kube::Result<Client> {
-    let tls = config.rustls_client_config()?;
-    with_config(config, tls)
+    with_config(config, None, connector())
+}
+
+/// Makes the client of a kubeconfig. Unlike that of `kube`, it notices a master that is
+/// switched off. It uses no proxy and repeats no request.
+pub fn connect_with(config: kube::Config) -> kube::Result<Client> {
+    with_config(config, None, stream_connector())
 }
 
 /// Makes the client of a kubeconfig, with an `identity` that `kube` cannot load itself, such as
@@ -103,25 +119,37 @@ pub fn connect_as(mut config: kube::Config, identity: CertifiedKey) -> kube::Res
     let user = &mut config.auth_info;
     (user.client_certificate, user.client_certificate_data) = (None, None);
     (user.client_key, user.client_key_data) = (None, None);
-    let mut tls = config.rustls_client_config()?;
-    tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
-    with_config(config, tls)
+    with_config(config, Some(identity), stream_connector())
 }
 
-fn with_config(config: kube::Config, tls: rustls::ClientConfig) -> kube::Result<Client> {
-    let mut https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls).https_only();
+fn with_config(
+    config: kube::Config,
+    identity: Option<CertifiedKey>,
+    mut tcp: HttpConnector,
+) -> kube::Result<Client> {
+    // First, so that a credential plug-in that fails runs only once.
+    let authentication = config.auth_layer()?;
+    let mut tls = config.rustls_client_config()?;
+    if let Some(identity) = identity {
+        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
+    }
+    let mut https = hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
     if let Some(name) = &config.tls_server_name {
         let name = skiff_http::server_name(name).map_err(|why| kube::Error::Service(why.into()))?;
         https = https.with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
     }
-    let mut tcp = connector();
     tcp.set_connect_timeout(config.connect_timeout);
+    // The limit includes the handshake, because the kernel of a frozen server still accepts.
+    let https = ServiceBuilder::new()
+        .map_future(Box::pin)
+        .timeout(config.connect_timeout.unwrap_or(Duration::MAX))
+        .service(https.enable_http1().wrap_connector(tcp));
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
-        .option_layer(config.auth_layer()?)
+        .option_layer(authentication)
         .layer(config.extra_headers_layer()?)
         .map_err(tower::BoxError::from)
-        .service(skiff_http::pool::<_, Body>(https.enable_http1().wrap_connector(tcp)));
+        .service(skiff_http::pool::<_, Body>(https));
     Ok(Client::new(service, config.default_namespace))
 }
 

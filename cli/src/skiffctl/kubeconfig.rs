@@ -62,17 +62,12 @@ pub(super) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
             );
         }
     }
-    // Watches and logs may be silent for hours.
-    config.read_timeout = None;
-    config.write_timeout = None;
-    // `kube` would repeat even a creation that timed out, silently and for minutes.
-    config.default_retry = false;
     Ok(config)
 }
 
 /// Builds the client. This runs the user's credential plug-in, which may ask for a login.
 pub(super) fn client(config: &kube::Config) -> anyhow::Result<Client> {
-    Client::try_from(config.clone()).or_else(|error| match (&error, identity(config)) {
+    skiff_client::connect_with(config.clone()).or_else(|error| match (&error, identity(config)) {
         (kube::Error::RustlsTls(_), Some(identity)) => {
             Ok(skiff_client::connect_as(config.clone(), identity)?)
         }
