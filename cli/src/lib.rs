@@ -6,6 +6,10 @@
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
+// First, so that its macros apply in all other modules.
+#[macro_use]
+mod console;
+
 mod manual;
 mod ports;
 pub mod skiff;

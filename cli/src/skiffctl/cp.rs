@@ -51,7 +51,6 @@ struct Remote {
 }
 
 pub(super) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
-    streams::survive_broken_pipes()?;
     let (source, destination) = (remote(&args.source)?, remote(&args.destination)?);
     match (source, destination) {
         (Some(from), None) => {

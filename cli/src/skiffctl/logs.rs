@@ -4,7 +4,6 @@ use anyhow::{Context, bail};
 use clap::Args;
 use futures::{AsyncBufReadExt, AsyncReadExt};
 use serde_json::Value;
-use tokio::io::AsyncWriteExt;
 
 use super::connect::Session;
 use super::discover::{Kind, encode};
@@ -165,7 +164,6 @@ async fn print(
     let path =
         format!("{}/log?{}", kind.object_path(&session.namespace, pod), query(args, container)?);
     let mut stream = session.stream(&path, "*/*").await?;
-    let mut stdout = tokio::io::stdout();
     let is_named = args.prefix || args.all_pods;
     // Logs that are followed together must not cut into each other's lines.
     if is_named || (args.follow && (args.all_containers || args.selector.is_given())) {
@@ -176,8 +174,7 @@ async fn print(
             if !line.ends_with(b"\n") {
                 line.push(b'\n');
             }
-            stdout.write_all(&line).await?;
-            stdout.flush().await?;
+            crate::console::write(&line);
             line.truncate(prefix);
         }
         return Ok(());
@@ -188,8 +185,7 @@ async fn print(
         if length == 0 {
             return Ok(());
         }
-        stdout.write_all(&buffer[..length]).await?;
-        stdout.flush().await?;
+        crate::console::write(&buffer[..length]);
     }
 }
 

@@ -95,9 +95,6 @@ const FAILED: u8 = 1;
 /// Parses the command line and runs the verb.
 pub fn main() -> ExitCode {
     let matches = Cli::command().get_matches_from(args::normalize(std::env::args_os()));
-    if let Err(error) = restore_sigpipe() {
-        return fail(&error);
-    }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
@@ -113,16 +110,10 @@ pub fn main() -> ExitCode {
     code
 }
 
-/// Restores the default action of SIGPIPE, which Rust ignores: `skiffctl get
-/// pods | head` would end with a panic instead of quietly.
-fn restore_sigpipe() -> anyhow::Result<()> {
-    use nix::sys::signal::{SigHandler, Signal, signal};
-    // SAFETY: the default disposition runs no code of ours.
-    unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
-    Ok(())
-}
-
 fn fail(error: &anyhow::Error) -> ExitCode {
+    if crate::console::is_closed(error) {
+        return ExitCode::from(crate::console::CLOSED);
+    }
     eprintln!("{}", errors::explain(error));
     ExitCode::from(errors::code(error))
 }

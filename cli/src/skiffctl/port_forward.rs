@@ -44,7 +44,6 @@ pub(super) struct Forward {
 }
 
 pub(super) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Result<()> {
-    streams::survive_broken_pipes()?;
     wait::until_any_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?).await?;
     let pod = target::pod(session, &args.target, Purpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;

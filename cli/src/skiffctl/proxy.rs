@@ -56,7 +56,6 @@ type Answer = Response<
 >;
 
 pub(super) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()> {
-    super::streams::survive_broken_pipes()?;
     let client = session.client()?.clone();
     let listener = TcpListener::bind((args.address.as_str(), args.port))
         .await

@@ -23,12 +23,6 @@ pub(super) fn pods(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod
     Ok(Api::namespaced(session.client()?.clone(), namespace))
 }
 
-/// Turns a write to a closed pipe or socket into an error, instead of the program's end.
-pub(super) fn survive_broken_pipes() -> std::io::Result<()> {
-    // The handler outlives the stream.
-    signal(SignalKind::pipe()).map(drop)
-}
-
 /// Chooses the container: the wanted one, the annotated one, or the first. Says so
 /// if there are others.
 pub(super) fn container(pod: &Value, wanted: Option<&str>, quiet: bool) -> anyhow::Result<String> {

@@ -24,7 +24,6 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kube::client::Body;
-use nix::sys::signal::{SigHandler, Signal};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -93,9 +92,6 @@ pub(super) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
     );
     println!("{url}");
     eprintln!("Anybody on this machine who has this address acts as you. Ctrl-C ends it.");
-    // A closed tab must not end the program.
-    // SAFETY: ignoring a signal runs no code of ours.
-    unsafe { nix::sys::signal::signal(Signal::SIGPIPE, SigHandler::SigIgn) }?;
     let _redirect = (!args.url).then(|| {
         open_browser(&url).inspect_err(|error| {
             eprintln!("No browser started ({error}); open the address yourself.")

@@ -63,7 +63,7 @@ fn logins(config: &Value, ask: impl Fn(&str, &str) -> Option<Value>) -> Value {
 
 fn ask_helper(helper: &str, server: &str) -> anyhow::Result<Value> {
     let mut command = Command::new(format!("docker-credential-{helper}"));
-    // Written first: a helper that ends without reading would end this process by SIGPIPE.
+    // Written first: a helper that ends without reading would make the write fail.
     let (input, mut question) = std::io::pipe()?;
     question.write_all(server.as_bytes())?;
     drop(question);
