@@ -1,12 +1,22 @@
 //! Writes and reads kubeconfig files with embedded certificates and keys.
 
+use std::path::Path;
+use std::{fs, io};
+
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use serde::de::Error as _;
 use serde_json::{Value, json};
 
 use super::{Issued, PkiError};
 
-/// Contents of a kubeconfig from [`render`].
+/// Name of the administrator's kubeconfig in the directory of a master or a lab.
+pub const FILE: &str = "admin.kubeconfig";
+/// Name of the cluster in that file.
+pub const CLUSTER: &str = "skiff";
+/// Name of the administrator in that file.
+pub const ADMIN: &str = "kubernetes-admin";
+
+/// A cluster and a user. Parsing finds Skiff's own by name, or else those of the current context.
 #[derive(Clone)]
 pub struct Kubeconfig {
     /// URL of the API server.
@@ -34,7 +44,13 @@ impl std::str::FromStr for Kubeconfig {
     fn from_str(text: &str) -> Result<Self, KubeconfigError> {
         let file = skiff_yaml::read(text).map_err(serde_yaml::Error::custom)?;
         let missing = KubeconfigError::Missing;
-        let (cluster, user) = (&file["clusters"][0]["cluster"], &file["users"][0]["user"]);
+        let current = file["current-context"].as_str().and_then(|it| entry(&file, "context", it));
+        let chosen = |kind: &str| {
+            let named = current.and_then(|context| entry(&file, kind, context[kind].as_str()?));
+            named.unwrap_or(&file[format!("{kind}s")][0][kind])
+        };
+        let own = entry(&file, "cluster", CLUSTER).zip(entry(&file, "user", ADMIN));
+        let (cluster, user) = own.unwrap_or_else(|| (chosen("cluster"), chosen("user")));
         let pem = |of: &Value, field: &'static str| {
             let bytes = of[field].as_str().and_then(|text| BASE64.decode(text).ok());
             bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or(missing(field))
@@ -48,6 +64,38 @@ impl std::str::FromStr for Kubeconfig {
             },
         })
     }
+}
+
+/// Reads a kubeconfig with all its fields. A missing or empty file is null.
+pub fn read(path: &Path) -> io::Result<Value> {
+    if !path.try_exists()? {
+        return Ok(Value::Null);
+    }
+    if !path.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let text = skiff_yaml::decode(&fs::read(path)?).map_err(io::Error::other)?;
+    // Two files that `cat` has joined repeat their keys, and a merge would keep only the last.
+    skiff_yaml::read_settings(&text).map_err(io::Error::other)?;
+    let file = skiff_yaml::read(&text).map_err(io::Error::other)?;
+    if file.is_null() || file.is_object() && file.get("kind").is_none_or(|kind| kind == "Config") {
+        return Ok(file);
+    }
+    Err(io::Error::other("it is not a kubeconfig"))
+}
+
+/// The fields of the `cluster`, `user` or `context` of this name.
+pub fn entry<'a>(file: &'a Value, kind: &str, name: &str) -> Option<&'a Value> {
+    let list = file[format!("{kind}s")].as_array()?;
+    list.iter().find(|entry| entry["name"] == name).map(|entry| &entry[kind])
+}
+
+/// Whether a cluster's entry has this authority. Each master appends its own renewals, so only
+/// the first certificate counts.
+pub fn trusts(cluster: &Value, ca_pem: &str) -> bool {
+    let known = cluster["certificate-authority-data"].as_str().and_then(skiff_json::base64);
+    let known = known.and_then(|pem| String::from_utf8(pem).ok()).unwrap_or_default();
+    known.split("-----END").next().is_some_and(|it| !it.is_empty() && ca_pem.starts_with(it))
 }
 
 /// Renders a kubeconfig with one cluster, one user and one context.

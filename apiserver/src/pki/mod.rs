@@ -7,7 +7,7 @@
 //! | `apiserver-agent.crt`, `.key` | client certificate for connections to agents |
 //! | `front-proxy-client.crt`, `.key` | client certificate for aggregated API servers, see [`front_proxy`] |
 //! | `peer.crt`, `.key` | client certificate for connections to other masters' stores |
-//! | `admin.crt`, `.key` | group `system:masters`, for `DATA/admin.kubeconfig` |
+//! | `admin.crt`, `.key` | group `system:masters`, for Skiff's commands and `DATA/admin.kubeconfig` |
 //! | `sa.key` | signs ServiceAccount tokens |
 //! | `sealing.key` | encrypts Secrets in the store, see [`encryption_key()`] |
 //! | `sealing.history` | all such keys, after a rotation |
@@ -23,6 +23,7 @@ pub(crate) mod encryption_key;
 pub mod files;
 pub mod front_proxy;
 pub mod kubeconfig;
+pub mod merge;
 pub(crate) mod mesh;
 pub mod service_account;
 pub mod signer;
@@ -51,6 +52,9 @@ use tls::CurrentCertificate;
 /// before they expire.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(12 * 3600);
 
+/// File in the data directory with the URL at which commands on this machine reach the master.
+pub const URL_FILE: &str = "api-url";
+
 /// An error with keys or certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
@@ -64,7 +68,7 @@ pub enum PkiError {
     },
     /// A damaged file that must not be replaced.
     #[error(
-        "{}: {why}; restore it from a backup, or remove the data directory to start a new cluster",
+        "{}: {why}; restore it from a backup, or start a new cluster in another data directory",
         path.display()
     )]
     Damaged {
@@ -208,7 +212,8 @@ impl Pki {
         skiff_client::connect(server, self.ca.certificate().clone(), certificate, "skiff")
     }
 
-    /// Writes `DATA/admin.kubeconfig` for a server that listens on `server`.
+    /// Records the URL of a server that listens on `server`, and merges the administrator into
+    /// `DATA/admin.kubeconfig`. A file that users have damaged stays, with a warning.
     pub fn ensure_admin_kubeconfig(&self, server: SocketAddr) -> Result<PathBuf, PkiError> {
         let dir = dir(&self.config.data_dir);
         let admin = ensure_leaf(&self.ca, &dir, "admin", &admin_leaf(), skiff_clock::now())?;
@@ -218,14 +223,19 @@ impl Pki {
             ip => ip,
         };
         let url = format!("https://{}", SocketAddr::new(host, server.port()));
-        let path = self.config.data_dir.join("admin.kubeconfig");
-        let text = kubeconfig::render(&url, self.ca_pem(), "kubernetes-admin", &admin)?;
-        let old = files::read(&path)?;
-        if old.as_deref() != Some(text.as_str()) {
-            match files::write(&path, text.as_bytes(), Access::Private) {
-                Err(error) if old.is_some() => tracing::warn!(%error, "kubeconfig not renewed"),
-                written => written?,
+        let record = self.config.data_dir.join(URL_FILE);
+        if let Err(error) = skiff_files::ensure(&record, url.as_bytes(), Access::Public) {
+            // A master must start on a full disk.
+            tracing::warn!(%error, "cannot write {}", record.display());
+        }
+        let path = self.config.data_dir.join(kubeconfig::FILE);
+        let login = merge::Login::Renewal(&admin);
+        let own = merge::Entries { server: &url, server_name: None, ca_pem: self.ca_pem(), login };
+        if let Err(error) = own.merge_into(&path) {
+            if path.symlink_metadata().is_err() {
+                return Err(PkiError::File { path, source: error });
             }
+            tracing::warn!(%error, "{} is not renewed; correct it, or move it away", path.display());
         }
         Ok(path)
     }
@@ -338,6 +348,13 @@ pub fn admin_leaf() -> Leaf {
     Leaf::client("kubernetes-admin", &["system:masters"])
 }
 
+/// The administrator's certificate in the key directory `dir`, or an unsaved new one if that is
+/// missing or due.
+pub fn admin(ca: &CertificateAuthority, dir: &Path) -> Result<Issued, PkiError> {
+    let (leaf, now) = (admin_leaf(), skiff_clock::now());
+    stored_leaf(ca, dir, "admin", &leaf, now)?.map_or_else(|| ca.issue(&leaf, now), Ok)
+}
+
 fn agent_client_leaf() -> Leaf {
     Leaf::client(AGENT_CLIENT_USER, &["system:masters"])
 }
@@ -368,20 +385,11 @@ fn ensure_leaf(
     desired: &Leaf,
     now: Timestamp,
 ) -> Result<Issued, PkiError> {
+    if let Some(kept) = stored_leaf(ca, dir, name, desired, now)? {
+        return Ok(kept);
+    }
     let certificate_path = dir.join(format!("{name}.crt"));
     let key_path = dir.join(format!("{name}.key"));
-    if let (Some(certificate_pem), Some(key_pem)) =
-        (files::read(&certificate_path)?, files::read(&key_path)?)
-    {
-        let kept = Issued { certificate_pem, key_pem };
-        let reason = ca
-            .renewal_reason(&kept.certificate_pem, desired, now)
-            .or_else(|| CurrentCertificate::new(&kept).err().map(|error| error.to_string()));
-        match reason {
-            None => return Ok(kept),
-            Some(why) => tracing::info!(certificate = name, why, "renewing certificate"),
-        }
-    }
     let issued = ca.issue(desired, now)?;
     let saved =
         files::write(&key_path, issued.key_pem.as_bytes(), Access::Private).and_then(|()| {
@@ -392,6 +400,27 @@ fn ensure_leaf(
         tracing::warn!(%error, "using a certificate that is not saved");
     }
     Ok(issued)
+}
+
+/// The stored leaf certificate `name`, unless it needs a renewal.
+fn stored_leaf(
+    ca: &CertificateAuthority,
+    dir: &Path,
+    name: &str,
+    desired: &Leaf,
+    now: Timestamp,
+) -> Result<Option<Issued>, PkiError> {
+    let read = |ending: &str| files::read(&dir.join(format!("{name}.{ending}")));
+    let (Some(certificate_pem), Some(key_pem)) = (read("crt")?, read("key")?) else {
+        return Ok(None);
+    };
+    let kept = Issued { certificate_pem, key_pem };
+    let reason = ca
+        .renewal_reason(&kept.certificate_pem, desired, now)
+        .or_else(|| CurrentCertificate::new(&kept).err().map(|error| error.to_string()));
+    let Some(why) = reason else { return Ok(Some(kept)) };
+    tracing::info!(certificate = name, why, "renewing certificate");
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -1,0 +1,306 @@
+//! Adds a cluster to a kubeconfig that people edit, or renews it there.
+//!
+//! Only the cluster's own entries change. Its CA identifies them, not their names: if others have
+//! the name `skiff`, `skiff-2` is next. A file that cannot be read is never written, nor is one
+//! that needs no change. A change drops comments, as `kubectl config` does.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::{fs, io};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use rustls_pki_types::{CertificateDer, pem::PemObject};
+use serde_json::{Map, Value, json};
+use skiff_api::untyped::items;
+
+use super::ca::{self, Issued};
+use super::kubeconfig::{ADMIN, CLUSTER, entry, read, trusts};
+
+/// A cluster, and credentials for it.
+pub struct Entries<'a> {
+    /// URL of the API server.
+    pub server: &'a str,
+    /// The name to verify, if the server's certificate lacks the host of `server`.
+    pub server_name: Option<&'a str>,
+    /// Certificate of the server's authority.
+    pub ca_pem: &'a str,
+    /// The user.
+    pub login: Login<'a>,
+}
+
+/// The credentials in a kubeconfig, and the occasion for writing them.
+#[non_exhaustive]
+pub enum Login<'a> {
+    /// The administrator in `admin.kubeconfig`. Nobody has asked for this write, so the user's
+    /// contexts and the file's permissions stay.
+    Renewal(&'a Issued),
+    /// An administrator, who becomes the current context.
+    Admin(&'a Issued),
+    /// The name and the token of an account, which becomes the current context.
+    Account(&'a str, &'a str),
+}
+
+struct Names {
+    cluster: String,
+    user: String,
+    context: String,
+}
+
+impl Entries<'_> {
+    /// Merges into the file at `path`, or the one that it links to. Returns the new content.
+    pub fn merge_into(&self, path: &Path) -> io::Result<Value> {
+        let path = if path.is_symlink() { path.canonicalize()? } else { path.to_owned() };
+        let observed = read(&path)?;
+        let desired = self.merge(&observed)?;
+        if desired == observed {
+            return Ok(desired);
+        }
+        let text = skiff_yaml::write(&desired).map_err(io::Error::other)?;
+        if self.is_renewal() && path.exists() {
+            if entry(&observed, "user", &self.names(&observed).user).is_none() {
+                // The file's readers must not gain the administrator's key.
+                fs::set_permissions(&path, PermissionsExt::from_mode(0o600))?;
+            }
+            skiff_files::rewrite(&path, text.as_bytes())?;
+        } else {
+            skiff_files::replace(&path, text.as_bytes(), skiff_files::Access::Private)?;
+        }
+        Ok(desired)
+    }
+
+    /// The kubeconfig `observed`, which may be null, with these entries.
+    pub fn merge(&self, observed: &Value) -> io::Result<Value> {
+        let Names { cluster, user, context } = self.names(observed);
+        let mut file = observed.as_object().cloned().unwrap_or_default();
+        file.entry("apiVersion").or_insert("v1".into());
+        file.entry("kind").or_insert("Config".into());
+        let data = |pem: &str| Value::from(STANDARD.encode(pem));
+
+        let fields = ensure_entry(&mut file, "cluster", &cluster)?;
+        fields.insert("certificate-authority-data".into(), data(self.ca_pem));
+        if !self.keeps_server(fields) {
+            fields.insert("server".into(), self.server.into());
+        }
+        if let Some(name) = self.server_name {
+            fields.insert("tls-server-name".into(), name.into());
+        } else if !self.is_renewal() {
+            fields.remove("tls-server-name");
+        }
+
+        let fields = ensure_entry(&mut file, "user", &user)?;
+        match self.login {
+            Login::Renewal(identity) | Login::Admin(identity) => fields.extend([
+                ("client-certificate-data".to_owned(), data(&identity.certificate_pem)),
+                ("client-key-data".to_owned(), data(&identity.key_pem)),
+            ]),
+            Login::Account(_, token) => fields.extend([("token".to_owned(), token.into())]),
+        }
+
+        let selects = !self.is_renewal() || self.lacks_working_context(observed);
+        // A context that the user has renamed or deleted does not come back at each renewal.
+        if selects || entry(observed, "user", &user).is_none() {
+            let fields = ensure_entry(&mut file, "context", &context)?;
+            fields.entry("cluster").or_insert(cluster.into());
+            fields.entry("user").or_insert(user.into());
+            if let Login::Account(namespace, _) = self.login {
+                fields.entry("namespace").or_insert(namespace.into());
+            }
+        }
+        if selects {
+            file.insert("current-context".into(), context.into());
+        }
+        Ok(file.into())
+    }
+
+    fn is_renewal(&self) -> bool {
+        matches!(self.login, Login::Renewal(_))
+    }
+
+    /// Whether the user has put another address of the master in place of the loopback.
+    fn keeps_server(&self, cluster: &Map<String, Value>) -> bool {
+        let is_loopback = |url: &str| url.starts_with("https://127.0.0.1:");
+        let known = cluster.get("server").and_then(Value::as_str);
+        self.is_renewal() && is_loopback(self.server) && known.is_some_and(|url| !is_loopback(url))
+    }
+
+    /// Whether the file has no context, or its current one is for a former cluster at this URL.
+    fn lacks_working_context(&self, file: &Value) -> bool {
+        let current = || {
+            let context = entry(file, "context", file["current-context"].as_str()?)?;
+            entry(file, "cluster", context["cluster"].as_str()?)
+        };
+        items(&file["contexts"]).is_empty()
+            || current().is_some_and(|cluster| {
+                cluster["server"] == self.server
+                    && cluster["certificate-authority-data"].is_string()
+                    && !trusts(cluster, self.ca_pem)
+            })
+    }
+
+    /// The first names that no other entries have.
+    fn names(&self, file: &Value) -> Names {
+        let (mut suffix, mut number) = (String::new(), 1);
+        loop {
+            let name = format!("{CLUSTER}{suffix}");
+            let [context, user, cluster] = match self.login {
+                Login::Renewal(_) => [format!("{ADMIN}@{name}"), format!("{ADMIN}{suffix}"), name],
+                Login::Admin(_) => [name.clone(), format!("{name}-admin"), name],
+                Login::Account(user, _) => [(); 3].map(|()| format!("{name}-user-{user}")),
+            };
+            let names = Names { cluster, user, context };
+            if self.may_use(file, &names) {
+                return names;
+            }
+            number += 1;
+            suffix = format!("-{number}");
+        }
+    }
+
+    /// Whether the entries of these names are missing, or are from an earlier merge.
+    fn may_use(&self, file: &Value, names: &Names) -> bool {
+        let is_our_user = |user: &Value| match self.login {
+            Login::Renewal(identity) | Login::Admin(identity) => {
+                let known = user["client-certificate-data"].as_str().and_then(skiff_json::base64);
+                known.is_some_and(|pem| holder(&pem) == holder(identity.certificate_pem.as_bytes()))
+            }
+            Login::Account(..) => true,
+        };
+        let is_our_context = |context: &Value| {
+            self.is_renewal()
+                || context["cluster"] == names.cluster && context["user"] == names.user
+        };
+        entry(file, "cluster", &names.cluster).is_none_or(|it| trusts(it, self.ca_pem))
+            && entry(file, "user", &names.user).is_none_or(is_our_user)
+            && entry(file, "context", &names.context).is_none_or(is_our_context)
+    }
+}
+
+/// Subject and issuer of a certificate, which a renewal keeps.
+fn holder(pem: &[u8]) -> Option<[String; 2]> {
+    let der = CertificateDer::from_pem_slice(pem).ok()?;
+    let certificate = ca::parse(&der).ok()?;
+    Some([certificate.subject().to_string(), certificate.issuer().to_string()])
+}
+
+fn ensure_entry<'a>(
+    file: &'a mut Map<String, Value>,
+    kind: &str,
+    name: &str,
+) -> io::Result<&'a mut Map<String, Value>> {
+    let malformed = || io::Error::other(format!("its list of {kind}s is malformed"));
+    let list = file.entry(format!("{kind}s")).or_insert(Value::Null);
+    // kubectl writes null for an empty list.
+    if list.is_null() {
+        *list = json!([]);
+    }
+    let list = list.as_array_mut().ok_or_else(malformed)?;
+    if list.iter().all(|entry| entry["name"] != name) {
+        list.push(json!({"name": name, kind: {}}));
+    }
+    let found = list.iter_mut().find(|entry| entry["name"] == name);
+    found.and_then(|entry| entry.get_mut(kind)?.as_object_mut()).ok_or_else(malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, symlink};
+
+    use super::*;
+    use crate::pki::kubeconfig::render;
+
+    const URL: &str = "https://127.0.0.1:6443";
+
+    fn identity(text: &str) -> Issued {
+        Issued { certificate_pem: text.into(), key_pem: "key".into() }
+    }
+
+    fn of<'a>(ca_pem: &'a str, login: Login<'a>) -> Entries<'a> {
+        Entries { server: URL, server_name: None, ca_pem, login }
+    }
+
+    fn original() -> String {
+        render(URL, "one", ADMIN, &identity("old")).unwrap()
+    }
+
+    #[test]
+    fn only_this_clusters_entries_change() {
+        let merge =
+            |file: &Value, ca: &str| of(ca, Login::Admin(&identity(ca))).merge(file).unwrap();
+        let mut first = merge(&json!({"users": null, "own": 1}), "one");
+        first["contexts"][0]["context"]["namespace"] = "web".into();
+        assert_eq!(merge(&first, "one"), first);
+
+        let renewed = merge(&first, "one, renewed");
+        assert_eq!(renewed["contexts"], first["contexts"]);
+        assert_ne!(renewed["users"][0], first["users"][0]);
+
+        let both = merge(&first, "two");
+        assert_eq!((&both["current-context"], &both["own"]), (&json!("skiff-2"), &json!(1)));
+        for list in ["clusters", "users", "contexts"] {
+            assert_eq!(both[list][0], first[list][0]);
+        }
+    }
+
+    #[test]
+    fn a_renewal_changes_only_the_certificate() {
+        for (place, edit) in [
+            ("/contexts/0/context/user", "alice"),
+            ("/contexts/0/name", "renamed"),
+            ("/current-context", ""),
+            ("/clusters/0/cluster/server", "https://master.test:6443"),
+        ] {
+            let mut file = skiff_yaml::read(&original()).unwrap();
+            *file.pointer_mut(place).unwrap() = edit.into();
+            let renewed = of("one", Login::Renewal(&identity("new"))).merge(&file).unwrap();
+            file["users"][0]["user"]["client-certificate-data"] = STANDARD.encode("new").into();
+            assert_eq!(renewed, file, "{place}");
+        }
+    }
+
+    #[test]
+    fn namesakes_stay_and_a_new_cluster_at_the_same_url_becomes_current() {
+        let mut file = skiff_yaml::read(&original()).unwrap();
+        let foreign = ca::CertificateAuthority::generate(skiff_clock::now()).unwrap();
+        file["users"][0]["user"]["client-certificate-data"] =
+            STANDARD.encode(foreign.certificate_pem).into();
+        let new = identity("new");
+        for (ca, current) in
+            [("one", "kubernetes-admin@skiff"), ("two", "kubernetes-admin@skiff-2")]
+        {
+            let merged = of(ca, Login::Renewal(&new)).merge(&file).unwrap();
+            assert_eq!(merged["users"][0], file["users"][0]);
+            assert_eq!(merged["current-context"], current);
+            assert_eq!(of(ca, Login::Renewal(&new)).merge(&merged).unwrap(), merged);
+        }
+    }
+
+    #[test]
+    fn links_modes_and_unreadable_files_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let [real, link] = ["real", "link"].map(|name| dir.path().join(name));
+        symlink(&real, &link).unwrap();
+        let renew = |text: &str| of("one", Login::Renewal(&identity(text))).merge_into(&link);
+        assert!(renew("old").is_err(), "the link leads nowhere");
+        let edited = format!("\u{feff}# Mine\n{}own: 1\n", original()).replace('\n', "\r\n");
+        for text in [
+            "a: b: c",
+            "text",
+            "kind: Pod",
+            "users: 1",
+            "a: 1\n---\nb: 2",
+            "users: []\nusers: []",
+            &edited,
+        ] {
+            fs::write(&real, text).unwrap();
+            assert_eq!(renew("old").is_ok(), text == edited, "{text}");
+            assert_eq!(fs::read_to_string(&real).unwrap(), text);
+        }
+        for (text, mode) in [(edited.as_str(), 0o640), ("own: 1", 0o600)] {
+            fs::write(&real, text).unwrap();
+            fs::set_permissions(&real, PermissionsExt::from_mode(0o640)).unwrap();
+            let renewed = renew("new").unwrap();
+            assert_eq!((&read(&real).unwrap(), &renewed["own"]), (&renewed, &json!(1)));
+            assert_eq!(real.metadata().unwrap().mode() & 0o777, mode);
+        }
+    }
+}
