@@ -55,6 +55,7 @@ mod state;
 pub use backup::{
     Backup, BackupError, Contents, REVISION_GAP, inspect, restore, restore_after, restore_with_keys,
 };
+pub use disk::advance::advance_revisions;
 pub use disk::{awaits_group, renumber};
 pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use raft::eraftpb::EntryType;
+use raft::eraftpb::{Entry, EntryType};
 
 use super::{adopt_received, disk, load_snapshot, load_tree, log_failure};
 use crate::backup::first_revision;
@@ -117,7 +117,7 @@ pub(crate) fn new_group(
             "member {member} has not received anything of its group yet; use another member"
         )));
     }
-    replay(log, cipher, machine, &mut position)?;
+    replay(log, cipher, machine, &mut position, |_| {})?;
     let mut members = Members::single(member);
     // Never the old number.
     members.group = old.group.wrapping_add(random.max(1).into());
@@ -127,11 +127,13 @@ pub(crate) fn new_group(
     Ok(Applied { position, members: Arc::new(members) })
 }
 
-fn replay(
+/// Applies the transactions after `position`, and passes all other entries to `other`.
+pub(super) fn replay(
     log: &impl LogStore,
     cipher: &Cipher,
     machine: &mut StateMachine,
     position: &mut Position,
+    mut other: impl FnMut(&Entry),
 ) -> Result<(), StoreError> {
     while position.index < log.last_index() {
         let low = position.index + 1;
@@ -141,6 +143,7 @@ fn replay(
         for entry in entries {
             *position = Position { index: entry.index, term: entry.term };
             if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
+                other(&entry);
                 continue;
             }
             let batch = wire::decode_batch(&entry.data, cipher).map_err(|error| {

@@ -18,6 +18,7 @@
 //! deleted with a warning. A damaged snapshot matters only if the tree cannot
 //! be used. A damaged log is an error: its content cannot be determined.
 
+pub(crate) mod advance;
 pub(crate) mod force;
 
 use std::fs::{File, TryLockError};

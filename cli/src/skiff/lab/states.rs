@@ -13,14 +13,17 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use skiff_api::pod::{is_ready, is_terminal};
+use skiff_apiserver::pki;
 use skiff_client::{Api, Change, Reflector};
 use skiff_lab::Lab;
 use skiff_lab::saved::{States, need_whole};
+use skiff_store::StoreConfig;
 use tokio::time::timeout;
 
 use super::{power, slow, up};
 use crate::skiff::certificates::span;
 use crate::skiff::lab_args::SaveArgs;
+use crate::skiff::store_marker::{has_store, store_dir};
 use crate::skiffctl::output::columns;
 
 /// Time for which a reset waits for the pods that were ready.
@@ -54,6 +57,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     let (states, began) = (States::of(lab, lock), Instant::now());
     up::need_docker(lab)?;
     let lab = &states.restore(name)?;
+    advance_revisions(lab).context("cannot prepare the saved stores")?;
     lab.ensure_network()?;
     lab.heal()?;
     let client = up::start_masters(lab, &lab.plan.machines).await?;
@@ -81,6 +85,16 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     }
     println!("skiff: lab reset to {name} in {:.2}s", began.elapsed().as_secs_f64());
     Ok(())
+}
+
+/// Makes clients that have seen the discarded changes list again, as after `skiff restore`.
+fn advance_revisions(lab: &Lab) -> anyhow::Result<()> {
+    let mut stores = Vec::new();
+    for dir in lab.plan.masters().map(|it| lab.plan.data_dir(it)).filter(|dir| has_store(dir)) {
+        let config = StoreConfig::new(store_dir(&dir), pki::encryption_key(&dir)?);
+        stores.push((config, pki::read_key_history(&pki::dir(&dir))?));
+    }
+    Ok(skiff_store::advance_revisions(&stores)?)
 }
 
 /// Makes the nodes' pods pending again, and returns those that were ready. Their containers are
