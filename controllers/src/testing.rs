@@ -40,8 +40,10 @@ pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
             let code = codes[(*count).min(N - 1)];
             *count += 1;
             if code >= 400 {
+                let is_taken = code == 409 && head.method == http::Method::POST;
+                let reason = if is_taken { "AlreadyExists" } else { "" };
                 body = json!({
-                    "status": "Failure", "message": "refused", "reason": "", "code": code,
+                    "status": "Failure", "message": "refused", "reason": reason, "code": code,
                     "details": { "name": head.uri.path().rsplit('/').next() },
                 });
             }

@@ -117,8 +117,7 @@ impl Deployments {
         let Some(template) = spec::template(deployment) else { return Ok(Next::OnChange) };
         let set = revision::new_set(deployment, template, replicas, revision::next_revision(sets))?;
         let name = meta::name(&set.metadata).to_owned();
-        let api = self.sets_api(key);
-        match api.create(&PostParams::default(), &set).await {
+        match self.sets_api(key).create(&PostParams::default(), &set).await {
             Ok(created) => {
                 self.expectations.wrote(key, &created.metadata);
                 if replicas > 0 {
@@ -128,13 +127,13 @@ impl Deployments {
                 Ok(Next::OnChange)
             }
             Err(err) if is_already_exists(&err) => {
-                let holder = ignore_not_found(api.get(&name).await)
-                    .doing(|| format!("get replica set {name}"))?;
-                let ours = holder.is_some_and(|holder| {
-                    meta::is_controlled_by(&holder.metadata, meta::uid(&deployment.metadata))
-                        && Sets::of(deployment, vec![Arc::new(holder)]).new.is_some()
+                // A set that the cache lacks is gone by now, or may yet be adopted.
+                let holder = self.context.caches.replica_sets.get(&Key::new(&key.namespace, &name));
+                let is_foreign = holder.is_some_and(|holder| {
+                    !meta::is_controlled_by(&holder.metadata, meta::uid(&deployment.metadata))
+                        || Sets::of(deployment, vec![holder]).new.is_none()
                 });
-                if !ours {
+                if is_foreign {
                     self.write_status(key, deployment, sets, Outcome::Collided).await?;
                 }
                 Err(err).doing(|| format!("create replica set {name}"))
@@ -383,6 +382,25 @@ mod tests {
             let key = Key::new("default", "web");
             controller.delete_surplus(&key, &deployment, &sets).await.unwrap();
             assert_eq!(asked.lock().unwrap().len(), deletions, "{observed} {has_new}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_set_that_still_has_the_name_is_a_collision() {
+        for (is_there, collisions) in [(false, None), (true, Some(1))] {
+            let (client, asked) = testing::server([409, 200]);
+            let (context, deployment) =
+                (testing::context(client), fixtures::deployment(1, "web:1"));
+            if is_there {
+                let template = spec::template(&deployment).unwrap();
+                let mut set = revision::new_set(&deployment, template, 1, 1).unwrap();
+                set.metadata.owner_references = Some(testing::controlled_by("Deployment", "other"));
+                context.caches.replica_sets.apply(set);
+            }
+            let (key, sets) = (Key::new("default", "web"), Sets::of(&deployment, Vec::new()));
+            Deployments::new(&context).0.create_set(&key, &deployment, &sets, 1).await.unwrap_err();
+            let asked = asked.lock().unwrap();
+            assert_eq!(asked.last().unwrap().1["status"]["collisionCount"].as_i64(), collisions);
         }
     }
 }

@@ -98,11 +98,29 @@ impl World {
                 object["metadata"]["annotations"][LAST_APPLIED] = format!("{object}\n").into();
                 let create =
                     Request::new(&key.0).create(&PostParams::default(), object.to_string().into());
+                // The ReplicaSet of a former Deployment would cause a hash collision, as in
+                // Kubernetes. So would one that is created late, after the next deletion.
+                self.await_replica_sets(&object, false);
                 let created = self.runtime.block_on(self.client.request(create.unwrap()));
                 self.before.insert(key, created.unwrap());
+                self.await_replica_sets(&object, true);
             }
         }
         self.revision = self.revision();
+    }
+
+    /// If `object` is a Deployment, waits until its name owns at least one ReplicaSet, or none.
+    fn await_replica_sets(&self, object: &Value, exist: bool) {
+        if object["kind"] != "Deployment" {
+            return;
+        }
+        let name = &object["metadata"]["name"];
+        eventually("a Deployment's ReplicaSets", Duration::from_secs(30), || {
+            let sets = self.list("/apis/apps/v1/namespaces/default/replicasets");
+            let is_owned = |set: &Value| set["metadata"]["ownerReferences"][0]["name"] == *name;
+            let found = sets["items"].as_array().unwrap().iter().any(is_owned);
+            (found == exist).then_some(()).ok_or_else(|| sets.to_string())
+        });
     }
 
     fn read(&self) -> Objects {
