@@ -325,4 +325,5 @@ fn a_deleted_node_keeps_its_pod_range_unless_another_has_it() {
     kubectl("delete node node-1 --wait=false").ok();
     wait("node/node-1", ".spec.podCIDR", "10.244.1.0/24");
     wait("pod/p", ".status.podIP", &address);
+    kubectl("wait --for=condition=Ready pod/p --timeout=60s").ok();
 }

@@ -3,8 +3,8 @@
 //!
 //! Reads Nodes, their leases in `kube-node-lease` and pods. Writes the conditions of
 //! nodes without heartbeats, the taints that follow from conditions, and
-//! `Ready=False` on the pods of a node that becomes unready, so that services stop
-//! sending to them. An agent that still works reports their real state again, so they
+//! `Ready=False` on the pods of a node that becomes unready or is deleted, so that services
+//! stop sending to them. An agent that still works reports their real state again, so they
 //! are marked once more only if its heartbeats end.
 //!
 //! A heartbeat is any change of the lease's or the node status's time. The time of
@@ -197,7 +197,7 @@ impl Controller for NodeLifecycle {
     async fn pass(&self, name: &String) -> Result<Next, Error> {
         let Some(node) = self.context.caches.nodes.get(&Key::new("", name)) else {
             lock(&self.marked).remove(name);
-            return Ok(Next::OnChange);
+            return self.mark_pods(name).await.map(|()| Next::OnChange);
         };
         let grace_left = self.grace_left(name, &node);
         if grace_left.is_none() && readiness(&node) != Readiness::Unknown {
@@ -345,5 +345,14 @@ mod tests {
             queue.next(),
         );
         assert_eq!(next.await, Ok(name));
+    }
+
+    #[tokio::test]
+    async fn pods_of_a_deleted_node_are_not_ready() {
+        let (client, asked) = testing::server([200]);
+        let context = testing::context(client);
+        context.caches.pods.apply(testing::ready_pod("a", testing::at(0)));
+        NodeLifecycle::new(&context).0.pass(&"node-1".to_owned()).await.unwrap();
+        assert_eq!(asked.lock().unwrap()[0].1["status"]["conditions"][0]["status"], "False");
     }
 }
