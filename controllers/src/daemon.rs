@@ -1,13 +1,16 @@
 //! Runs the `skiff` program as a DaemonSet while something uses it: the gateway and the mesh.
+//!
+//! Administrators bar nodes in the pod template. Their changes to its [`PLACEMENT`] are kept in
+//! an annotation of the namespace, which outlives the DaemonSet and its account.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Namespace, Node};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use skiff_api::gateway::{IMAGE, NAMESPACE, POD_LABEL};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
@@ -30,6 +33,12 @@ const VERSIONS: &str = "skiff.dev/versions";
 /// Annotation of the pod template with the uid of the ServiceAccount. Tokens end with their
 /// account, and agents renew them only after most of an hour, so a new account needs new pods.
 const ACCOUNT: &str = "skiff.dev/account-uid";
+
+/// Fields of a pod's spec that decide its nodes. Apply would replace their lists whole.
+const PLACEMENT: [&str; 3] = ["affinity", "nodeSelector", "tolerations"];
+
+/// The fields of [`PLACEMENT`] that differ from Skiff's template. Removed ones are null.
+type Placement = Map<String, Value>;
 
 /// One DaemonSet and the ServiceAccount of its name, to which the API server binds a role.
 pub(crate) struct Daemon {
@@ -60,6 +69,9 @@ impl Daemon {
         queue.watches(&context.caches.accounts, move |old, new| {
             (meta::name(&new.or(old)?.metadata) == name).then_some(name)
         });
+        queue.watches(&context.caches.namespaces, move |_, new| {
+            (meta::name(&new?.metadata) == NAMESPACE).then_some(name)
+        });
         queue.watches(&context.caches.nodes, move |old, new| {
             let [old, new] = [old, new].map(|node| version(node?));
             (old != new).then_some(name)
@@ -79,8 +91,11 @@ impl Daemon {
             since.map(|since| since.elapsed())
         };
         let (name, caches, observed) = (self.name, &self.context.caches, self.observed());
-        match unused_for {
-            None => {
+        if let Some(set) = &observed {
+            self.save_placement(set).await?;
+        }
+        match (unused_for, observed.as_deref()) {
+            (None, observed) => {
                 let Some(account) = caches.accounts.get(&Key::new(NAMESPACE, name)) else {
                     let account = json!({"metadata": {"name": name}});
                     self.ensure_exists("serviceaccounts", account).await?;
@@ -88,32 +103,90 @@ impl Daemon {
                 };
                 let account = meta::uid(&account.metadata);
                 let versions = versions(&caches.nodes.all());
-                if observed.is_none_or(|set| is_outdated(&set, &versions, account)) {
-                    self.apply(&versions, account).await?;
+                if observed.is_none_or(|set| is_outdated(set, &versions, account)) {
+                    self.apply(observed, &versions, account).await?;
                 }
             }
-            Some(_) if observed.is_none() => {}
-            Some(time) if time < LINGER => return Ok(Some(LINGER.saturating_sub(time)).into()),
-            Some(_) => {
+            (Some(_), None) => {}
+            (Some(time), _) if time < LINGER => return Ok(Some(LINGER.saturating_sub(time)).into()),
+            (Some(_), Some(set)) => {
+                let params =
+                    DeleteParams::background().preconditions(meta::unchanged(&set.metadata));
                 let sets = self.api("apps", "daemonsets");
-                ignore_not_found(sets.delete(name, &DeleteParams::background()).await)
+                ignore_not_found(sets.delete(name, &params).await)
                     .doing(|| format!("delete daemon set {NAMESPACE}/{name}"))?;
             }
         }
         Ok(Next::OnChange)
     }
 
-    async fn apply(&self, versions: &str, account: &str) -> Result<(), Error> {
-        let (name, Objects { template, secret }) = (self.name, (self.objects)());
+    async fn apply(
+        &self,
+        observed: Option<&DaemonSet>,
+        versions: &str,
+        account: &str,
+    ) -> Result<(), Error> {
+        let (name, Objects { mut template, secret }) = (self.name, (self.objects)());
         if let Some(secret) = secret {
             self.ensure_exists("secrets", secret).await?;
         }
+        let placement = match observed {
+            Some(set) => placement(set, &template),
+            None => self.saved_placement().await?,
+        };
+        for (field, value) in
+            PLACEMENT.into_iter().filter_map(|field| Some((field, placement.get(field)?)))
+        {
+            template.put(&["spec", field], value.clone());
+        }
+        let mut set = daemon_set(name, template, versions, account);
+        // The revision protects a placement that the cache does not show yet.
+        if let Some(revision) = observed.and_then(|set| set.metadata.resource_version.as_deref()) {
+            set.put(&["metadata", "resourceVersion"], revision);
+        }
         // Apply keeps what users have added, such as limits.
-        let (params, set) =
-            (PatchParams::apply(name).force(), daemon_set(name, template, versions, account));
+        let params = PatchParams::apply(name).force();
         let applied =
             self.api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
         applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{name}"))
+    }
+
+    fn placement_key(&self) -> String {
+        format!("skiff.dev/{}-placement", self.name)
+    }
+
+    async fn save_placement(&self, set: &DaemonSet) -> Result<(), Error> {
+        let (key, placement) = (self.placement_key(), placement(set, &(self.objects)().template));
+        let desired = (!placement.is_empty()).then(|| Value::Object(placement).to_string());
+        let namespace = self.context.caches.namespaces.get(&Key::new("", NAMESPACE));
+        if namespace.as_ref().and_then(|it| meta::annotation(&it.metadata, &key))
+            == desired.as_deref()
+        {
+            return Ok(());
+        }
+        self.annotate_namespace(&key, desired.as_deref()).await
+    }
+
+    /// Asks the server, since the cache may lack the last change.
+    async fn saved_placement(&self) -> Result<Placement, Error> {
+        let (key, api) = (self.placement_key(), Api::<Namespace>::all(self.context.client.clone()));
+        let namespace = api.get(NAMESPACE).await.doing(|| format!("get namespace {NAMESPACE}"))?;
+        let saved = meta::annotation(&namespace.metadata, &key).unwrap_or("{}");
+        serde_json::from_str(saved).map_err(|err| {
+            Error::Invalid(format!("correct or remove {key} of namespace {NAMESPACE}: {err}"))
+        })
+    }
+
+    /// Sets or removes an annotation of the daemons' namespace.
+    pub(crate) async fn annotate_namespace(
+        &self,
+        key: &str,
+        value: Option<&str>,
+    ) -> Result<(), Error> {
+        let patch = json!({"metadata": {"annotations": {key: value}}});
+        let api = Api::<Namespace>::all(self.context.client.clone());
+        let patched = api.patch(NAMESPACE, &PatchParams::default(), &Patch::Merge(patch)).await;
+        patched.map(drop).doing(|| format!("annotate namespace {NAMESPACE}"))
     }
 
     async fn ensure_exists(&self, plural: &str, object: Value) -> Result<(), Error> {
@@ -187,6 +260,12 @@ fn daemon_set(name: &str, mut template: Value, versions: &str, account: &str) ->
             "template": template,
         },
     })
+}
+
+fn placement(set: &DaemonSet, template: &Value) -> Placement {
+    let observed = json!(set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()));
+    let changed = PLACEMENT.into_iter().filter(|field| observed[field] != template["spec"][field]);
+    changed.map(|field| (field.to_owned(), observed[field].clone())).collect()
 }
 
 /// The release of a node's agent. Hollow nodes run no program.

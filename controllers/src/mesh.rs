@@ -1,21 +1,19 @@
 //! Mesh controller: runs the mesh's process on every node while a pod needs it.
 //!
-//! Reads pods, namespaces and Nodes. Writes the mesh's DaemonSet and ServiceAccount, and one
-//! annotation of their namespace. The agents decide when a pod is a member.
+//! Reads pods, namespaces and Nodes. Writes the mesh's DaemonSet and ServiceAccount, and
+//! annotations of their namespace. The agents decide when a pod is a member.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use kube::api::{Patch, PatchParams};
-use serde_json::{Value, json};
+use serde_json::json;
 use skiff_api::mesh::{CONDITION, LABEL, METRICS_PORT, NAME, NAMESPACE, RUNNING, is_wanted};
 use skiff_api::untyped::Place as _;
-use skiff_client::Api;
 
 use crate::cache::Cache;
 use crate::context::Context;
 use crate::daemon::{self, Daemon, from_field};
-use crate::error::{Doing, Error};
+use crate::error::Error;
 use crate::meta::{self, Key};
 use crate::pods;
 use crate::queue::Queue;
@@ -53,11 +51,7 @@ impl Mesh {
         if observed.is_some_and(|namespace| is_announced(&namespace)) == is_running {
             return Ok(());
         }
-        let patch = json!({"metadata": {"annotations": {RUNNING: is_running.then_some("true")}}});
-        let api =
-            Api::<Value>::of_resource(self.context.client.clone(), "", "v1", "namespaces", "");
-        let patched = api.patch(NAMESPACE, &PatchParams::default(), &Patch::Merge(patch)).await;
-        patched.map(drop).doing(|| format!("annotate namespace {NAMESPACE}"))
+        self.daemon.annotate_namespace(RUNNING, is_running.then_some("true")).await
     }
 }
 

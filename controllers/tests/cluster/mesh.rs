@@ -31,14 +31,22 @@ async fn the_mesh_runs_until_its_last_member_has_left() {
     eventually("a pod", || async { pods.create(&PostParams::default(), &pod).await.ok() }).await;
 
     namespaces.patch("default", &params, &label(Some(ENABLED))).await.unwrap();
-    let first = eventually("the DaemonSet", || async { sets.get(NAME).await.ok() }).await;
+    eventually("the DaemonSet", || async { sets.get(NAME).await.ok() }).await;
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["stolen"]}]});
+    let nodes =
+        json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}});
+    let barred = json!({"affinity": {"nodeAffinity": nodes}, "nodeSelector": {"a": "b"}, "tolerations": null});
+    let barred = Patch::Merge(json!({"spec": {"template": {"spec": barred}}}));
+    let first = sets.patch(NAME, &params, &barred).await.unwrap();
+    let pod_spec = |set: &Value| set["spec"]["template"]["spec"].clone();
     assert!(is_announced().await);
     accounts.delete(NAME, &DeleteParams::default()).await.unwrap();
     eventually("a new account", || async { accounts.get(NAME).await.ok() }).await;
-    eventually("a roll-out, which brings valid tokens", || async {
+    let second = eventually("a roll-out, which brings valid tokens", || async {
         sets.get(NAME).await.ok().filter(|set| set["spec"] != first["spec"])
     })
     .await;
+    assert_eq!(pod_spec(&second), pod_spec(&first), "the node stays barred");
 
     cluster.stop_controllers().await;
     let leaving = conditions(json!([{"type": CONDITION, "status": "False"}]));
@@ -46,7 +54,9 @@ async fn the_mesh_runs_until_its_last_member_has_left() {
     namespaces.patch("default", &params, &label(None)).await.unwrap();
     sets.delete(NAME, &DeleteParams::background()).await.unwrap();
     cluster.start_controllers();
-    eventually("a DaemonSet for the leaving pod", || async { sets.get(NAME).await.ok() }).await;
+    let third =
+        eventually("a DaemonSet for the leaving pod", || async { sets.get(NAME).await.ok() }).await;
+    assert_eq!(pod_spec(&third), pod_spec(&first), "also in a new DaemonSet");
 
     pods.patch_status("p", &params, &conditions(json!([]))).await.unwrap();
     eventually("the mesh's end", || async { (!is_announced().await).then_some(()) }).await;
