@@ -74,8 +74,11 @@ async fn write_both(
         args.field_manager.clone(),
     );
     let labels = args.selector.labels()?;
-    let manifests = manifest::load(&args.files).await?;
-    for manifest in manifests.iter().filter(|one| labels.matches_object(&one.object)) {
+    let manifests = manifest::load(session, &args.files).await?;
+    for manifest in &manifests {
+        if !manifest.matches(&labels)? {
+            continue;
+        }
         let during = || During(format!("error when comparing {:?}", manifest.source));
         let kind = session.kind_of(&manifest.object, false).await?;
         let namespace = target::namespace_of(session, &kind, &manifest.object)?;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::args::{ValidateArgs, WriteArgs};
 use super::connect::Session;
-use super::errors;
+use super::errors::{self, During};
 use super::select::SelectArgs;
 use super::target::{self, Found};
 use super::write::{self, Report};
@@ -68,7 +68,8 @@ pub(super) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()>
     // Nobody wants to write the changes again.
     edited.map_err(|error| match file.keep() {
         Ok((_, path)) => {
-            error.context(format!("a copy of your changes has been stored to {}", path.display()))
+            let stored = format!("a copy of your changes has been stored to {}", path.display());
+            error.context(During(stored))
         }
         Err(_) => error,
     })
@@ -179,7 +180,7 @@ async fn send(
             + &write::query(&write_args, "edit")
             + "&fieldValidation="
             + args.validate.level();
-        let edited = session.patch(&path, content_type, &patch).await?;
+        let edited = write::send(session, found, &path, content_type, patch).await?;
         report.show(&found.kind, edited, "edited")?;
     }
     Ok(())

@@ -1,15 +1,17 @@
 //! Reads objects from files, directories, URLs and standard input.
 
+use std::cell::Cell;
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde_json::Value;
+use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::Place as _;
 
 use super::args::FileArgs;
-use super::connect::{download, warn};
+use super::connect::{Session, download, warn};
 use super::kustomize;
 
 /// Extensions of files that are read from a directory.
@@ -22,13 +24,75 @@ pub(super) struct Manifest {
     pub(super) object: Value,
 }
 
+impl Manifest {
+    /// Whether the labels in the file match. One that is not text must not count as missing:
+    /// `--prune` would delete its object.
+    pub(super) fn matches(&self, selector: &LabelSelector) -> anyhow::Result<bool> {
+        let labels = &self.object["metadata"]["labels"];
+        let is_misread = Cell::new(false);
+        let matches = selector.matches(|key| {
+            if !(labels.is_null() || labels.is_object() && is_text_or_null(&labels[key])) {
+                is_misread.set(true);
+            }
+            labels[key].as_str()
+        });
+        if is_misread.get() {
+            bail!(
+                "{}: metadata.labels of {} is read as {labels}; write a mapping with values in quotes",
+                self.source,
+                shown(&self.object)
+            );
+        }
+        Ok(matches)
+    }
+}
+
 /// A file without objects, by its name.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} holds no objects")]
 pub(super) struct NoObjects(String);
 
 /// Loads all objects of all files in order, with the items of lists.
-pub(super) async fn load(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
+pub(super) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
+    let mut manifests = load_unchecked(files).await?;
+    for Manifest { source, object } in &mut manifests {
+        check_identity(object, &session.namespace).with_context(|| source.clone())?;
+    }
+    Ok(manifests)
+}
+
+/// Refuses a name or namespace that is not text, which every verb would take for a missing one.
+/// The command's own `namespace` needs no quotes, since it tells the spelling: YAML reads
+/// `010` as 8 and `no` as false.
+pub(super) fn check_identity(object: &mut Value, namespace: &str) -> anyhow::Result<()> {
+    if let Some(own) = object.pointer_mut("/metadata/namespace")
+        && !is_text_or_null(own)
+        && skiff_yaml::read(namespace).is_ok_and(|unquoted| unquoted == *own)
+    {
+        *own = namespace.into();
+    }
+    for field in ["name", "namespace"] {
+        let value = &object["metadata"][field];
+        if !is_text_or_null(value) {
+            bail!(
+                "metadata.{field} of {} is not a string, but is read as {value}; put it in quotes",
+                shown(object)
+            );
+        }
+    }
+    Ok(())
+}
+
+fn is_text_or_null(value: &Value) -> bool {
+    value.is_string() || value.is_null()
+}
+
+/// `ConfigMap "web"`.
+fn shown(object: &Value) -> String {
+    format!("{} {}", object["kind"].as_str().unwrap_or_default(), object["metadata"]["name"])
+}
+
+async fn load_unchecked(files: &FileArgs) -> anyhow::Result<Vec<Manifest>> {
     if files.is_empty() {
         bail!("must specify one of -f and -k; name the files");
     }
@@ -209,6 +273,31 @@ mod tests {
         assert_eq!(kinds(text).unwrap(), ["A", "B", "C"]);
         assert_eq!(kinds("{\"apiVersion\": \"v1\", \"kind\": \"A\"}").unwrap(), ["A"]);
         assert_eq!(kinds("").unwrap(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn only_the_commands_own_namespace_needs_no_quotes() {
+        for written in ["4711", "010", "089", "12e3", "no"] {
+            let mut object =
+                skiff_yaml::read(&format!("metadata: {{namespace: {written}}}")).unwrap();
+            for other in ["default", "7"] {
+                assert!(check_identity(&mut object, other).is_err(), "{written} in {other}");
+            }
+            check_identity(&mut object, written).unwrap();
+            assert_eq!(object["metadata"]["namespace"], written);
+        }
+    }
+
+    #[test]
+    fn a_selector_reads_only_text() {
+        let selector = LabelSelector::parse("a=2").unwrap();
+        for (labels, expected) in
+            [("{a: '2', b: 3}", Some(true)), ("", Some(false)), ("{a: 2}", None), ("[a=2]", None)]
+        {
+            let object = skiff_yaml::read(&format!("metadata:\n  labels: {labels}")).unwrap();
+            let manifest = Manifest { source: "f".into(), object };
+            assert_eq!(manifest.matches(&selector).ok(), expected, "{labels}");
+        }
     }
 
     #[test]

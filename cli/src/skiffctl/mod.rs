@@ -15,6 +15,7 @@ pub(crate) mod discover;
 mod errors;
 mod kubeconfig;
 mod manifest;
+mod overwrite;
 mod recreate;
 mod request;
 mod select;

@@ -58,7 +58,7 @@ pub(super) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
     let mut failures = Failures::default();
     let query = query(&args.write, "replace") + "&fieldValidation=" + args.validate.level();
     let mut forced = Vec::new();
-    for manifest in manifest::load(&args.files).await? {
+    for manifest in manifest::load(session, &args.files).await? {
         let mut object = manifest.object;
         let kind = session.kind_of(&object, false).await?;
         let namespace = target::namespace_of(session, &kind, &object)?;

@@ -160,9 +160,10 @@ impl SelectArgs {
         }
         let labels = self.selector.labels()?;
         let mut selected = Vec::new();
-        for manifest::Manifest { source, object } in manifest::load(&self.files).await? {
-            let kind = session.kind_of(&object, local).await?;
-            let namespace = target::namespace_of(session, &kind, &object)?;
+        for manifest in manifest::load(session, &self.files).await? {
+            let manifest::Manifest { source, object } = &manifest;
+            let kind = session.kind_of(object, local).await?;
+            let namespace = target::namespace_of(session, &kind, object)?;
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             if !local {
                 check_name(&name).with_context(|| format!("metadata.name in {source}"))?;
@@ -174,12 +175,12 @@ impl SelectArgs {
                 bail!("{} in {source} has no namespace; use -n instead of -A", kind.named(&name));
             }
             let matches = if local || self.by_file_labels || labels.is_empty() {
-                labels.matches_object(&object)
+                manifest.matches(&labels)?
             } else {
                 labels.matches_object(&session.get(&kind.object_path(&namespace, &name)).await?)
             };
             if matches {
-                selected.push((Target { kind, namespace, name: Some(name) }, object));
+                selected.push((Target { kind, namespace, name: Some(name) }, manifest.object));
             }
         }
         Ok(selected)

@@ -10,14 +10,18 @@ use skiff_api::untyped::Place as _;
 use super::args::{DryRun, WriteArgs};
 use super::connect::Session;
 use super::discover::{Kind, encode};
-use super::errors::is_not_found;
+use super::errors::{is_conflict, is_not_found};
 use super::output::Format;
+use super::overwrite::conflict;
 use super::target::Found;
 
 /// Content types of patches.
 pub(super) const MERGE: &str = "application/merge-patch+json";
 pub(super) const STRATEGIC: &str = "application/strategic-merge-patch+json";
 pub(super) const JSON_PATCH: &str = "application/json-patch+json";
+
+/// Number of attempts after conflicts with other writers.
+pub(super) const ATTEMPTS: u32 = 5;
 
 /// Prints the results of a command that writes: a line for each object, or the
 /// objects themselves.
@@ -113,7 +117,44 @@ pub(super) async fn update(
     if write.dry_run == DryRun::Client || patch == json!({}) {
         return Ok(after.clone());
     }
-    session.patch(&(found.path() + &query(write, verb)), content_type, &patch).await
+    send(session, found, &(found.path() + &query(write, verb)), content_type, patch).await
+}
+
+/// Sends a [`difference`] from `found`. A list with a repeated key is replaced as a whole,
+/// so such a patch is sent only if it undoes no change since the read.
+pub(super) async fn send(
+    session: &Session,
+    found: &Found,
+    path: &str,
+    content_type: &str,
+    mut patch: Value,
+) -> anyhow::Result<Value> {
+    if !replaces_list(&patch) {
+        return session.patch(path, content_type, &patch).await;
+    }
+    forget_version(&mut patch);
+    for _ in 0..ATTEMPTS {
+        let live = session.get(&found.path()).await?;
+        let (of_others, _) = difference(&found.kind, &found.object, &live);
+        if let Some(field) = conflict(&patch, &of_others) {
+            bail!("somebody else changed {field} of {}; run the command again", found.shown());
+        }
+        let mut guarded = patch.clone();
+        guarded.put(&["metadata", "resourceVersion"], live["metadata"]["resourceVersion"].clone());
+        match session.patch(path, content_type, &guarded).await {
+            Err(error) if is_conflict(&error) => {}
+            patched => return patched,
+        }
+    }
+    bail!("others keep changing {}; try again", found.shown())
+}
+
+fn replaces_list(patch: &Value) -> bool {
+    match patch {
+        Value::Object(fields) => patch["$patch"] == "replace" || fields.values().any(replaces_list),
+        Value::Array(items) => items.iter().any(replaces_list),
+        _ => false,
+    }
 }
 
 /// Deletes exactly the object that was read, never a later one of its name. It may be

@@ -1,6 +1,7 @@
 //! Compares `skiffctl` with `kubectl`, command by command, on an API server without
 //! nodes.
 
+mod connections;
 mod lines;
 mod world;
 
@@ -159,4 +160,5 @@ fn edit_keeps_what_is_refused() {
     assert_eq!(edit("sed -i 's/a: b/a: c/'").ok(), "configmap/map edited");
     assert_eq!(edit("true").ok(), "Edit cancelled, no changes made.");
     assert!(edit("sed -i 's/^kind:.*/kind: [/'").refused().contains("has been stored"));
+    assert!(edit("sed -i 's/a: c/not a key: c/'").refused().contains("has been stored"));
 }

@@ -6,7 +6,6 @@
 //! others stay. With `--server-side` the server merges.
 
 mod last_applied;
-mod overwrite;
 mod prune;
 mod server_side;
 
@@ -20,18 +19,16 @@ use super::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use super::connect::{Session, warn};
 use super::discover::{Kind, encode};
 use super::errors::{During, is_conflict, is_not_found, status};
+use super::overwrite::conflict;
 use super::select::Selector;
 use super::target::{self, Found};
-use super::write::{self, Report};
+use super::write::{self, ATTEMPTS, Report};
 use super::{manifest, recreate};
-pub(super) use overwrite::conflict;
 
 /// Annotation with the last applied manifest, the same as `kubectl`'s.
 pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Field manager of client-side apply.
 const CLIENT_SIDE: &str = "skiffctl-client-side-apply";
-/// Number of attempts after conflicts with other writers.
-const ATTEMPTS: u32 = 5;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -70,7 +67,7 @@ pub(super) struct ApplyArgs {
     /// Only objects with these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
-    /// With --prune: all objects of the namespaces
+    /// With --prune: all applied objects of the namespaces, and all applied Namespaces and PersistentVolumes
     #[arg(long)]
     all: bool,
     /// Replace changes of others to fields of the files; false refuses the object
@@ -101,16 +98,13 @@ impl ApplyArgs {
         Self { write, server_side, force_conflicts, overwrite: true, ..Self::default() }
     }
 
-    /// Refuses flags that contradict each other.
+    /// Refuses flags that contradict each other, and warns of those that only `kubectl` refuses.
     fn check(&self) -> anyhow::Result<()> {
         let dry_run = self.write.dry_run;
+        let recreates = self.force && !self.server_side;
         let pairs = [
             (self.server_side && dry_run == DryRun::Client, "--server-side and --dry-run=client"),
-            (self.force && dry_run == DryRun::Server, "--force and --dry-run=server"),
-            (self.force && self.server_side, "--force and --server-side"),
-            (self.force && self.prune, "--force and --prune"),
-            (self.prune && self.server_side, "--prune and --server-side"),
-            (self.all && self.selector.is_given(), "--all and --selector"),
+            (recreates && dry_run == DryRun::Server, "--force and --dry-run=server"),
             (self.force_conflicts && !self.overwrite, "--force-conflicts and --overwrite=false"),
         ];
         if let Some((_, flags)) = pairs.iter().find(|(both, _)| *both) {
@@ -120,6 +114,18 @@ impl ApplyArgs {
             bail!(
                 "all resources selected for prune without explicitly passing --all. To prune all resources, pass the --all flag. If you did not mean to prune all resources, specify a label selector"
             );
+        }
+        let tolerated = [
+            (self.force && self.server_side, "--force with --server-side; --force has no effect"),
+            (self.force && self.prune, "--force with --prune; it needs a command for each"),
+            (
+                self.prune && self.server_side,
+                "--prune with --server-side; only objects of client-side applies are pruned",
+            ),
+            (self.all && self.selector.is_given(), "--all with --selector; --all has no effect"),
+        ];
+        for (_, flags) in tolerated.iter().filter(|(both, _)| *both) {
+            warn(&format!("Kubernetes' kubectl refuses {flags}"));
         }
         Ok(())
     }
@@ -132,11 +138,14 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     args.check()?;
     let report = Report::new(&args.write)?;
     // Load and check all objects before the first change.
-    let planned = load(session, &args).await?;
+    let Loaded { planned, unknown } = load(session, &args).await?;
     let prunable = if args.prune { prune::kinds(session, &args).await? } else { Vec::new() };
 
-    // Apply each of them.
-    let mut failed = 0;
+    // Apply each of them. One may be the operator that defines an unknown kind for the next run.
+    for error in &unknown {
+        eprintln!("{}", super::errors::explain(error));
+    }
+    let mut failed = unknown.len();
     let mut applied = Vec::new();
     for (source, Found { kind, namespace, object }) in planned {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
@@ -171,10 +180,17 @@ pub(super) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
     prune::run(session, &args, &prunable, &applied, &report).await
 }
 
-/// The selected objects of the files, each with the name of its file.
-async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<(String, Found)>> {
+/// The selected objects of the files.
+struct Loaded {
+    /// Objects in the order to apply them, each with the name of its file.
+    planned: Vec<(String, Found)>,
+    /// An error for each object whose kind neither the server nor the files define.
+    unknown: Vec<anyhow::Error>,
+}
+
+async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Loaded> {
     let files = FileArgs { strict: args.prune, ..args.files.clone() };
-    let manifests = manifest::load(&files).await.map_err(|error| {
+    let manifests = manifest::load(session, &files).await.map_err(|error| {
         if error.is::<manifest::NoObjects>() {
             error.context("no objects passed to apply")
         } else {
@@ -182,14 +198,28 @@ async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<(String
         }
     })?;
     let selector = args.selector.labels()?;
-    let mut planned = Vec::new();
+    session.kinds().await?;
+    // An object goes last if its definition may still follow.
+    let (mut first, mut last) = (Vec::new(), Vec::new());
     for manifest in manifests {
-        let object = manifest.object;
-        if !selector.matches_object(&object) {
-            continue;
+        if manifest.matches(&selector)? {
+            match session.kind_of(&manifest.object, false).await {
+                Ok(_) => first.push(manifest),
+                Err(_) => last.push(manifest),
+            }
         }
+    }
+    let (mut planned, mut unknown) = (Vec::new(), Vec::new());
+    for manifest in first.into_iter().chain(last) {
+        let object = manifest.object;
         let during = || During(format!("error when applying {:?}", manifest.source));
-        let kind = session.kind_of(&object, false).await.with_context(during)?;
+        let kind = match session.kind_of(&object, false).await {
+            Ok(kind) => kind,
+            Err(error) => {
+                unknown.push(error.context(during()));
+                continue;
+            }
+        };
         if object["metadata"]["name"].as_str().is_none_or(str::is_empty) {
             let generated = object["metadata"]["generateName"].is_string();
             let way = if generated { "; use `create` for generateName" } else { "" };
@@ -198,10 +228,10 @@ async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<(String
         let namespace = target::namespace_of(session, &kind, &object).with_context(during)?;
         planned.push((manifest.source, Found { kind, namespace, object }));
     }
-    if planned.is_empty() {
+    if planned.is_empty() && unknown.is_empty() {
         bail!("no objects passed to apply; the files have none, or none that match -l");
     }
-    Ok(planned)
+    Ok(Loaded { planned, unknown })
 }
 
 /// Applies one object. Returns the action and the resulting object.
@@ -258,7 +288,9 @@ pub(super) async fn apply(
         match session.patch(&format!("{path}{query}"), content_type, &patch).await {
             Ok(same) if same == live => return Ok(("unchanged", same)),
             Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {}
-            Err(error) if args.force && status(&error).is_some_and(|it| it.code == 422) => {
+            Err(error)
+                if args.force && status(&error).is_some_and(|it| matches!(it.code, 409 | 422)) =>
+            {
                 let old = Found { kind: kind.clone(), namespace: namespace.into(), object: live };
                 return Ok(("configured", recreate::one(session, old, wanted, &query).await?));
             }

@@ -7,7 +7,7 @@ use anyhow::bail;
 use serde_json::json;
 
 use super::super::args::DryRun;
-use super::super::connect::Session;
+use super::super::connect::{Session, warn};
 use super::super::discover::Kind;
 use super::super::select::SelectArgs;
 use super::super::target::{self, Found};
@@ -38,6 +38,11 @@ const KINDS: [&str; 16] = [
 /// Finds the types to prune.
 pub(super) async fn kinds(session: &Session, args: &ApplyArgs) -> anyhow::Result<Vec<Kind>> {
     let given: Vec<&str> = args.prune_allowlist.iter().map(String::as_str).collect();
+    if given.is_empty() && session.global.given_namespace().is_some() {
+        warn(
+            "despite -n, --prune also deletes Namespaces and PersistentVolumes; choose the types with --prune-allowlist",
+        );
+    }
     let mut kinds = Vec::new();
     for name in if given.is_empty() { KINDS.to_vec() } else { given } {
         let Some((api_version, kind)) = name.trim_start_matches("core/").rsplit_once('/') else {

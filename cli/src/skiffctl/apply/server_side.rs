@@ -2,8 +2,8 @@
 //! field.
 //!
 //! Fields from an earlier client-side apply belong to another manager, so
-//! removing them from the file would not delete them. They are transferred
-//! first.
+//! removing them from the file would not delete them. As in `kubectl`, they are
+//! transferred after the apply has succeeded, and a second apply deletes them.
 
 use serde_json::{Value, json};
 use skiff_api::managed::LAST_APPLIED;
@@ -11,9 +11,9 @@ use skiff_api::patch::apply_merge;
 use skiff_api::untyped::Place as _;
 
 use super::super::args::DryRun;
-use super::super::connect::Session;
+use super::super::connect::{Session, warn};
 use super::super::discover::Kind;
-use super::super::errors::{is_conflict, is_not_found};
+use super::super::errors::{explain, is_conflict};
 use super::{ATTEMPTS, ApplyArgs, CLIENT_SIDE, options};
 
 /// Default field manager, the same as `kubectl`'s, so that both programs can be
@@ -23,7 +23,7 @@ const MANAGER: &str = "kubectl";
 /// Manager of the annotation of the last client-side apply, as in `kubectl`.
 const ANNOTATION_MANAGER: &str = "kubectl-last-applied";
 
-/// Managers whose fields are transferred, besides the one that wrote the annotation.
+/// Default managers of client-side apply. They count as one, since the programs can be mixed.
 const CLIENT_SIDE_MANAGERS: [&str; 2] = [CLIENT_SIDE, "kubectl-client-side-apply"];
 
 /// Applies `wanted` and returns the resulting object.
@@ -37,26 +37,30 @@ pub(super) async fn apply(
     let manager = args.write.field_manager.as_deref().unwrap_or(MANAGER);
     let force = if args.force_conflicts { "&force=true" } else { "" };
     let target = format!("{path}{}{force}", options(args, manager));
-    let media = "application/apply-patch+yaml";
-    let applied = async {
-        if args.write.dry_run != DryRun::Server {
-            // Only the default manager may take these fields without a conflict.
-            if manager != MANAGER {
-                session.patch(&format!("{target}&dryRun=All"), media, wanted).await?;
-            }
-            transfer_fields(session, path, manager).await?;
-        }
-        session.patch(&target, media, wanted).await
-    };
-    applied.await.map_err(|error| match error.downcast_ref::<kube::Error>() {
+    let send = || session.patch(&target, "application/apply-patch+yaml", wanted);
+    let shown = kind.named(skiff_api::meta::name(wanted));
+    let applied = send().await.map_err(|error| match error.downcast_ref::<kube::Error>() {
         Some(kube::Error::Api(status)) if is_apply_conflict(status) => anyhow::anyhow!(
-            "{}/{}: {}; leave these fields out, or take them over with --force-conflicts",
-            kind.full_singular(),
-            wanted["metadata"]["name"].as_str().unwrap_or_default(),
+            "{shown}: {}; leave these fields out, or take them over with --force-conflicts",
             status.message.replace('\n', " "),
         ),
         _ => error,
-    })
+    })?;
+    if args.write.dry_run == DryRun::Server {
+        return Ok(applied);
+    }
+    let again = match transfer_fields(session, path, manager, applied.clone()).await {
+        Ok(false) => return Ok(applied),
+        Ok(true) => send().await,
+        Err(error) => Err(error),
+    };
+    Ok(again.unwrap_or_else(|error| {
+        let cause = explain(&error);
+        warn(&format!(
+            "{shown} is applied, but keeps the other fields of its client-side apply: {cause}"
+        ));
+        applied
+    }))
 }
 
 /// Whether the conflict is about fields of other managers, not about the
@@ -66,31 +70,42 @@ fn is_apply_conflict(status: &kube::core::Status) -> bool {
     causes.unwrap_or_default().iter().any(|cause| cause.reason == "FieldManagerConflict")
 }
 
-async fn transfer_fields(session: &Session, path: &str, manager: &str) -> anyhow::Result<()> {
+/// Returns whether there were fields to transfer.
+async fn transfer_fields(
+    session: &Session,
+    path: &str,
+    manager: &str,
+    mut live: Value,
+) -> anyhow::Result<bool> {
     for attempt in 1.. {
-        let live = match session.get(path).await {
-            Err(error) if is_not_found(&error) => return Ok(()),
-            live => live?,
-        };
-        let Some(patch) = plan_transfer(&live, manager) else { return Ok(()) };
+        let Some(patch) = plan_transfer(&live, manager) else { break };
         match session.patch(path, "application/json-patch+json", &patch).await {
-            Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {}
-            patched => return patched.map(drop),
+            Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {
+                live = session.get(path).await?
+            }
+            patched => return patched.map(|_| true),
         }
     }
-    Ok(())
+    Ok(false)
 }
 
 /// Computes the patch that transfers the fields of client-side apply to
-/// `manager`; `None` if there are none.
+/// `manager`; `None` if there are none. Only the annotation's owner marks them as such.
 fn plan_transfer(live: &Value, manager: &str) -> Option<Value> {
     let list = live["metadata"]["managedFields"].as_array()?;
     let annotation = format!("f:{LAST_APPLIED}");
+    let is_update = |entry: &Value| {
+        entry["operation"] == "Update" && entry["subresource"].as_str().is_none_or(str::is_empty)
+    };
+    let owner = list.iter().find(|entry| {
+        is_update(entry)
+            && entry["fieldsV1"]["f:metadata"]["f:annotations"][&annotation].is_object()
+    })?;
+    let is_default =
+        |entry: &Value| CLIENT_SIDE_MANAGERS.iter().any(|name| entry["manager"] == *name);
     let is_ours = |entry: &Value| {
-        entry["operation"] == "Update"
-            && entry["subresource"].as_str().is_none_or(str::is_empty)
-            && (CLIENT_SIDE_MANAGERS.iter().any(|name| entry["manager"] == *name)
-                || entry["fieldsV1"]["f:metadata"]["f:annotations"][&annotation].is_object())
+        is_update(entry)
+            && (entry["manager"] == owner["manager"] || is_default(entry) && is_default(owner))
     };
     let is_appliers = |entry: &Value| {
         entry["operation"] == "Apply"
@@ -140,8 +155,10 @@ mod tests {
 
     #[test]
     fn fields_of_client_side_apply_are_transferred() {
-        let (a, b) = (json!({"f:data": {"f:a": {}}}), json!({"f:data": {"f:b": {}}}));
-        let both = json!({"f:data": {"f:a": {}, "f:b": {}}});
+        let saved = json!({"f:annotations": {format!("f:{LAST_APPLIED}"): {}}});
+        let a = json!({"f:data": {"f:a": {}}, "f:metadata": saved});
+        let b = json!({"f:data": {"f:b": {}}});
+        let both = json!({"f:data": {"f:a": {}, "f:b": {}}, "f:metadata": saved});
         let other = entry("other", "Update", b.clone());
         let client = entry("kubectl-client-side-apply", "Update", a.clone());
         assert_eq!(
@@ -149,17 +166,17 @@ mod tests {
             Some(json!([other, entry("me", "Apply", a.clone())]))
         );
         let ours = entry(CLIENT_SIDE, "Update", b.clone());
-        assert_eq!(after(json!([client, ours])), Some(json!([entry("me", "Apply", both)])));
+        assert_eq!(after(json!([client, ours])), Some(json!([entry("me", "Apply", both.clone())])));
         assert_eq!(
             after(json!([entry("me", "Apply", b), client])),
-            Some(json!([entry("me", "Apply", json!({"f:data": {"f:a": {}, "f:b": {}}}))]))
+            Some(json!([entry("me", "Apply", both)]))
         );
-        assert_eq!(after(json!([other, entry("me", "Apply", a)])), None);
+        assert_eq!(after(json!([other, entry("me", "Apply", a.clone())])), None);
         assert_eq!(after(json!([])), None);
-        let saved = json!({"f:metadata": {"f:annotations": {format!("f:{LAST_APPLIED}"): {}}}});
+        assert_eq!(after(json!([ours])), None, "the annotation was removed");
         assert_eq!(
-            after(json!([entry("ci", "Update", saved.clone())])),
-            Some(json!([entry("me", "Apply", saved)]))
+            after(json!([ours, entry("ci", "Update", a.clone())])),
+            Some(json!([ours, entry("me", "Apply", a)]))
         );
     }
 }

@@ -162,7 +162,7 @@ async fn make<T: Args + Generator>(session: &Session, named: &Named<T>) -> anyho
 async fn from_files(session: &Session, args: &CreateArgs) -> anyhow::Result<()> {
     let report = Report::new(&args.write)?;
     let mut failures = Failures::default();
-    for manifest in manifest::load(&args.files).await? {
+    for manifest in manifest::load(session, &args.files).await? {
         let mut object = manifest.object;
         let local = args.write.dry_run == DryRun::Client;
         let kind = match Kind::built_in(&text(&object["apiVersion"]), &text(&object["kind"])) {

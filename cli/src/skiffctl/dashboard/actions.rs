@@ -110,10 +110,11 @@ fn was_applied_on_server(live: &Value) -> bool {
 }
 
 /// Finds the type and the namespace of a manifest.
-async fn locate(session: &Session, object: Value) -> anyhow::Result<Found> {
+async fn locate(session: &Session, mut object: Value) -> anyhow::Result<Found> {
+    manifest::check_identity(&mut object, &session.namespace)?;
     let kind = session.kind_of(&object, false).await?;
     let name = object["metadata"]["name"].as_str();
-    request::check_name(name.context("metadata.name is missing, or is not a string")?)?;
+    request::check_name(name.context("metadata.name is missing")?)?;
     let namespace = target::namespace_of(session, &kind, &object)?;
     Ok(Found { kind, namespace, object })
 }

@@ -10,7 +10,7 @@ use skiff_api::untyped::Place as _;
 use super::super::connect::Session;
 use super::super::errors::is_conflict;
 use super::super::target::Found;
-use super::super::{apply, manifest, write};
+use super::super::{manifest, overwrite, write};
 use super::MANAGER;
 
 /// Number of attempts while others write between the read and the patch.
@@ -81,7 +81,7 @@ fn conflict(original: &Found, patch: &Value, live: &Value) -> Option<String> {
     if live["metadata"]["uid"] != original.object["metadata"]["uid"] {
         return Some(format!("{} was deleted and created again", original.shown()));
     }
-    let field = apply::conflict(patch, &changes(original, live).0)?;
+    let field = overwrite::conflict(patch, &changes(original, live).0)?;
     Some(format!("Somebody else changed {}", field.trim_start_matches('.')))
 }
 

@@ -119,8 +119,11 @@ async fn change(
     for found in target::find(session, targets, &common.select, common.local).await? {
         let mut after = found.object.clone();
         if let Err(error) = edit(&mut after) {
+            let is_partial = error.is::<simple::MissingContainers>() && after != found.object;
             failures.add(error.context(found.shown()));
-            continue;
+            if !is_partial {
+                continue;
+            }
         }
         if after == found.object && !report.prints_objects() {
             continue;

@@ -9,6 +9,11 @@ use super::super::connect::Session;
 use super::super::create::subjects;
 use super::{Common, change, containers, pod_spec};
 
+/// Containers that a workload lacks. Its other containers still get their images.
+#[derive(Debug, thiserror::Error)]
+#[error("unable to find container named {}", .0.join(", "))]
+pub(super) struct MissingContainers(Vec<String>);
+
 /// Parses `CONTAINER=IMAGE` words.
 pub(super) fn images(words: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     if words.is_empty() {
@@ -26,6 +31,7 @@ pub(super) fn images(words: &[String]) -> anyhow::Result<Vec<(String, String)>> 
 
 pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> anyhow::Result<()> {
     let spec = pod_spec(object)?;
+    let mut missing = Vec::new();
     for (container, image) in images {
         let mut found = false;
         for existing in containers(spec, container) {
@@ -33,8 +39,11 @@ pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> any
             found = true;
         }
         if !found {
-            bail!("unable to find container named {container:?}");
+            missing.push(format!("{container:?}"));
         }
+    }
+    if !missing.is_empty() {
+        bail!(MissingContainers(missing));
     }
     Ok(())
 }

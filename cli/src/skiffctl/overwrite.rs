@@ -1,9 +1,9 @@
-//! `apply --overwrite=false`: finds changes of others that a patch would undo.
+//! Finds changes of others that a patch would undo.
 
 use serde_json::Value;
 
 /// Returns the path of a field to which two patches give different values.
-pub(in crate::skiffctl) fn conflict(ours: &Value, theirs: &Value) -> Option<String> {
+pub(super) fn conflict(ours: &Value, theirs: &Value) -> Option<String> {
     let (Some(our_fields), Some(their_fields)) = (ours.as_object(), theirs.as_object()) else {
         return (ours != theirs).then(String::new);
     };
