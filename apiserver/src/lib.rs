@@ -32,6 +32,7 @@ mod aggregation;
 mod allocate;
 pub mod backup;
 mod bootstrap;
+pub mod cluster_id;
 pub mod key_rotation;
 mod masters;
 pub mod members;

@@ -6,7 +6,8 @@
 //! No event tells of a master that hangs or has an unusable certificate. So the leader asks
 //! the others for `/readyz` on a new connection, as a pod would. That writes nothing, and
 //! a single master has nobody to ask. The answer's date reveals a clock that lags: such a
-//! master refuses the new tokens of the others.
+//! master refuses the new tokens of the others. Its stamp reveals a master that was founded
+//! anew or restored at a member's address.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -21,6 +22,7 @@ use skiff_store::{Draft, KeyRange, Leadership, Store, StoreError, Txn, Write};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster_id::{self, Stamp};
 use crate::pki::Pki;
 
 /// Prefix of the registrations on etcd: the key ends in the address, the value is the id.
@@ -45,6 +47,8 @@ pub(crate) struct Masters {
     pub(crate) store: Store,
     pub(crate) pki: Arc<Pki>,
     pub(crate) own: SocketAddr,
+    /// A master whose store has replaced that of this group.
+    pub(crate) successor_tx: watch::Sender<Option<SocketAddr>>,
 }
 
 /// Id, address and right to vote of each master.
@@ -125,9 +129,18 @@ impl Masters {
         if master == self.own {
             return Some(0);
         }
-        let request = http::Request::get("/readyz").body(Body::empty()).ok()?;
+        let request = http::Request::get("/readyz").header(cluster_id::HEADER, cluster_id::ANY);
+        let request = request.body(Body::empty()).ok()?;
         let client = self.pki.master_client(master).ok()?;
         let answer = timeout(TIMEOUT, client.send(request)).await.ok()?.ok()?;
+        if let Some((other, own)) = Stamp::read(answer.headers()).zip(Stamp::of(&self.store))
+            && !other.shares_store_with(&own)
+        {
+            if other.replaces(&own) && !self.store.is_etcd() {
+                self.successor_tx.send_replace(Some(master));
+            }
+            return None;
+        }
         let date = answer.headers().get(http::header::DATE)?;
         let date = DateTimeParser::new().parse_timestamp(date.as_bytes()).ok()?;
         answer.status().is_success().then(|| date.duration_since(skiff_clock::now()).as_secs())

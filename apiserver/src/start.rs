@@ -266,7 +266,8 @@ pub async fn serve_with(
     });
 
     let store = service.0.registry.store.clone();
-    let masters = Masters { store, pki: Arc::clone(&pki), own: advertise };
+    let successor_tx = tokio::sync::watch::Sender::default();
+    let masters = Masters { store, pki: Arc::clone(&pki), own: advertise, successor_tx };
     Ok(ApiServer { service, pki, local_addr, masters, kubeconfig, tasks, cancel })
 }
 
@@ -408,6 +409,12 @@ impl ApiServer {
     /// Waits until [`ApiServer::masters`] may have changed since this call.
     pub fn masters_changed(&self) -> impl Future<Output = ()> + Send + use<> {
         self.masters.changed()
+    }
+
+    /// Gets the address of a master whose store has replaced this one's, as by a restore. Only
+    /// the leader notices that.
+    pub fn successor(&self) -> tokio::sync::watch::Receiver<Option<SocketAddr>> {
+        self.masters.successor_tx.subscribe()
     }
 
     /// Makes this master known to the others on its etcd. The built-in store needs no call.

@@ -36,6 +36,10 @@ cp -a %{stage}/. %{buildroot}/
 /usr/share/skiff
 
 %post
+if [ -e /usr/local/lib/systemd/system/skiff.service ]; then
+    echo "skiff: the copy in /usr/local takes precedence over this package; to hand its clusters over, run:" >&2
+    echo "  /usr/bin/skiff uninstall --prefix /usr/local --keep-data" >&2
+fi
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     # An upgrade. Pods keep running.
@@ -49,8 +53,10 @@ fi
 if [ "$1" = 0 ] && ls /etc/skiff/*.env >/dev/null 2>&1; then
     /usr/bin/skiff uninstall --keep-data
 fi
-# A cluster that was started in a terminal has pods and mounts, too.
-if [ "$1" = 0 ] && [ -f /var/lib/skiff/skiff.lock ] && [ -d /proc/self ]; then
+# A cluster that was started in a terminal has pods and mounts, too. A service that is left
+# belongs to another copy of Skiff.
+if [ "$1" = 0 ] && [ -f /var/lib/skiff/skiff.lock ] && [ -d /proc/self ] &&
+    ! ls /etc/skiff/*.env >/dev/null 2>&1; then
     /usr/bin/skiff down --data-dir /var/lib/skiff || echo "skiff: pods of /var/lib/skiff may remain" >&2
 fi
 

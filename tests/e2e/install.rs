@@ -20,6 +20,7 @@ state=$(dirname "$0")/state
 verb=$1; shift
 unit=${*: -1}
 file=/usr/local/lib/systemd/system/$unit
+[ -e "$file" ] || file=/usr/lib/systemd/system/$unit
 wanted=/etc/systemd/system/multi-user.target.wants
 pid() { cat "$state/$unit.pid" 2>/dev/null; }
 lives() { [ -n "$(pid)" ] && kill -0 "$(pid)" 2>/dev/null; }
@@ -30,13 +31,14 @@ start() {
     setsid $(sed -n 's/^ExecStart=//p' "$file") >"$state/log" 2>&1 </dev/null &
     echo $! >"$state/$unit.pid"
     until grep -q '^skiff: ' "$state/log"; do sleep 0.05; done
-    lives
+    lives && ! grep -q '^skiff: error' "$state/log"
 }
 case $verb in
-enable) mkdir -p $wanted; ln -sf "$file" $wanted/ ;;
+enable | reenable) mkdir -p $wanted; ln -sf "$file" $wanted/ ;;
 disable) stop; rm -f "$wanted/$unit"; rmdir $wanted 2>/dev/null || true ;;
-start) start ;;
-restart) stop; start ;;
+stop) stop ;;
+start) start || exit ;;
+restart) stop; start || exit ;;
 show)
     case $* in
     *FragmentPath*) ls "$file" 2>/dev/null ;;
@@ -82,7 +84,7 @@ impl Machine {
             ip address add 172.30.11.1/24 dev card
             ip link set card up
             ip route add default dev card
-            for part in etc usr/local var/lib; do
+            for part in etc usr/bin usr/lib usr/share usr/local var/lib; do
                 mkdir -p {path}/$part/up {path}/$part/work
                 mount -t overlay overlay /$part \
                     -o lowerdir=/$part,upperdir={path}/$part/up,workdir={path}/$part/work
@@ -179,6 +181,35 @@ fn a_second_installation_changes_nothing() {
     let refused = machine.built("install agent --server https://192.0.2.1").refused();
     assert!(refused.contains("skiff.service is installed"), "{refused}");
     machine.read_back();
+}
+
+#[test]
+fn a_service_outlasts_a_bad_flag_and_the_removal_of_other_copies() {
+    let machine = Machine::new();
+    let dir = machine.data_dir().display().to_string();
+    let install = format!("install server --data-dir {dir}");
+    let bad = format!("{install} --audit-policy-file /none --audit-log-path -");
+    assert!(machine.built(&bad).refused().contains("is not installed"));
+    assert_eq!(machine.run("find /etc -name 'skiff*'").ok(), "");
+
+    machine.built(&install).ok();
+    machine.run(&format!("grep -r {dir}/volumes /etc/systemd/system/skiff-server.service.d")).ok();
+    assert!(machine.built(&bad).refused().contains("is as it was"));
+    assert!(machine.built("uninstall --prefix /usr/local/other").ok().contains("stays"));
+    assert_eq!(machine.built(&install).ok(), "skiff: nothing to change");
+
+    step("a package takes over");
+    machine.built("install --root /").ok();
+    let warning = machine.run("/usr/bin/skiff install server").stderr;
+    assert!(warning.contains("runs /usr/local/bin/skiff"), "{warning}");
+    assert!(machine.run("/usr/bin/skiff uninstall").ok().contains("stays"));
+    assert!(machine.built("uninstall --prefix /usr/local").ok().contains("restarted"));
+    machine.run("KUBECONFIG= /usr/bin/skiff token list").ok();
+
+    step("the keys of other clusters outlast the purge");
+    machine.run("skiffctl config set-cluster mine --server https://mine.test").ok();
+    machine.built("uninstall").ok();
+    machine.run(&format!("grep mine.test {dir}/kept-*.kubeconfig")).ok();
 }
 
 #[test]

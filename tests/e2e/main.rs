@@ -7,7 +7,9 @@
 mod address_change;
 mod apply;
 mod backup;
+mod bystanders;
 mod check;
+mod cluster_id;
 mod connectivity;
 mod csi;
 mod docker;

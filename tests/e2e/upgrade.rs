@@ -1,5 +1,6 @@
 //! Upgrades three masters and three nodes one by one, and goes back, under load on a
 //! Service, on an Ingress by its Service and by a node's port, on cluster DNS and on the API.
+//! Volumes keep their files, and nodes know their cluster, also after a restore of an old backup.
 //!
 //! `make upgrade` sets `TEST_OLD_PROGRAM` to the `skiff` of the released commit. Without it
 //! both versions are the same program, and the test shows that the restarts fail no request.
@@ -10,6 +11,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use skiff_tests::{Lab, Load, Namespace, eventually, fetch, run, skiff, step};
+
+use crate::cluster_id::{KEEPER, found_anew, logged};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MACHINES: [&str; 6] = ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"];
@@ -71,6 +74,10 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     shop.kubectl("rollout status daemonset/web --timeout=60s").ok();
     let (logs, quiet) = ("logs -l app=web -c lookups", ["resolved"; 3].join("\n"));
     shop.wait("names on all nodes", logs, |said| said == quiet);
+    use_volume(&lab, "old", "first");
+    let backup = lab.path().with_file_name("backup").to_str().unwrap().to_owned();
+    let master = lab.path().join("master-1").to_str().unwrap().to_owned();
+    lab.exec("master-1", &[old.to_str().unwrap(), "backup", &backup, "--data-dir", &master]).ok();
     let containers = || shop.kubectl("get pods -o jsonpath={..containerID}").ok();
     let before = containers();
     let mut targets = vec![(service_address(&lab, "shop", "web"), SERVICE_RATE)];
@@ -91,6 +98,8 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     std::thread::scope(|scope| {
         let restarts = scope.spawn(|| {
             MACHINES.iter().for_each(|machine| restart(&new, &lab, machine));
+            assert_eq!(use_volume(&lab, "old", "upgraded"), "first\nupgraded");
+            use_volume(&lab, "new", "first");
             if has_gateway {
                 // As after a change of the nodes' version number.
                 gateway_rollout(&lab, "restart");
@@ -111,6 +120,35 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     assert_eq!(shop.kubectl("get serviceaccounts").ok().matches("write-").count(), writes);
     assert_eq!(containers(), before, "no container was restarted");
     assert_eq!(shop.kubectl(logs).ok(), quiet, "no lookup failed");
+    assert_eq!(use_volume(&lab, "old", "back"), "first\nupgraded\nback");
+    assert_eq!(use_volume(&lab, "new", "back"), "first\nback");
+
+    step("the nodes have learnt their cluster in the upgrade, and follow no new one");
+    let nodes = &MACHINES[3..];
+    lab.lab(&[&["stop"], &MACHINES[..]].concat()).ok();
+    found_anew(&lab);
+    lab.lab(&[&["start"], nodes].concat()).ok();
+    for node in nodes {
+        logged(&lab, node, "`skiff move-node ");
+    }
+
+    step("they follow a restore of the old version's backup");
+    lab.lab(&["stop", "master-1"]).ok();
+    std::fs::rename(format!("{master}/store"), lab.path().with_file_name("founded")).unwrap();
+    run(skiff(&["restore", &backup, "--data-dir", &master]), None).ok();
+    lab.lab(&["start", "master-1"]).ok();
+    lab.wait("the restored master", LIMIT, &["get", "--raw", "/readyz"], |_| true);
+    assert_eq!(use_volume(&lab, "old", "restored"), "first\nupgraded\nback\nrestored");
+    assert_eq!(containers(), before, "no container was restarted");
+}
+
+/// Lets a new pod add a line to a file on the volume of the claim `name`, and returns the file.
+fn use_volume(lab: &Lab, name: &str, line: &str) -> String {
+    lab.kubectl(&["delete", "pod", name, "--ignore-not-found", "--timeout=60s"]).ok();
+    lab.kubectl_with(&["apply", "-f", "-"], &KEEPER.replace("keeper", name)).ok();
+    lab.wait("the volume's pod", LIMIT, &["exec", name, "--", "true"], |_| true);
+    let script = format!("echo {line} >> /data/file; cat /data/file");
+    lab.kubectl(&["exec", name, "--", "sh", "-c", &script]).ok()
 }
 
 /// Runs `skiff lab up` of one version, which starts machines with the same version.

@@ -41,6 +41,8 @@ fn a_user_has_one_namespace_until_removed() {
     assert_eq!(user("list").ok().lines().count(), 1);
 
     step("rights and limits");
+    // kubectl sorts this user before the administrator.
+    master.kubectl("config set-credentials alice --token=none").ok();
     user("add one two --pods 1").ok();
     user("add one --cpu 1").ok();
     eventually("the first pod", SOON, || one("run a --image=any").result());
@@ -48,6 +50,9 @@ fn a_user_has_one_namespace_until_removed() {
     // A try before the quota's status has the new amount must leave no pod.
     is_refused("run b --image=any --dry-run=server", "exceeded quota");
     is_refused("run b --image=any --privileged", "PodSecurity");
+    let critical =
+        r#"run b --image=any --overrides={"spec":{"priorityClassName":"system-node-critical"}}"#;
+    is_refused(critical, "preempts the pods of others");
     for line in [
         "get pods -n two",
         "create token two -n skiff-users",
@@ -74,6 +79,8 @@ fn a_user_has_one_namespace_until_removed() {
     user("add one").ok();
     eventually("the old pod", SOON, || one("get pod a").result());
     assert!(with("old", "get pods").refused().contains("logged in"));
-    user("remove two --purge").ok();
+    let purged = user("remove two --purge");
+    assert!(purged.stderr.contains("from the cluster in data"), "{}", purged.stderr);
+    purged.ok();
     master.kubectl("wait --for=delete namespace/two --timeout=60s").ok();
 }

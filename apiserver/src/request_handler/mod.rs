@@ -29,6 +29,7 @@ use crate::authn::impersonation::impersonate;
 use crate::authn::{Authenticator, Peer};
 use crate::authz::{Attributes, Authorizer, gateway};
 use crate::client::{self, Reviewed};
+use crate::cluster_id::{self, Stamp};
 use crate::config::Config;
 use crate::discovery::Discovery;
 use crate::error::ApiError;
@@ -120,11 +121,18 @@ impl State {
         );
         let running = self.metrics.begin(&info);
         let delivery = Delivery::of(&request);
+        let wants_stamp = request.headers().contains_key(cluster_id::HEADER);
         let response = self.answer(info, request).instrument(span.clone()).await;
         let mut response = delivery.apply(response);
         let code = response.status();
         span.in_scope(|| tracing::debug!(code = code.as_u16(), "request answered"));
         response.headers_mut().insert(request_id::HEADER, id);
+        if wants_stamp
+            && code != StatusCode::UNAUTHORIZED
+            && let Some(stamp) = Stamp::of(&self.registry.store)
+        {
+            stamp.write(response.headers_mut());
+        }
         self.metrics.end(running, code, begun.elapsed());
         response
     }
@@ -142,6 +150,9 @@ impl State {
 
             // Authenticate: find the user, or answer 401.
             let user = self.authenticate(&mut parts, &info, audit.as_mut()).await?;
+
+            // A node names its cluster. Another one with the same keys answers 503.
+            cluster_id::check(&parts.headers, &self.registry.store)?;
 
             // Authorize: check the user's right to this verb and resource, or answer 403.
             // The gateway asks for all Secrets, and is judged on those that routes name.

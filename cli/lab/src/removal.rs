@@ -11,8 +11,15 @@ use crate::plan::{Machine, Role};
 use crate::{netns, switch};
 
 /// Files of the lab as a whole.
-const FILES: [&str; 6] =
-    ["admin.kubeconfig", "front.log", "dashboard.log", "ports.json", "frozen", RESETTING];
+const FILES: [&str; 7] = [
+    "admin.kubeconfig",
+    "internal.kubeconfig",
+    "front.log",
+    "dashboard.log",
+    "ports.json",
+    "frozen",
+    RESETTING,
+];
 /// Number of machines that are cleaned at a time.
 const AT_ONCE: usize = 8;
 

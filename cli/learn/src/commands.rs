@@ -91,7 +91,9 @@ impl<I: Images> Session<I> {
         };
         self.claim()?;
         if self.need_lab().is_ok() && self.progress.attempt()?.id == lesson.id {
-            say!("The lesson is running already. `skiff learn reset` begins it again.\n");
+            say!(
+                "The lesson is running already. `skiff learn reset` begins it again, and erases its volumes.\n"
+            );
         } else {
             self.begin(&lesson).await?;
         }
@@ -137,7 +139,9 @@ impl<I: Images> Session<I> {
             say!("{}\n", report.text);
         }
         if !report.status.success() {
-            say!("Not solved yet. `skiff learn hint` helps, and `skiff learn reset` begins again.");
+            say!(
+                "Not solved yet. `skiff learn hint` helps, and `skiff learn reset` begins again, with empty volumes."
+            );
             return Ok(ExitCode::FAILURE);
         }
         self.progress.pass();
@@ -159,7 +163,7 @@ impl<I: Images> Session<I> {
             let said = self.runner.script(&lesson, SOLUTION).await?.ok(SOLUTION);
             say!(
                 "\n{}\n",
-                said.context("if your changes are in the way, run `skiff learn reset`")?
+                said.context("if your changes are in the way, run `skiff learn reset`, which erases the lab's volumes")?
             );
         }
         self.check(SETTLE).await
@@ -194,7 +198,7 @@ impl<I: Images> Session<I> {
         self.claim()?;
         ensure!(
             self.need_lab().is_err(),
-            "a lesson is running; end it with `skiff learn stop`, or use another --dir"
+            "a lesson is running; end it with `skiff learn stop`, which erases its volumes, or use another --dir"
         );
         let mut failed = Vec::new();
         for lesson in &lessons {
@@ -267,7 +271,7 @@ impl<I: Images> Session<I> {
         let boot = self.progress.attempt()?.boot.as_ref();
         let boot =
             boot.context("the lesson's set-up did not finish; `skiff learn reset` repeats it")?;
-        let is_up = *boot == progress::boot() && self.runner.kubeconfig().exists();
+        let is_up = *boot == progress::boot() && self.runner.lab().join("lab.json").exists();
         ensure!(is_up, "the lesson's lab is gone; `skiff learn reset` makes a new one");
         Ok(())
     }

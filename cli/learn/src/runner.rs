@@ -80,6 +80,14 @@ impl Runner {
         let mut down = self.command(&self.program)?;
         down.args(["lab", "down"]);
         finish(down).await?.ok("`skiff lab down`")?;
+        // That command keeps a kubeconfig to which the learner has added other clusters.
+        for entry in fs::read_dir(self.lab()).into_iter().flatten().flatten() {
+            if entry.file_name().as_encoded_bytes().starts_with(b"kept-") {
+                let kept = self.dir.join(entry.file_name());
+                skiff_files::rename(&entry.path(), &kept)?;
+                eprintln!("skiff: your entries in admin.kubeconfig are now in {}", kept.display());
+            }
+        }
         // No setting or saved state may reach the next lesson.
         remove_tree(&self.lab())?;
         Ok(remove_tree(&self.dir.join("run"))?)

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::api_failover::LoadBalancer;
 use super::args::AgentArgs;
 use super::cluster_info::ClusterInfo;
+use super::node_cluster::NodeCluster;
 use super::supervise::{Next, Supervisor};
 use super::{advertised, cluster_info, node, node_name, overlaps, preflight, reach, ready};
 
@@ -43,16 +44,17 @@ pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::R
     if args.common.node_ip.is_none() {
         supervisor.watch_address(known.primary(), rerouted);
     }
+    let (own_cluster, token) = (NodeCluster::load(&data_dir.path)?, args.token.as_deref());
     let balancer =
-        LoadBalancer::for_node(servers.clone(), args.token.as_deref(), &data_dir.path, &name);
+        LoadBalancer::for_node(servers.clone(), token, &data_dir.path, &name, own_cluster.clone());
     balancer.follow(&cluster_info::remembered_masters(&data_dir.path));
     let frontend = balancer.listen().await?;
     let url = format!("https://{}", frontend.address);
     supervisor.spawn("load balancer", frontend.serve(supervisor.cancel.clone()));
     let failing = balancer.clone();
     let lost_quorum = move |own| failing.lost_quorum(own);
-    let token = args.token.as_deref();
-    let joined = match skiff_agent::join(&url, token, &data_dir.path, &name, lost_quorum).await {
+    let joining = skiff_agent::join(&url, token, &data_dir.path, &name, lost_quorum.clone());
+    let joined = match joining.await {
         Ok(joined) => joined,
         Err(error @ skiff_agent::JoinError::Server { .. }) => {
             // The connection leads through the load balancer, which hides its end.
@@ -65,7 +67,14 @@ pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::R
         Err(error) => bail!("cannot join {}: {error}", args.server),
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
-    let client = joined.client.clone();
+    let client = own_cluster.guard(joined.client.clone(), &joined.server_ca_pem);
+    // The guard's own refusals lead to another master, too.
+    let client = skiff_client::on_lost_quorum(client, lost_quorum);
+    let cancel = supervisor.cancel.clone();
+    supervisor.spawn("node", async move {
+        let moved = cancel.run_until_cancelled(own_cluster.moved()).await;
+        moved.map_or(Ok(()), |moved| Err(moved.into()))
+    });
     let info = cluster_info::fetch(&client, &data_dir.path).await?;
     overlaps::check_node(&data_dir.path, info.ranges(), &overlaps::used().await?)?;
     balancer.follow(&info.masters);

@@ -31,6 +31,7 @@ use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
+use super::node_cluster::NodeCluster;
 use super::servers::ServerList;
 
 /// Buffer for each direction of a connection. A node has one connection for
@@ -126,12 +127,14 @@ impl LoadBalancer {
         token: Option<&str>,
         data_dir: &Path,
         name: &str,
+        cluster: Arc<NodeCluster>,
     ) -> Self {
-        let node = (token.map(str::to_owned), data_dir.to_owned(), name.to_owned());
+        let node = (token.map(str::to_owned), data_dir.to_owned(), name.to_owned(), cluster);
         let ready = move |master| {
-            let (token, data_dir, name) = node.clone();
+            let (token, data_dir, name, cluster) = node.clone();
             let check = async move {
-                let asked = timeout(CHECK_TIMEOUT, ask_as_node(master, token, &data_dir, &name));
+                let asked =
+                    timeout(CHECK_TIMEOUT, ask_as_node(master, token, &data_dir, &name, cluster));
                 let Err(error) = asked.await.unwrap_or_else(|late| Err(late.into())) else {
                     return true;
                 };
@@ -287,6 +290,7 @@ async fn ask_as_node(
     token: Option<String>,
     data_dir: &Path,
     name: &str,
+    cluster: Arc<NodeCluster>,
 ) -> anyhow::Result<()> {
     // Behind NAT the certificate lacks the master's address, so this too uses the loopback.
     let frontend = LoadBalancer::new(vec![master]).listen().await?;
@@ -294,7 +298,10 @@ async fn ask_as_node(
     let ask = async {
         let client = match token.filter(|token| !skiff_agent::has_joined(data_dir, token)) {
             Some(token) => skiff_agent::token_client(&url, &token).await?,
-            None => skiff_agent::join(&url, None, data_dir, name, |_| {}).await?.client,
+            None => {
+                let joined = skiff_agent::join(&url, None, data_dir, name, |_| {}).await?;
+                cluster.guard(joined.client, &joined.server_ca_pem)
+            }
         };
         let request = http::Request::get("/readyz").body(Vec::new())?;
         client.request_text(request).await?;

@@ -23,7 +23,7 @@ pub(super) const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 #[command(name = "skiff", version, disable_help_subcommand = true, args_override_self = true)]
 #[command(subcommands = [super::key::KeyArgs::command(), super::kubeconfig::KubeconfigArgs::command()])]
 #[command(subcommands = [super::mesh::MeshArgs::command(), super::user::UserArgs::command()])]
-#[command(subcommands = [skiff_learn::LearnArgs::command()])]
+#[command(subcommands = [skiff_learn::LearnArgs::command(), super::node_cluster::MoveArgs::command()])]
 pub struct Cli {
     /// The command.
     #[command(subcommand)]
@@ -73,7 +73,7 @@ pub enum Command {
     Check(CheckArgs),
     /// Install the program, and start a cluster or node at every boot
     Install(InstallArgs),
-    /// Remove installed services with everything they made, and the program
+    /// Remove the program and its services, and erase their clusters and volumes
     Uninstall(UninstallArgs),
     /// Serve Ingresses and Gateways; the cluster runs this in pods by itself
     Gateway(super::gateway::GatewayArgs),
@@ -255,8 +255,10 @@ pub struct ServerArgs {
 /// The master of this machine that a command uses.
 #[derive(Debug, Args)]
 pub struct MasterArgs {
-    /// Data directory of a master that runs
+    /// Directory of the master or the lab [default: this machine's master, else that of the
+    /// admin.kubeconfig in KUBECONFIG, else the lab]
     #[arg(
+        hide_default_value = true,
         long,
         global = true,
         value_name = "DIR",
@@ -366,7 +368,7 @@ pub struct DownArgs {
     /// Docker's socket
     #[arg(long, value_name = "PATH", env = "SKIFF_DOCKER_SOCKET", default_value = DOCKER_SOCKET)]
     pub docker_socket: PathBuf,
-    /// Remove Skiff's files in the data directory too
+    /// Also erase the cluster's objects and volumes in the data directory
     #[arg(long)]
     pub purge: bool,
 }
@@ -404,7 +406,7 @@ pub struct UninstallArgs {
     /// Keep the data directories of the services
     #[arg(long)]
     pub keep_data: bool,
-    /// Directory that was given to `skiff install`
+    /// Remove only the copy that `skiff install` put there, with the services that need it
     #[arg(long, value_name = "DIR")]
     pub prefix: Option<PathBuf>,
 }
@@ -446,7 +448,7 @@ pub enum TokenCommand {
 
 /// `skiff backup`.
 #[derive(Debug, Args)]
-#[command(arg = super::backup::volumes_flag())]
+#[command(arg = super::backup::volumes_flag(), arg = super::backup::skip_flag())]
 pub struct BackupArgs {
     /// The file to write; an existing one is replaced only by a complete backup
     pub file: PathBuf,
@@ -542,7 +544,7 @@ pub enum LabCommand {
         #[arg(default_value = "skiff-vagrant")]
         folder: PathBuf,
     },
-    /// Remove the lab and everything that it created
+    /// Remove the lab, and erase its volumes and saved states
     Down,
     /// Forward the lab's loopback port to the masters (started by `up`)
     #[command(hide = true)]

@@ -10,8 +10,8 @@ use kube::Client;
 use skiff_store::Contents;
 use tempfile::NamedTempFile;
 
+use super::access;
 use super::args::BackupArgs;
-use super::token;
 use super::volume_backup::Writer;
 use crate::volumes::output::{Output, is_stdout, readable};
 
@@ -32,7 +32,7 @@ pub(super) fn skip_flag() -> Arg {
 
 /// Writes and verifies a backup, and gives it its name only if it lacks nothing.
 pub(super) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
-    let client = token::client(&args.master.kubeconfig())?;
+    let client = access::client(&args.master.data_dir)?;
     let say: fn(&str) = match is_stdout(&args.file) {
         true => |line| eprintln!("skiff: {line}"),
         false => |line| println!("skiff: {line}"),

@@ -23,6 +23,7 @@ use super::leader::Leader;
 use super::overlaps;
 use super::ranges::Ranges;
 use super::recovery_hint::RecoveryHint;
+use super::stale_store::{self, JoinFlags};
 use super::store_marker::{self, Backend, store_dir};
 use super::supervise::Supervisor;
 use super::volume_restore;
@@ -54,10 +55,12 @@ pub(super) struct ControlPlane {
 }
 
 /// Identity of this master among the others.
+#[derive(Default)]
 pub(super) struct Identity {
     pub(super) name: String,
     /// Id that it was assigned when it joined.
     pub(super) joined_as: Option<u64>,
+    pub(super) join: Option<JoinFlags>,
     /// See [`StoreConfig::force_new_group`].
     pub(super) force_new_group: bool,
     /// New addresses of other masters, by id.
@@ -120,7 +123,11 @@ impl ControlPlane {
         };
         let opened = open_store(store, &other_keys, &cluster.store, marker.is_some()).await;
         let store = opened.map_err(|error| hint.add_to(error))?;
-        if let Some(Err(error)) = marker.map(|own| own.check_cluster(data_dir, backend, &store)) {
+        let checked = async {
+            marker.map_or(Ok(()), |own| own.check_cluster(data_dir, backend, &store))?;
+            stale_store::check(&store, &pki, identity.join.as_ref(), &hint).await
+        };
+        if let Err(error) = checked.await {
             // The refusal is the useful error.
             let _ = store.close().await;
             return Err(error);
@@ -129,10 +136,10 @@ impl ControlPlane {
         if backend == Backend::BuiltIn {
             store_marker::write(data_dir, backend, &store)?;
         }
-        let (failing, cancel) = (store.clone(), supervisor.cancel.clone());
+        let (failing, advice, cancel) = (store.clone(), hint.clone(), supervisor.cancel.clone());
         supervisor.spawn("store", async move {
             tokio::select! {
-                error = failing.failed() => Err(hint.add_to(error.into())),
+                error = failing.failed() => Err(advice.add_to(error.into())),
                 () = cancel.cancelled() => Ok(()),
             }
         });
@@ -168,6 +175,8 @@ impl ControlPlane {
         volume_restore::hold(data_dir, &store).await?;
         config.bundled = skiff_gateway_control::bundled;
         let api = skiff_apiserver::serve_with(config, limits, pki, store.clone()).await?;
+        let watch = stale_store::watch_successor(api.successor(), hint, supervisor.cancel.clone());
+        supervisor.spawn("master", watch);
         if skiff_lab::is_machine() {
             api.allow_slow_motion(skiff_controllers::current_pass);
         }

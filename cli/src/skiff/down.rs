@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
 use skiff_agent::NetworkUser;
+use skiff_api::untyped::items;
+use skiff_apiserver::pki::kubeconfig;
 use skiff_files::data_dir::{self, LOCK_FILE};
 
 use super::args::DownArgs;
@@ -85,6 +87,8 @@ fn purge(dir: &Path) -> anyhow::Result<()> {
     let cannot = || format!("cannot purge {}", dir.display());
     if preflight::is_data_dir(dir) {
         let _locked = preflight::DataDir::take(dir)?;
+        eprintln!("skiff: erasing the cluster's data and volumes in {}", dir.display());
+        keep_other_clusters(dir)?;
         data_dir::purge(dir).with_context(cannot)?;
         if tell_kept_store(dir) {
             return Ok(());
@@ -105,13 +109,28 @@ fn purge(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Renames `admin.kubeconfig` before a purge if it may hold the only keys of other clusters.
+pub(super) fn keep_other_clusters(dir: &Path) -> anyhow::Result<()> {
+    let path = dir.join(kubeconfig::FILE);
+    let has_only_ours = kubeconfig::read(&path).is_ok_and(|file| {
+        items(&file["clusters"]).iter().all(|cluster| cluster["name"] == kubeconfig::CLUSTER)
+    });
+    if has_only_ours || path.is_symlink() {
+        return Ok(());
+    }
+    let kept = dir.join(format!("kept-{}.kubeconfig", skiff_clock::now().as_millisecond()));
+    skiff_files::rename(&path, &kept).with_context(|| format!("cannot keep {}", path.display()))?;
+    eprintln!("skiff: your entries in {} are now in {}", kubeconfig::FILE, kept.display());
+    Ok(())
+}
+
 /// Tells the user if a purge has kept the store of `dir`, and returns whether it has.
 pub(super) fn tell_kept_store(dir: &Path) -> bool {
     let is_kept = data_dir::holds_store(dir);
     if is_kept {
         eprintln!(
             "skiff: {dir}/store is a link or a mount, so the store and its keys stay; to give the \
-             cluster up, delete the store's content and run `skiff down --purge --data-dir {dir}`",
+             cluster up and erase its volumes, delete the store's content and run `skiff down --purge --data-dir {dir}`",
             dir = dir.display()
         );
     }

@@ -40,7 +40,10 @@ pub struct GatewayArgs {
 /// Serves until SIGTERM or Ctrl-C.
 pub(super) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
     let client = match &args.kubeconfig {
-        Some(file) => super::token::client(file)?,
+        Some(file) => {
+            let user = super::access::read_file(file)?;
+            super::access::client_of(&user, &user.server, "skiff")?
+        }
         None => skiff_client::connect_in_pod(
             kube::Config::incluster().context("not in a pod; pass --kubeconfig")?,
         )?,

@@ -4,7 +4,8 @@
 //! and the address ranges. The keys are saved in their usual files, the rest in
 //! `DATA/master.json`, which is written last. A start with this file needs
 //! neither URL nor token. If it has both, and the leader has not reached this master
-//! yet, it joins again: its address may have been wrong.
+//! yet, it joins again: its address may have been wrong. Otherwise `stale_store` compares
+//! the named master's store with this one.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,6 +17,8 @@ use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, 
 use skiff_ip::Cidrs;
 
 use super::args::{ClusterArgs, ServerArgs};
+use super::recovery_hint::FIRST;
+use super::stale_store::JoinFlags;
 use super::{agent, reach, store_marker};
 
 /// The file in the data directory.
@@ -37,6 +40,8 @@ pub(super) struct Membership {
     pub(super) id: u64,
     cluster_cidr: Cidrs,
     service_cidr: Cidrs,
+    /// Hash of the token with which it joined. Earlier releases kept none.
+    token_hash: Option<String>,
 }
 
 impl Membership {
@@ -48,24 +53,21 @@ impl Membership {
         name: &str,
         address: SocketAddr,
     ) -> anyhow::Result<Option<Self>> {
-        let file = data_dir.join(FILE);
         let request = JoinRequest { name: name.to_owned(), address: address.to_string() };
-        match std::fs::read(&file) {
-            Ok(text) => {
-                let saved: Self = serde_json::from_slice(&text)
-                    .with_context(|| format!("cannot read {}", file.display()))?;
-                return saved.resume(args, data_dir, request).await.map(Some);
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", file.display()));
-            }
+        if let Some(saved) = Self::read(data_dir)? {
+            return saved.resume(args, data_dir, request).await.map(Some);
         }
         let Some(url) = &args.join else { return Ok(None) };
         if args.cluster.store.store.is_some() {
             bail!("--join is for the built-in store; a master on etcd needs only the same `pki`");
         }
-        if store_marker::has_store(data_dir) || store_marker::uses_etcd(data_dir) {
+        if store_marker::has_store(data_dir) {
+            bail!(
+                "{} holds a cluster of its own; to join, move it away, or else leave --join out",
+                store_marker::store_dir(data_dir).display()
+            );
+        }
+        if store_marker::uses_etcd(data_dir) {
             bail!(
                 "{} holds a cluster of its own; join with an empty --data-dir",
                 data_dir.display()
@@ -75,7 +77,7 @@ impl Membership {
             bail!("--join needs a token; make one with `skiff token create --master`");
         };
         let answer = ask_any(url, token, &JoinAttempt { request, replaces: None }).await?;
-        Self::save(data_dir, &answer).map(Some)
+        Self::save(data_dir, &answer, token).map(Some)
     }
 
     /// Joins again if the leader has never reached this master.
@@ -93,7 +95,7 @@ impl Membership {
         match ask_any(urls, token, &JoinAttempt { request, replaces: Some(self.id) }).await {
             Ok(answer) => {
                 skiff_store::renumber(&store, answer.id)?;
-                Self::save(data_dir, &answer)
+                Self::save(data_dir, &answer, token)
             }
             Err(error) => {
                 tracing::warn!(error = format!("{error:#}"), "going on as member {}", self.id);
@@ -102,19 +104,48 @@ impl Membership {
         }
     }
 
-    fn save(data_dir: &Path, answer: &JoinAnswer) -> anyhow::Result<Self> {
-        let file = data_dir.join(FILE);
+    fn save(data_dir: &Path, answer: &JoinAnswer, token: &str) -> anyhow::Result<Self> {
         save_keys(data_dir, &answer.keys)?;
         let membership = Self {
             id: answer.id,
             cluster_cidr: answer.cluster_cidr,
             service_cidr: answer.service_cidr,
+            token_hash: Some(hash(token)),
         };
         // An earlier store of this master is abandoned.
         store_marker::remove(data_dir).context("cannot forget the former store")?;
-        store_marker::write_durably(&file, &serde_json::to_vec_pretty(&membership)?)
-            .with_context(|| format!("cannot write {}", file.display()))?;
+        membership.write(data_dir)?;
         Ok(membership)
+    }
+
+    fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
+        let file = data_dir.join(FILE);
+        let failed = || format!("cannot read {}", file.display());
+        match std::fs::read(&file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            text => {
+                serde_json::from_slice(&text.with_context(failed)?).map(Some).with_context(failed)
+            }
+        }
+    }
+
+    fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
+        let file = data_dir.join(FILE);
+        store_marker::write_durably(&file, &serde_json::to_vec_pretty(self)?)
+            .with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    /// Gives a master that once joined the id of a restored store. The file stays, because the
+    /// master's settings may still have `--join`.
+    pub(super) fn note_restore(data_dir: &Path) -> anyhow::Result<()> {
+        Self::read(data_dir)?.map_or(Ok(()), |saved| Self { id: FIRST, ..saved }.write(data_dir))
+    }
+
+    /// The flags for a join, if the command line has both.
+    pub(super) fn flags(&self, args: &ServerArgs) -> Option<JoinFlags> {
+        let (urls, token) = args.join.clone().zip(args.token.clone())?;
+        let is_new = self.token_hash.as_ref().is_some_and(|used| *used != hash(&token));
+        Some(JoinFlags { urls, token, is_new })
     }
 
     /// Replaces this master's flags by the cluster's settings, which must be
@@ -125,6 +156,10 @@ impl Membership {
         flags.cluster_cidr = Some(extend(self.cluster_cidr, flags.cluster_cidr));
         flags.service_cidr = Some(extend(self.service_cidr, flags.service_cidr));
     }
+}
+
+fn hash(token: &str) -> String {
+    skiff_apiserver::pki::pin(token.trim().as_bytes())
 }
 
 /// Asks the masters in `urls` in turn, until one agrees.
@@ -201,5 +236,13 @@ mod tests {
         let mut cluster = join.cluster.clone();
         membership.adjust(&mut cluster);
         assert_eq!((membership.id, cluster.ranges.cluster_cidr), (3, "10.1.0.0/16".parse().ok()));
+
+        let again = args(&["--join", "https://10.0.0.1:6443", "--token", "b"]);
+        for (used, is_new) in [(None, false), (Some("b"), false), (Some("a"), true)] {
+            let joined = Membership { token_hash: used.map(hash), ..membership.clone() };
+            assert_eq!(joined.flags(&again).unwrap().is_new, is_new, "{used:?}");
+        }
+        Membership::note_restore(dir.path()).unwrap();
+        assert_eq!(ensure(&join).await.unwrap().unwrap().id, FIRST);
     }
 }

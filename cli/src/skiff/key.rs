@@ -8,8 +8,8 @@ use http::Method;
 use kube::Client;
 use skiff_apiserver::key_rotation::{KeyStatus, PATH};
 
+use super::access;
 use super::args::MasterArgs;
-use super::token;
 
 /// Time-out for the master's response: more than its own for a request.
 const PATIENCE: Duration = Duration::from_secs(70);
@@ -21,7 +21,7 @@ pub(super) struct KeyArgs {
     #[command(subcommand)]
     command: KeyCommand,
     #[command(flatten)]
-    master: MasterArgs,
+    pub(super) master: MasterArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -37,7 +37,7 @@ enum KeyCommand {
 }
 
 pub(super) async fn run(args: KeyArgs) -> anyhow::Result<()> {
-    let client = token::client(&args.master.kubeconfig())?;
+    let client = access::client(&args.master.data_dir)?;
     let status = match args.command {
         KeyCommand::Status => ask(&client, Method::GET, "").await?,
         KeyCommand::Rotate { masters } => {

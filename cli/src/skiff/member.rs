@@ -15,7 +15,7 @@ use skiff_client::Api;
 use super::advertised::join_command;
 use super::args::{MemberArgs, MemberCommand, StatusArgs};
 use super::certificates::{self, Certificate, span};
-use super::token;
+use super::{access, token};
 
 /// Time-out for a master's response. A group without a leader responds too.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -26,21 +26,22 @@ const IN_ETCD: &str = "the cluster's state is in etcd, whose members `etcdctl me
 
 /// Lists and changes the masters through the API of the one on this machine.
 pub(super) async fn run(args: MemberArgs) -> anyhow::Result<()> {
-    let kubeconfig = args.master.kubeconfig();
-    let client = token::client(&kubeconfig)?;
+    let dir = &args.master.data_dir;
+    let client = access::client(dir)?;
     match args.command {
         MemberCommand::List => print!("{}", table(&of_members(ask(&client, "GET", "").await?)?)),
         MemberCommand::Add => {
             of_members(ask(&client, "GET", "").await?)?;
-            let pin = token::ca_pin(&kubeconfig)?;
+            let pin = access::ca_pin(dir)?;
             let ttl = join::DEFAULT_TTL;
             let made = join::create_token_for(&client, &pin, Purpose::Master, ttl).await?;
             println!("On the new machine run, within a day:\n");
             println!("  {}", join_command(&client, Purpose::Master, &made.to_string()).await);
         }
         MemberCommand::Remove { id } => {
+            eprintln!("skiff: removing master {id} from the cluster in {}", dir.display());
             ask(&client, "DELETE", &format!("/{id}")).await?;
-            println!("skiff: master {id} is removed; its data can be deleted");
+            println!("skiff: master {id} is removed; its store can be deleted");
         }
         MemberCommand::Promote { id } => {
             ask(&client, "POST", &format!("/{id}/promote")).await?;
@@ -63,7 +64,7 @@ fn is_in_etcd(group: &Group) -> bool {
 
 /// Prints the status of the masters.
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
-    let client = token::client(&args.master.kubeconfig())?;
+    let client = access::client(&args.master.data_dir)?;
     let group = ask(&client, "GET", "").await?;
     let created = created(&client).await;
     let certificates = certificates::of(&args.master.data_dir);
@@ -130,14 +131,14 @@ fn certificate_table(certificates: &[Certificate], now: Timestamp) -> String {
     text
 }
 
-/// Requests the status of the group from the master of this kubeconfig.
-pub(super) async fn group(kubeconfig: &Path) -> anyhow::Result<Group> {
-    ask(&token::client(kubeconfig)?, "GET", "").await
+/// Requests the status of the group from the master or lab in `dir`.
+pub(super) async fn group(dir: &Path) -> anyhow::Result<Group> {
+    ask(&access::client(dir)?, "GET", "").await
 }
 
-/// Removes a master from the group, through the master of this kubeconfig.
-pub(super) async fn remove(kubeconfig: &Path, id: u64) -> anyhow::Result<()> {
-    ask(&token::client(kubeconfig)?, "DELETE", &format!("/{id}")).await.map(drop)
+/// Removes a master from the group, through the master or lab in `dir`.
+pub(super) async fn remove(dir: &Path, id: u64) -> anyhow::Result<()> {
+    ask(&access::client(dir)?, "DELETE", &format!("/{id}")).await.map(drop)
 }
 
 async fn ask(client: &Client, method: &str, rest: &str) -> anyhow::Result<Group> {

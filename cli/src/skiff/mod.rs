@@ -21,18 +21,22 @@ mod up;
 mod agent;
 mod server;
 
+mod access;
 mod advertised;
 mod api_failover;
+mod cluster_dir;
 mod cluster_info;
 mod control_plane;
 pub mod etcd_url;
 mod join;
 mod leader;
 mod node;
+mod node_cluster;
 mod node_name;
 mod ranges;
 mod recovery_hint;
 mod servers;
+mod stale_store;
 mod store_marker;
 
 mod json_log;
@@ -99,13 +103,20 @@ pub fn main() -> ExitCode {
 }
 
 fn fail(error: &anyhow::Error, code: u8) -> ExitCode {
+    if crate::console::is_closed(error) {
+        return ExitCode::from(crate::console::CLOSED);
+    }
     eprintln!("skiff: error: {error:#}");
     ExitCode::from(code)
 }
 
 fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if let Some(matches) = matches.subcommand_matches("key") {
-        wait_for("warn", key::run(key::KeyArgs::from_arg_matches(matches)?))?;
+        let mut args = key::KeyArgs::from_arg_matches(matches)?;
+        if cluster_dir::is_default(matches) {
+            args.master.data_dir = cluster_dir::find();
+        }
+        wait_for("warn", key::run(args))?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(matches) = matches.subcommand_matches("user") {
@@ -114,6 +125,10 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     }
     if let Some(matches) = matches.subcommand_matches("kubeconfig") {
         wait_for("warn", kubeconfig::run(kubeconfig::KubeconfigArgs::from_arg_matches(matches)?))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(matches) = matches.subcommand_matches("move-node") {
+        node_cluster::move_node(node_cluster::MoveArgs::from_arg_matches(matches)?)?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(matches) = matches.subcommand_matches("learn") {
@@ -127,7 +142,8 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if let Some(matches) = matches.subcommand_matches("lab") {
         return lab::run(matches);
     }
-    let cli = Cli::from_arg_matches(matches)?;
+    let mut cli = Cli::from_arg_matches(matches)?;
+    cluster_dir::resolve(&mut cli.command, matches);
     if let Err(error) = cli.check() {
         return Ok(fail(&anyhow::Error::msg(error), USAGE));
     }
@@ -194,6 +210,7 @@ fn daemon(
     match block_on(command) {
         Err(error) if error.is::<skiff_agent::PodCidrChanged>() => Ok(Next::StartAgain),
         Err(error) if error.is::<supervise::AddressChanged>() => Ok(Next::StartAgain),
+        Err(error) if error.is::<node_cluster::Moved>() => Ok(Next::StartAgain),
         ended => ended,
     }
 }

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 
 use skiff_store::StoreError;
 
-/// Id of a cluster's first master. Only joining masters are assigned one.
-const FIRST: u64 = 1;
+/// Id of a cluster's first master, and of a restored one. Only joining masters are assigned one.
+pub(super) const FIRST: u64 = 1;
 
 /// Creates instructions to replace a store.
+#[derive(Clone)]
 pub(super) struct RecoveryHint {
     /// Directory of the store.
     pub(super) dir: PathBuf,
@@ -38,6 +39,11 @@ impl RecoveryHint {
             _ => return error,
         };
         anyhow::anyhow!("{text}. {hint}")
+    }
+
+    /// Instructions to join a master that the message has named.
+    pub(super) fn join_there(&self) -> String {
+        format!("run `skiff member add` there, {}", self.join())
     }
 
     /// Instructions to join again with a new store.
@@ -71,7 +77,7 @@ impl RecoveryHint {
                 self.join()
             )
         };
-        match self.joined_as {
+        match self.joined_as.filter(|id| *id != FIRST) {
             Some(id) => with_others("The other masters hold the same state", id),
             None => format!(
                 "{}. If this master is the only one: {restore}",

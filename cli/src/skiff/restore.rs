@@ -10,6 +10,7 @@ use skiff_apiserver::pki;
 use skiff_store::{BackupError, StoreConfig};
 
 use super::args::RestoreArgs;
+use super::join::Membership;
 use super::preflight::DataDir;
 use super::store_marker::{self, store_dir, sync_dir};
 use super::{volume_backup, volume_restore};
@@ -117,11 +118,16 @@ fn restore_objects(args: &RestoreArgs, objects: &Path, data_dir: PathBuf) -> any
         other => anyhow::Error::new(other).context(format!("cannot restore {}", file.display())),
     })?;
     store_marker::write_restored(&data_dir)?;
+    Membership::note_restore(&data_dir)?;
     println!(
         "skiff: restored {} objects of revision {} into {}",
         contents.keys,
         contents.revision,
         data_dir.display()
+    );
+    eprintln!(
+        "skiff: if the cluster has other masters, stop them before you start this one; each joins \
+         again once its `store` and `master.json` are moved away"
     );
     Ok(())
 }
@@ -140,7 +146,8 @@ fn copy_keys(from: &Path, to: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(&aside)?;
     for file in std::fs::read_dir(from)? {
         let file = file?;
-        if file.file_type()?.is_file() {
+        // A key may be a link, as in a mounted Secret.
+        if file.path().is_file() {
             let copy = aside.join(file.file_name());
             std::fs::copy(file.path(), &copy)?;
             std::fs::File::open(copy)?.sync_all()?;
@@ -191,6 +198,17 @@ mod tests {
             std::fs::copy(from.path().join("pki/sealing.key"), copy.path().join(to)).unwrap();
         }
         run(&args(&backup, master.path(), Some(copy.path()))).unwrap();
+    }
+
+    #[tokio::test]
+    async fn keys_behind_links_are_copied() {
+        let [old, master, links] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let (backup, key) = (cluster(old.path()).await, old.path().join("pki/sealing.key"));
+        std::os::unix::fs::symlink(&key, links.path().join("sealing.key")).unwrap();
+        run(&args(&backup, master.path(), Some(links.path()))).unwrap();
+        let copy = master.path().join("pki/sealing.key");
+        assert!(!copy.is_symlink());
+        assert_eq!(std::fs::read(copy).unwrap(), std::fs::read(key).unwrap());
     }
 
     #[tokio::test]

@@ -38,6 +38,7 @@ pub(super) async fn run(
     }
     let identity = Identity {
         name,
+        join: membership.as_ref().and_then(|membership| membership.flags(&args)),
         joined_as: membership.map(|membership| membership.id),
         force_new_group: args.force_new_group,
         moved: args.peer.clone(),

@@ -3,15 +3,12 @@
 //! A disk may not be mounted, `--store` forgotten, or etcd emptied. A start with a new
 //! store would begin an empty cluster with the old keys, which nodes trust, or vote
 //! twice under an id whose votes are lost. So a master starts only with its own store.
-//!
-//! A cluster is known by the UID of its namespace `kube-system`, which cannot be deleted
-//! and is part of every backup.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
-use skiff_apiserver::object_keys;
+use skiff_apiserver::cluster_id::Stamp;
 use skiff_files::Access;
 use skiff_store::{Revision, Store};
 
@@ -53,7 +50,7 @@ pub(super) struct Marker {
     group: String,
     /// Missing in markers of early versions, which could go on to use etcd.
     backend: Option<Backend>,
-    /// UID of `kube-system`.
+    /// See [`Stamp::cluster`].
     cluster: Option<String>,
     /// Revision at the last start or clean stop.
     revision: u64,
@@ -212,9 +209,7 @@ fn read(data_dir: &Path) -> Option<Marker> {
 }
 
 fn cluster_in(store: &Store) -> Option<String> {
-    let entry = store.snapshot().get(&object_keys::object("", "namespaces", "", "kube-system"))?;
-    let namespace: serde_json::Value = serde_json::from_slice(&entry.value).ok()?;
-    namespace["metadata"]["uid"].as_str().map(str::to_owned)
+    Stamp::of(store).map(|stamp| stamp.cluster)
 }
 
 fn way_out(data_dir: &Path, given: Backend) -> String {

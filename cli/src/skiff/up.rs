@@ -40,8 +40,7 @@ pub(super) async fn run(
     if args.common.node_ip.is_none() {
         supervisor.watch_own_address(address);
     }
-    let identity =
-        Identity { name: name.clone(), joined_as: None, force_new_group: false, moved: Vec::new() };
+    let identity = Identity { name: name.clone(), ..Identity::default() };
     let control_plane = ControlPlane::start(
         &data_dir.path,
         address,

@@ -20,9 +20,9 @@ use skiff_store::Store;
 use tokio_util::either::Either;
 use tracing::{info, warn};
 
+use super::access;
 use super::store_marker::store_dir;
 use super::supervise::Supervisor;
-use super::token;
 use super::volume_backup::{EMPTY_TAR, SUFFIX};
 use crate::volumes::{self, Agent, home_among, relocate, unmark, update};
 
@@ -72,7 +72,7 @@ pub(super) fn spawn(
     let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
     let (events, write_events) = Recorder::new(objects.clone(), options);
     let (names, cancel) = (names(&dir)?, supervisor.cancel.clone());
-    let sender = Sender { dir, objects, tunnels: token::client(api.kubeconfig())?, events };
+    let sender = Sender { dir, objects, tunnels: access::client(data_dir)?, events };
     supervisor.spawn("restore of volumes", async move {
         cancel.run_until_cancelled(futures::future::join(sender.run(names), write_events)).await;
         cancel.cancelled().await;

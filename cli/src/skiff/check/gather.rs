@@ -45,7 +45,8 @@ pub(super) fn machine(
     Machine {
         is_root: nix::unistd::Uid::effective().is_root(),
         is_in_use: preflight::holder(data_dir).is_some(),
-        is_node: cluster_info::remembered(data_dir).is_some() && !args.master.kubeconfig().exists(),
+        is_node: cluster_info::remembered(data_dir).is_some()
+            && !crate::skiff::access::is_master(data_dir),
         installer: installer(),
         kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
         has_nft: preflight::need_nft().is_ok(),

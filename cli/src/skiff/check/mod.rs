@@ -31,7 +31,7 @@ use tokio::time::timeout;
 
 use super::args::CheckArgs;
 use super::ranges::Ranges;
-use super::{agent, certificates, cluster_info, member, overlaps, reach, token};
+use super::{access, agent, certificates, cluster_info, member, overlaps, reach};
 use cluster::Cluster;
 use finding::{Finding, Level};
 use firewall::Site;
@@ -57,7 +57,7 @@ const CLOCK_SECONDS: i64 = 10;
 /// master that runs here. The exit code is 1 if something does not work.
 pub(super) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let given = args.server.as_deref().map(agent::server_addresses).transpose()?;
-    let is_master = args.master.kubeconfig().exists();
+    let is_master = access::is_master(&args.master.data_dir);
     let joined = || (!is_master).then(|| cluster_info::remembered_masters(&args.master.data_dir));
     let masters = given.or_else(joined).unwrap_or_default();
     let family = masters.first().map_or(Family::V4, |master| Family::of(master.ip()));
@@ -172,13 +172,13 @@ fn site(
 /// pods' range, too.
 async fn ranges(args: &CheckArgs, family: Family) -> anyhow::Result<(Cidrs, Vec<Finding>)> {
     let used = overlaps::used().await?;
-    let kubeconfig = args.master.kubeconfig();
-    let published = async { cluster_info::read(&token::client(&kubeconfig).ok()?).await.ok() };
+    let dir = &args.master.data_dir;
+    let published = async { cluster_info::read(&access::client(dir).ok()?).await.ok() };
     let published = timeout(PATIENCE, published).await.ok().flatten();
     let (whose, ranges) =
         match published.or_else(|| cluster_info::remembered(&args.master.data_dir)) {
             Some(info) => ("in this cluster", info.ranges()),
-            None if args.server.is_some() || kubeconfig.exists() => {
+            None if args.server.is_some() || access::is_master(dir) => {
                 ("if the cluster has the defaults", Ranges::of_new_cluster(family, &[]))
             }
             None => {
@@ -239,7 +239,7 @@ async fn trust(url: &str, token: &str) -> Vec<Finding> {
 
 /// The masters. Only the leader knows whether the others answer, so a follower tries their ports.
 async fn group(args: &CheckArgs) -> anyhow::Result<Group> {
-    let mut group = member::group(&args.master.kubeconfig()).await?;
+    let mut group = member::group(&args.master.data_dir).await?;
     for other in group.members.iter_mut().filter(|member| member.id != group.member) {
         if let (None, Ok(address)) = (other.active, other.address.parse()) {
             other.active = Some(reach::port(address).await == reach::Port::Open);
@@ -250,7 +250,7 @@ async fn group(args: &CheckArgs) -> anyhow::Result<Group> {
 
 /// Reads the state of the cluster from the master of this machine.
 async fn state(args: &CheckArgs, group: Group) -> anyhow::Result<Cluster> {
-    let client = token::client(&args.master.kubeconfig())?;
+    let client = access::client(&args.master.data_dir)?;
     let nodes = list(&client).await?;
     let agents = nodes.iter().filter_map(|node: &k8s_openapi::api::core::v1::Node| {
         let name = node.metadata.name.clone()?;

@@ -99,6 +99,9 @@ impl InstalledFile {
 
     /// Writes the file atomically: a program may be running.
     fn write(&self, path: &Path) -> std::io::Result<()> {
+        // Two installations at once would share the temporary file.
+        let dir = fs::File::open(path.parent().unwrap_or(path))?;
+        dir.lock()?;
         let beside = path.with_extension("new");
         let program = match &self.content {
             Content::Data(data) => return skiff_files::replace(path, data, Access::Public),
@@ -197,6 +200,17 @@ pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
         let _ = fs::remove_dir(dir);
     }
     Ok(removed)
+}
+
+/// Writes a file of a service, or removes it and then its directory if that is empty.
+pub(super) fn put(path: &Path, text: Option<&str>, access: Access) -> anyhow::Result<()> {
+    let dir = path.parent().unwrap_or(Path::new("/"));
+    let changed = match text {
+        Some(text) => fs::create_dir_all(dir)
+            .and_then(|()| skiff_files::ensure(path, text.as_bytes(), access)),
+        None => fs::remove_file(path).and_then(|()| skiff_files::data_dir::remove_if_empty(dir)),
+    };
+    changed.with_context(|| format!("cannot change {}", path.display()))
 }
 
 #[cfg(test)]

@@ -6,9 +6,10 @@
 //! it, and what the services made.
 //!
 //! Both commands can be repeated, also after an interruption, and print each
-//! change.
+//! change. A service that does not start gets its former settings and state back.
 
 mod files;
+mod mounts;
 mod service;
 mod settings;
 mod systemd;
@@ -56,19 +57,27 @@ pub(super) async fn install(args: InstallArgs) -> anyhow::Result<()> {
         None => Vec::new(),
     };
     tell_files(&changed);
-    let new_flags = match wanted {
-        Some(service) => ensure_settings(service)?,
-        None => false,
-    };
-    let started = match systemd::is_running() {
-        true => ensure_services(wanted, !changed.is_empty(), new_flags).await?,
-        false => false,
-    };
-    // The join makes the token needless. The restart takes it out of the environment.
-    if started && wanted == Some(Service::Agent) && ensure_settings(Service::Agent)? {
-        ensure_services(wanted, false, true).await?;
+    let (new_files, mut acted) = (!changed.is_empty(), false);
+    if systemd::is_running() {
+        if new_files {
+            systemd::reload().await?;
+        }
+        let (own, mut failures) = (prefix.as_deref().unwrap_or(Path::new(PACKAGED)), Vec::new());
+        for service in Service::ALL {
+            let is_wanted = wanted == Some(service);
+            if is_wanted || service.settings().exists() {
+                warn_of_other_copy(service, own).await;
+            }
+            let ensured = match is_wanted {
+                true => ensure_wanted(service, new_files).await,
+                false if new_files => ensure_running(service, false, true).await,
+                false => Ok(false),
+            };
+            acted |= ensured.map_err(|error| failures.push(format!("{error:#}"))).unwrap_or(true);
+        }
+        anyhow::ensure!(failures.is_empty(), "{}", failures.join("; "));
     }
-    if changed.is_empty() && !new_flags && !started {
+    if !new_files && !acted {
         println!("skiff: nothing to change");
     }
     if wanted.is_none() {
@@ -79,13 +88,26 @@ pub(super) async fn install(args: InstallArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Data directory of the installed service, a master's before a node's; else the default.
-pub(super) fn data_dir() -> anyhow::Result<PathBuf> {
-    let installed = Service::ALL.into_iter().map(Service::settings).find(|path| path.exists());
-    let Some(path) = installed else { return Ok(DATA_DIR.into()) };
-    let text = std::fs::read_to_string(&path)
-        .with_context(|| format!("cannot read {}; run this as root, with sudo", path.display()))?;
-    Ok(settings::data_dir(&text, DATA_DIR)?.into())
+/// Data directory of the installed master.
+pub(super) fn master_dir() -> Option<PathBuf> {
+    data_dir(Service::Up).or_else(|| data_dir(Service::Server))
+}
+
+/// Data directory of the installed node.
+pub(super) fn node_dir() -> Option<PathBuf> {
+    data_dir(Service::Agent)
+}
+
+/// Data directory of a service that is installed; the default if its settings are unreadable.
+fn data_dir(service: Service) -> Option<PathBuf> {
+    let text = read_settings(service).transpose()?.unwrap_or_default();
+    Some(settings::data_dir(&text, DATA_DIR).unwrap_or_else(|_| DATA_DIR.to_owned()).into())
+}
+
+fn read_settings(service: Service) -> anyhow::Result<Option<String>> {
+    let path = service.settings();
+    let text = path.exists().then(|| std::fs::read_to_string(&path));
+    text.transpose().with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Checks what a service needs, before the first change.
@@ -100,7 +122,10 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
     }
     for other in Service::ALL.into_iter().filter(|other| wanted.excludes(*other)) {
         if other.settings().exists() {
-            bail!("{} is installed on this machine; `skiff uninstall` removes it", other.unit());
+            bail!(
+                "{} is installed on this machine; `skiff uninstall --keep-data` removes it and the program; without that flag it also erases the cluster and its volumes",
+                other.unit()
+            );
         }
     }
     let by_hand = Path::new("/etc/systemd/system").join(wanted.unit());
@@ -150,7 +175,7 @@ fn ensure_settings(service: Service) -> anyhow::Result<bool> {
     let given = settings::given(command, given)?;
 
     let path = service.settings();
-    let present = std::fs::read_to_string(&path).ok();
+    let present = read_settings(service)?;
     let mut text = settings::merge(present.as_deref(), &given);
     if service == Service::Agent && has_spent_token(&text) {
         text = settings::without(&text, TOKEN);
@@ -158,12 +183,8 @@ fn ensure_settings(service: Service) -> anyhow::Result<bool> {
     if present.as_ref() == Some(&text) {
         return Ok(false);
     }
-    let write = || {
-        std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-        // A token may be among the flags.
-        skiff_files::replace(&path, text.as_bytes(), Access::Private)
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))?;
+    // A token may be among the flags.
+    files::put(&path, Some(&text), Access::Private)?;
     println!("skiff: wrote {}", path.display());
     Ok(true)
 }
@@ -177,35 +198,67 @@ fn has_spent_token(text: &str) -> bool {
     }
 }
 
-/// Starts the wanted service, and restarts those that run with an old program or
-/// old flags. Returns whether there was anything to do.
-async fn ensure_services(
-    wanted: Option<Service>,
-    new_files: bool,
-    new_flags: bool,
-) -> anyhow::Result<bool> {
-    if new_files {
+/// Starts a service with the flags of the command line, or leaves it as it was. Returns whether
+/// there was anything to do.
+async fn ensure_wanted(service: Service, new_files: bool) -> anyhow::Result<bool> {
+    let unit = service.unit();
+    if systemd::unit_path(service).await?.is_empty() {
+        bail!("systemd does not find {unit}; run `skiff install --prefix {LOCAL}` first");
+    }
+    let (former, state) = (read_settings(service)?, systemd::state(service).await?);
+    let new_flags = ensure_settings(service)?;
+    let error = match ensure_running(service, true, new_files || new_flags).await {
+        // The join makes the token needless. The restart takes it out of the environment.
+        Ok(true) if service == Service::Agent && ensure_settings(service)? => {
+            return ensure_running(service, true, true).await;
+        }
+        Ok(acted) => return Ok(acted),
+        Err(error) => error,
+    };
+    let undo = async {
+        files::put(&service.settings(), former.as_deref(), Access::Private)?;
+        ensure_mounts(service).await?;
+        systemd::restore(service, state).await
+    };
+    match undo.await {
+        Ok(()) if former.is_none() => bail!("{error:#}; the service is not installed"),
+        Ok(()) => bail!("{error:#}; the service is as it was, with its former settings"),
+        Err(again) => bail!("{error:#}; the return to the former settings fails too: {again:#}"),
+    }
+}
+
+/// Starts the wanted service, or restarts one that runs with an old program or old flags.
+/// Returns whether there was anything to do.
+async fn ensure_running(service: Service, is_wanted: bool, changed: bool) -> anyhow::Result<bool> {
+    ensure_mounts(service).await?;
+    let steps = systemd::plan_steps(is_wanted, changed, systemd::state(service).await?);
+    for step in &steps {
+        println!("skiff: {}", systemd::apply(service, *step).await?);
+    }
+    Ok(!steps.is_empty())
+}
+
+async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
+    if mounts::ensure(service, data_dir(service).as_deref())? {
         systemd::reload().await?;
     }
-    let mut acted = false;
-    for service in Service::ALL {
-        let is_wanted = wanted == Some(service);
-        if !is_wanted && !new_files {
-            continue;
-        }
-        if is_wanted && systemd::unit_path(service).await?.is_empty() {
-            bail!(
-                "systemd does not find {}; run `skiff install --prefix {LOCAL}` first",
-                service.unit()
-            );
-        }
-        let state = systemd::state(service).await?;
-        for step in systemd::plan_steps(is_wanted, new_files || (is_wanted && new_flags), state) {
-            println!("skiff: {}", systemd::apply(service, step).await?);
-            acted = true;
-        }
+    Ok(())
+}
+
+/// Warns if a service runs another program than that below `own`: systemd prefers the units in
+/// `/usr/local` to those of a package.
+async fn warn_of_other_copy(service: Service, own: &Path) {
+    let Some(other) = systemd::prefix_of(service).await else { return };
+    if !skiff_files::is_same_place(&other, own) {
+        let (unit, other) = (service.unit(), other.display());
+        let fix = match own == Path::new(PACKAGED) {
+            true => format!(
+                "`{PACKAGED}/bin/skiff uninstall --prefix {other} --keep-data` hands it to the package"
+            ),
+            false => format!("`skiff install --prefix {LOCAL}` gives it this one"),
+        };
+        eprintln!("warning: {unit} runs {other}/bin/skiff, not this program; {fix}");
     }
-    Ok(acted)
 }
 
 fn tell_files(changed: &[PathBuf]) {

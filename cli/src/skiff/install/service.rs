@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::super::args::ServiceCommand;
+use super::super::args::{DATA_DIR, ServiceCommand};
 
 /// Directory of the services' settings.
 const SETTINGS_DIR: &str = "/etc/skiff";
@@ -76,6 +76,7 @@ Description=Skiff, a small Kubernetes: {description}
 Documentation=man:skiff-{command}(1)
 Wants=network-online.target{docker}
 {why}After=network-online.target{docker}
+RequiresMountsFor={DATA_DIR} {DATA_DIR}/store {DATA_DIR}/volumes
 # Docker and other machines may start later.
 StartLimitIntervalSec=0
 

@@ -1,6 +1,6 @@
 //! Starts and stops services: a plan, and the calls of `systemctl`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -73,6 +73,13 @@ pub(super) async fn unit_path(service: Service) -> anyhow::Result<String> {
     Ok(shown.trim().to_owned())
 }
 
+/// Prefix of the program that a service runs, if its unit tells.
+pub(super) async fn prefix_of(service: Service) -> Option<PathBuf> {
+    let unit = std::fs::read_to_string(unit_path(service).await.ok()?).ok()?;
+    let command = unit.lines().rev().find_map(|line| line.strip_prefix("ExecStart="))?;
+    Some(command.split_once("/bin/skiff ")?.0.into())
+}
+
 /// Executes a step. A start waits until the service is ready. Returns the outcome, with what
 /// the service says about itself.
 pub(super) async fn apply(service: Service, step: Step) -> anyhow::Result<String> {
@@ -97,12 +104,27 @@ pub(super) async fn apply(service: Service, step: Step) -> anyhow::Result<String
                 said => format!("{verb}ed {unit}: {said}"),
             })
         }
-        Ok(Err(_)) => {
-            // It would fail again every second.
-            let _ = stop(service).await;
-            bail!("{unit} does not start: {}", last_error(unit).await)
-        }
+        Ok(Err(_)) => bail!("{unit} does not start: {}", last_error(unit).await),
     }
+}
+
+/// Returns a service to an earlier state. systemd goes on trying one that does not start.
+pub(super) async fn restore(service: Service, state: State) -> anyhow::Result<()> {
+    if !state.enabled {
+        systemctl(&["disable", "--quiet", service.unit()]).await?;
+    }
+    if state.active {
+        println!("skiff: {}", apply(service, Step::Restart).await?);
+    } else {
+        systemctl(&["stop", service.unit()]).await?;
+        let _ = systemctl(&["reset-failed", service.unit()]).await;
+    }
+    Ok(())
+}
+
+/// Lets the links of an enabled service lead to the unit that systemd finds now.
+pub(super) async fn reenable(service: Service) -> anyhow::Result<()> {
+    systemctl(&["reenable", "--quiet", service.unit()]).await.map(drop)
 }
 
 /// Stops a service, for good.

@@ -19,7 +19,7 @@ use skiff_api::untyped::Place as _;
 use skiff_client::Api;
 use skiff_lab::{Lab, Role};
 
-use crate::skiff::token;
+use crate::skiff::access;
 
 const VAGRANTFILE: &str = include_str!("../../../../vagrant/Vagrantfile");
 const PROVISION: &str = include_str!("../../../../packaging/provision");
@@ -96,7 +96,7 @@ pub(super) async fn export(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
     if folder.exists() {
         bail!("{} exists; choose another folder", folder.display());
     }
-    let client = token::client(&lab.kubeconfig())?;
+    let client = access::client(&lab.plan.dir)?;
     let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await;
     let machines = machines(lab, &nodes.context("the lab does not answer; is it up?")?);
     let mut files = vec![

@@ -11,18 +11,19 @@ use skiff_lab::Lab;
 use tokio_util::sync::CancellationToken;
 
 use super::masters::balancer;
-use crate::skiff::token;
+use crate::skiff::access;
 
 /// The taints that a node loses soon after it is ready. Those of users stay.
 const PASSING_TAINTS: [&str; 2] =
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// Runs the hollow nodes as the administrator. Its kubeconfig leads to a port of the
+/// Runs the hollow nodes as the administrator. The lab's URL leads to a port of the
 /// host, so the way to the masters is a load balancer in the machine's namespace.
 pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
-    let kubeconfig = lab.kubeconfig();
-    let frontend = balancer(kubeconfig.clone(), lab.servers()).listen().await?;
-    let client = token::agent_at(&kubeconfig, &format!("https://{}", frontend.address))?;
+    let frontend = balancer(lab.plan.dir.clone(), lab.servers()).listen().await?;
+    let server = format!("https://{}", frontend.address);
+    // A paused lab knows the writes of agents by this program name.
+    let client = access::client_of(&access::read(&lab.plan.dir)?, &server, "kubelet")?;
     let cancel = CancellationToken::new();
     let nodes = skiff_agent::hollow::run(client, lab.plan.hollow, cancel.clone());
     tokio::select! {

@@ -12,11 +12,12 @@ use anyhow::Context;
 use futures::future::join_all;
 use kube::Client;
 use skiff_apiserver::members::Member;
+use skiff_apiserver::pki::kubeconfig::{ADMIN, render};
 use skiff_lab::{Lab, Machine, netns};
 use tokio::time::timeout;
 
+use crate::skiff::access;
 use crate::skiff::api_failover::LoadBalancer;
-use crate::skiff::token;
 
 /// Time-out for status requests to the API.
 pub(super) const STATUS_PATIENCE: Duration = Duration::from_secs(3);
@@ -31,12 +32,12 @@ pub(super) fn is_at(member: &Member, machine: &Machine) -> bool {
 /// Returns the masters whose `/readyz` succeeds, requested in the lab's
 /// network.
 pub(super) fn serving(lab: &Lab) -> anyhow::Result<BTreeSet<String>> {
-    let kubeconfig = lab.kubeconfig();
+    let dir = lab.plan.dir.clone();
     let masters = lab.plan.masters().filter(|master| lab.pid(master).is_some());
     let masters: Vec<_> = masters.map(|one| (one.name.clone(), lab.url(one))).collect();
     let asked = netns::run_in(&lab.plan.switch, move || async move {
         let asked = masters.iter().map(|(name, url)| {
-            let client = token::client_at(&kubeconfig, url);
+            let client = access::client_at(&dir, url);
             async move { is_healthy(&client.ok()?).await.then(|| name.clone()) }
         });
         Ok(join_all(asked).await.into_iter().flatten().collect())
@@ -54,7 +55,7 @@ pub(super) async fn need_api(lab: &Lab) -> anyhow::Result<Client> {
     skiff_lab::saved::need_whole(lab)?;
     let down = "no master of the lab serves; `skiff lab up` starts them, `skiff lab heal` ends a partition";
     anyhow::ensure!(lab.plan.masters().any(|master| lab.pid(master).is_some()), down);
-    let client = token::client(&lab.kubeconfig())?;
+    let client = access::client(&lab.plan.dir)?;
     let healthy = async {
         while !is_healthy(&client).await {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -65,24 +66,28 @@ pub(super) async fn need_api(lab: &Lab) -> anyhow::Result<Client> {
 }
 
 /// This program as `skiffctl`, for the lab's administrator.
-pub(super) fn skiffctl(lab: &Lab) -> std::io::Result<Command> {
+pub(super) fn skiffctl(lab: &Lab) -> anyhow::Result<Command> {
+    let (admin, own) = (access::read(&lab.plan.dir)?, lab.plan.dir.join("internal.kubeconfig"));
+    let text = render(&admin.server, &admin.ca_pem, ADMIN, &admin.identity)?;
+    skiff_files::ensure(&own, text.as_bytes(), skiff_files::Access::Private)
+        .with_context(|| format!("cannot write {}", own.display()))?;
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg0("skiffctl").arg("--kubeconfig").arg(lab.kubeconfig());
+    command.arg0("skiffctl").arg("--kubeconfig").arg(own);
     Ok(command)
 }
 
-/// A load balancer for the healthy masters.
-pub(super) fn balancer(kubeconfig: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
+/// A load balancer for the healthy masters of the lab in `dir`.
+pub(super) fn balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
     // Clients are reused with their connections. A failed client is replaced,
     // because the lab may have been recreated with other keys.
     let clients: Arc<Mutex<HashMap<SocketAddr, Client>>> = Arc::default();
     LoadBalancer::with_health_check(masters, move |master| {
-        let (kubeconfig, clients) = (kubeconfig.clone(), Arc::clone(&clients));
+        let (dir, clients) = (dir.clone(), Arc::clone(&clients));
         Box::pin(async move {
             let known = lock(&clients).get(&master).cloned();
-            let client = known
-                .map_or_else(|| token::client_at(&kubeconfig, &format!("https://{master}")), Ok);
-            // Without the kubeconfig of the first master there is no check.
+            let client =
+                known.map_or_else(|| access::client_at(&dir, &format!("https://{master}")), Ok);
+            // Without the keys of the first master there is no check.
             let Ok(client) = client else { return true };
             let ready = is_healthy(&client).await;
             if ready {

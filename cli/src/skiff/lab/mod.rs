@@ -101,6 +101,8 @@ pub(super) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             super::wait_for("warn", export::export(&lab, &folder))?
         }
         LabCommand::Down => {
+            eprintln!("skiff: removing the lab in {} with its volumes", lab.plan.dir.display());
+            super::down::keep_other_clusters(&lab.plan.dir)?;
             lab.remove()?;
             for master in lab.plan.masters() {
                 super::down::tell_kept_store(&lab.plan.data_dir(master));
@@ -128,7 +130,10 @@ async fn run_more(lab: Lab, command: MoreCommand, lock: Option<File>) -> anyhow:
             resize::remove(lab, &machines, force).await
         }
         MoreCommand::Save(args) => states::save(&lab, lock?, &args).await,
-        MoreCommand::Reset(state) => states::reset(&lab, lock?, &state.name).await,
+        MoreCommand::Reset(state) => {
+            eprintln!("skiff: resetting the lab in {} with its volumes", lab.plan.dir.display());
+            states::reset(&lab, lock?, &state.name).await
+        }
         // Taking the lock has done it.
         MoreCommand::Thaw => Ok(()),
         MoreCommand::Clean { node } => clean(&lab, lab.machine(&node)?).await,

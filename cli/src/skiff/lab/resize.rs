@@ -44,12 +44,16 @@ pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<
 
 pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> anyhow::Result<()> {
     let stays = lab.plan.masters().any(|master| !machines.contains(master));
-    ensure!(stays, "a lab needs a master; `skiff lab down` removes the whole lab");
+    ensure!(
+        stays,
+        "a lab needs a master; `skiff lab down` removes the whole lab, and erases its volumes"
+    );
     for machine in machines.iter().filter(|_| !force) {
         need_no_volumes(&lab, machine)?;
     }
     for machine in machines {
         let client = need_api(&lab).await?;
+        eprintln!("skiff: removing {} from the lab in {}", machine.name, lab.plan.dir.display());
         match machine.role {
             Role::Master => leave_group(&lab, machine).await?,
             Role::Node | Role::Hollow => leave_cluster(&lab, &client, machine, force).await?,
@@ -76,8 +80,7 @@ fn need_no_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Repeats the request: a leader refuses to go while it counts its followers anew, and the answer
-/// of a master that removes itself may be lost.
+/// Repeats the request: the answer of a master that removes itself may be lost.
 async fn leave_group(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
@@ -90,15 +93,15 @@ async fn leave_group(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
 }
 
 async fn ask_to_leave(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
-    let (kubeconfig, name) = (lab.kubeconfig(), &master.name);
-    let members = member::group(&kubeconfig).await?.members;
+    let name = &master.name;
+    let members = member::group(&lab.plan.dir).await?.members;
     let Some(member) = members.iter().find(|member| is_at(member, master)) else { return Ok(()) };
     let voters = members.iter().filter(|other| other.voter && other.id != member.id).count();
     ensure!(
         serving(lab)?.iter().filter(|other| *other != name).count() > voters / 2,
         "without {name} the masters would have no quorum; first start or remove those that are down"
     );
-    member::remove(&kubeconfig, member.id).await.with_context(|| format!("cannot remove {name}"))
+    member::remove(&lab.plan.dir, member.id).await.with_context(|| format!("cannot remove {name}"))
 }
 
 /// Tells the processes that know the masters only from the plan, and waits for a leader.
@@ -127,12 +130,15 @@ async fn leave_cluster(
         machine.role == Role::Node && lab.pid(machine).is_some() && nodes.iter().any(is_ready);
     if works && !force {
         let runs = slow::mode(lab).await.paused.is_empty();
-        ensure!(runs, "a paused lab cannot drain {name}; run `skiff lab resume`, or use --force");
+        ensure!(
+            runs,
+            "a paused lab cannot drain {name}; run `skiff lab resume`, or use --force, which also erases any volumes on it"
+        );
         let drained =
             masters::skiffctl(lab)?.args(["drain", name]).args(DRAIN.split(' ')).status()?;
         ensure!(
             drained.success(),
-            "{name} is not drained, and stays cordoned; --force removes it all the same"
+            "{name} is not drained, and stays cordoned; --force removes it all the same, and erases any volumes on it"
         );
         // It may have got one while other machines were drained.
         need_no_volumes(lab, machine).with_context(|| format!("{name} stays cordoned"))?;

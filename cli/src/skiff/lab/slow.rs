@@ -12,7 +12,7 @@ use skiff_observability::slow::{Mode, PATH, Progress, Step};
 use tokio::time::{sleep, timeout};
 
 use super::masters::STATUS_PATIENCE;
-use crate::skiff::token;
+use crate::skiff::access;
 
 /// Time-out of an operation. A step waits for an action, and then for its end.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -23,14 +23,14 @@ const LISTED: usize = 5;
 
 /// Runs the operation `pause` or `resume` on `parts`, or on all.
 pub(super) async fn switch(lab: &Lab, operation: &str, parts: &[String]) -> anyhow::Result<()> {
-    let mode: Mode = post(&token::client(&lab.kubeconfig())?, operation, json!(parts)).await?;
+    let mode: Mode = post(&access::client(&lab.plan.dir)?, operation, json!(parts)).await?;
     println!("{}", mode.notice().unwrap_or_else(|| "The lab runs at full speed.".into()));
     Ok(())
 }
 
 /// Takes `count` steps, or as many as there are.
 pub(super) async fn step(lab: &Lab, count: u32, as_json: bool) -> anyhow::Result<()> {
-    let client = token::client(&lab.kubeconfig())?;
+    let client = access::client(&lab.plan.dir)?;
     let has_colour = stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     for _ in 0..count {
         let Some(step) = post::<Option<Step>>(&client, "step", Value::Null).await? else { break };
@@ -52,7 +52,7 @@ pub(super) async fn step(lab: &Lab, count: u32, as_json: bool) -> anyhow::Result
 pub(super) async fn mode(lab: &Lab) -> Mode {
     let ask = async {
         let request = http::Request::get(PATH).body(Vec::new()).ok()?;
-        token::client(&lab.kubeconfig()).ok()?.request(request).await.ok()
+        access::client(&lab.plan.dir).ok()?.request(request).await.ok()
     };
     timeout(STATUS_PATIENCE, ask).await.ok().flatten().unwrap_or_default()
 }

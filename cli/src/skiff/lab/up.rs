@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use kube::Client;
 use skiff_apiserver::join::{self, Purpose};
+use skiff_apiserver::pki::merge::{Entries, Login};
 use skiff_lab::{Lab, LabError, Machine, Role, Size};
 use tokio::time::timeout;
 
@@ -15,7 +16,7 @@ use super::{front, hollow, slow};
 use crate::ports::{Front, Request};
 use crate::skiff::args::RangeArgs;
 use crate::skiff::ranges::Ranges;
-use crate::skiff::{member, preflight, ready, token};
+use crate::skiff::{access, member, preflight, ready};
 
 /// Number of nodes unless the command line names one.
 const DEFAULT_NODES: u32 = 3;
@@ -115,10 +116,11 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
         } else {
             front::ensure(lab).await?;
         }
-        let client = first_answer(lab, founder, &known).await?;
+        let client = first_answer(lab, &known).await?;
+        ensure_kubeconfig(lab)?;
         for master in new {
             let token = join_token(lab, &client, Purpose::Master).await?;
-            forget(&lab.kubeconfig(), master).await?;
+            forget(&lab.plan.dir, master).await?;
             lab.start(master, Some(&token))?;
         }
         // There is no event for a promotion to voter; polling takes a second or two.
@@ -175,22 +177,15 @@ pub(super) async fn start_nodes(
     })?
 }
 
-/// Writes the lab's kubeconfig from the founder's, and waits until a master answers to it.
-async fn first_answer(
-    lab: &Lab,
-    founder: &Machine,
-    started: &[&Machine],
-) -> anyhow::Result<Client> {
-    let original = lab.plan.data_dir(founder).join("admin.kubeconfig");
+/// Waits until a master has its keys and answers.
+async fn first_answer(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client> {
     loop {
         need_running(lab, started)?;
         // There is no event for this; polling takes only a moment.
-        if original.exists() {
-            write_kubeconfig(&original, &lab.kubeconfig(), lab.plan.port)?;
-            let client = token::client(&lab.kubeconfig())?;
-            if client.apiserver_version().await.is_ok() {
-                return Ok(client);
-            }
+        if let Ok(client) = access::client(&lab.plan.dir)
+            && client.apiserver_version().await.is_ok()
+        {
+            return Ok(client);
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -206,7 +201,7 @@ fn need_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
 }
 
 async fn join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Result<String> {
-    let pin = token::ca_pin(&lab.kubeconfig())?;
+    let pin = access::ca_pin(&lab.plan.dir)?;
     loop {
         // The namespaces are created shortly after the first response.
         match join::create_token_for(client, &pin, purpose, TOKEN_TTL).await {
@@ -218,7 +213,7 @@ async fn join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Res
 
 /// Both are needed: a restarted master is a voter before it serves.
 async fn vote_and_serve(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<bool> {
-    let Ok(group) = member::group(&lab.kubeconfig()).await else { return Ok(false) };
+    let Ok(group) = member::group(&lab.plan.dir).await else { return Ok(false) };
     if lab.plan.size().masters == 1 {
         return Ok(true);
     }
@@ -229,26 +224,24 @@ async fn vote_and_serve(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<bool>
 
 /// Removes a master whose data is lost from the group, so that it joins with a
 /// new id.
-async fn forget(kubeconfig: &Path, master: &Machine) -> anyhow::Result<()> {
-    let group = member::group(kubeconfig).await?;
+async fn forget(dir: &Path, master: &Machine) -> anyhow::Result<()> {
+    let group = member::group(dir).await?;
     if let Some(lost) = group.members.iter().find(|member| is_at(member, master)) {
-        member::remove(kubeconfig, lost.id)
+        member::remove(dir, lost.id)
             .await
             .with_context(|| format!("{} has lost its data and cannot be replaced", master.name))?;
     }
     Ok(())
 }
 
-/// Copies a master's kubeconfig with the lab's loopback port as its server.
-fn write_kubeconfig(original: &Path, copy: &Path, port: u16) -> anyhow::Result<()> {
-    let mut document = skiff_yaml::read(&std::fs::read_to_string(original)?)?;
-    let server = document.pointer_mut("/clusters/0/cluster/server");
-    *server.context("the master's kubeconfig names no server")? =
-        format!("https://127.0.0.1:{port}").into();
-    let text = skiff_yaml::write(&document)?;
-    if std::fs::read_to_string(copy).is_ok_and(|old| old == text) {
-        return Ok(());
+/// Merges the administrator into the lab's kubeconfig. The lab works without that file.
+fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
+    let (admin, path) = (access::read(&lab.plan.dir)?, lab.kubeconfig());
+    let login = Login::Renewal(&admin.identity);
+    let own = Entries { server: &admin.server, server_name: None, ca_pem: &admin.ca_pem, login };
+    if let Err(error) = own.merge_into(&path) {
+        let path = path.display();
+        eprintln!("warning: cannot update {path}: {error}; move it away, and run `skiff lab up`");
     }
-    skiff_files::replace(copy, text.as_bytes(), skiff_files::Access::Private)
-        .with_context(|| format!("cannot write {}", copy.display()))
+    Ok(())
 }

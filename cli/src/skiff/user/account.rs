@@ -115,7 +115,9 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
             }
         }
     }
-    bail!("a program keeps granting rights in namespace {user}; stop it, or use --purge")
+    bail!(
+        "a program keeps granting rights in namespace {user}; stop it, or erase the namespace and its volumes with --purge"
+    )
 }
 
 /// Prints each user with the use of the quota.

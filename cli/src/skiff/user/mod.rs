@@ -7,8 +7,7 @@ mod account;
 mod file;
 mod objects;
 
-use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
@@ -16,8 +15,7 @@ use kube::Client;
 use skiff_api::quantity::Quantity;
 use skiff_api::validation::names::dns1123_label;
 
-use super::args::{LAB_DIR, MasterArgs};
-use super::{install, kubeconfig, token};
+use super::{access, cluster_dir, kubeconfig};
 use file::File;
 
 /// `skiff user`. It is no variant of `Command`, which other crates match exhaustively.
@@ -79,43 +77,29 @@ struct AddArgs {
 }
 
 pub(super) async fn run(args: UserArgs) -> anyhow::Result<()> {
-    let master = MasterArgs { data_dir: args.data_dir.map_or_else(default_dir, Ok)? };
-    kubeconfig::need_master(&master, "user")?;
-    let client = token::client(&master.kubeconfig())?;
+    // Scripts for a class rely on KUBECONFIG to keep a purge away from this machine's master.
+    let dir = args.data_dir.or_else(cluster_dir::of_shell).unwrap_or_else(cluster_dir::find);
+    let client = access::client(&dir)?;
     match args.action {
-        Action::Add(args) => add(&master, &client, args).await,
+        Action::Add(args) => add(&dir, &client, args).await,
         Action::List => account::list(&client).await,
-        Action::Remove { names, purge } => remove(&client, &names, purge).await,
+        Action::Remove { names, purge } => remove(&dir, &client, &names, purge).await,
     }
 }
 
-/// The cluster that the shell points to, or else the one that this machine has.
-fn default_dir() -> anyhow::Result<PathBuf> {
-    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let admin = variable("KUBECONFIG").filter(|file| file.ends_with("admin.kubeconfig"));
-    let named = admin.and_then(|file| Some(file.parent()?.to_owned()));
-    if let Some(dir) = named.or_else(|| variable("SKIFF_LAB_DIR")) {
-        return Ok(dir);
-    }
-    let [own, lab] = [install::data_dir()?, LAB_DIR.into()].map(|data_dir| MasterArgs { data_dir });
-    let has_only_lab = !own.kubeconfig().exists() && lab.kubeconfig().exists();
-    Ok(if has_only_lab { lab } else { own }.data_dir)
-}
-
-async fn add(master: &MasterArgs, client: &Client, args: AddArgs) -> anyhow::Result<()> {
+async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
+    let ca_pem = access::read(dir)?.ca_pem;
     // Check all names before the first change.
     let mut files = Vec::new();
     std::fs::create_dir_all(&args.output)
         .with_context(|| format!("cannot make the directory {}", args.output.display()))?;
     for user in &args.names {
         account::check_free(client, user).await?;
-        files.push(File::choose(&args.output, user)?);
+        files.push(File::choose(&args.output, user, &ca_pem)?);
     }
-    let admin = token::read(&master.kubeconfig())?;
     let server = match args.server {
         Some(server) => server.to_string(),
-        None if master.data_dir.join("lab.json").exists() => admin.server,
-        None => kubeconfig::advertised_url(master).await?.to_string(),
+        None => kubeconfig::advertised_url(dir).await?.to_string(),
     };
     let amounts = [args.pods.map(|pods| pods.to_string()), args.cpu, args.memory, args.storage];
     let hard = (objects::AMOUNTS.into_iter().zip(amounts))
@@ -124,20 +108,25 @@ async fn add(master: &MasterArgs, client: &Client, args: AddArgs) -> anyhow::Res
     for (user, file) in args.names.iter().zip(files) {
         account::add(client, user, &hard).await.with_context(|| format!("cannot add {user}"))?;
         let token = account::token(client, user, args.days).await?;
-        file.write(server.trim_end_matches('/'), &admin.ca_pem, &token)?;
+        file.write(server.trim_end_matches('/'), &token)?;
         println!("skiff: user {user} has namespace {user}, kubeconfig {}", file.path.display());
     }
     Ok(())
 }
 
-async fn remove(client: &Client, names: &[String], purge: bool) -> anyhow::Result<()> {
+async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> anyhow::Result<()> {
     for user in names {
         account::check_known(client, user).await.context("nobody was removed")?;
     }
+    eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
     for user in names {
         let removed = account::remove(client, user, purge).await;
         removed.with_context(|| format!("cannot remove {user}"))?;
-        let fate = if purge { "is being deleted" } else { "stays until you add --purge" };
+        let fate = if purge {
+            "is being deleted"
+        } else {
+            "stays until you add --purge, which erases its volumes"
+        };
         println!("skiff: user {user} is removed; namespace {user} {fate}");
     }
     Ok(())

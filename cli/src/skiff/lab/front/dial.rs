@@ -25,8 +25,8 @@ use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 use crate::ports::Target;
+use crate::skiff::access;
 use crate::skiff::lab::masters::lock;
-use crate::skiff::token;
 
 /// Time-out for a connection, and for the first reading of a Service.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -117,7 +117,7 @@ impl Dialler {
             ensure!(is_plain && !name.is_empty(), "{name:?} names no namespace or service");
         }
         let connect =
-            || async { token::client_at(&self.lab.kubeconfig(), &format!("https://{}", self.api)) };
+            || async { access::client_at(&self.lab.plan.dir, &format!("https://{}", self.api)) };
         let client = self.client.get_or_try_init(connect).await?;
         let services = Api::<Service>::namespaced(client.clone(), &target.namespace);
         let service = services.get_opt(&target.service).await?;

@@ -39,7 +39,7 @@ const BUFFER: usize = 32 << 10;
 pub(super) fn run(lab: &Lab) -> anyhow::Result<()> {
     let host = File::open("/proc/thread-self/ns/net")?;
     let served = lab.serve_front(|api, masters| async {
-        let masters = balancer(lab.kubeconfig(), masters);
+        let masters = balancer(lab.plan.dir.clone(), masters);
         serve(lab, host, api, masters).await.map_err(std::io::Error::other)
     });
     Ok(served?)

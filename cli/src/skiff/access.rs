@@ -1,0 +1,184 @@
+//! Credentials of Skiff's own commands, for the directory of a master or a lab.
+//!
+//! They come from the master's keys. `admin.kubeconfig` belongs to the user, who may point it at
+//! other users and clusters.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+use kube::Client;
+use rustls::crypto::ring;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use skiff_api::untyped::items;
+use skiff_apiserver::pki::kubeconfig::{self, CLUSTER, Kubeconfig};
+use skiff_apiserver::pki::{self, CertificateAuthority};
+use skiff_client::{Credentials, connect};
+use skiff_files::is_same_place;
+use skiff_lab::{Lab, netns};
+
+/// Creates the administrator's client.
+pub(super) fn client(dir: &Path) -> anyhow::Result<Client> {
+    let admin = read(dir)?;
+    client_of(&admin, &admin.server, "skiff")
+}
+
+/// The same for another master of the cluster.
+pub(super) fn client_at(dir: &Path, server: &str) -> anyhow::Result<Client> {
+    client_of(&read(dir)?, server, "skiff")
+}
+
+pub(super) fn client_of(
+    user: &Kubeconfig,
+    server: &str,
+    program: &'static str,
+) -> anyhow::Result<Client> {
+    let certificate = CertificateDer::from_pem_slice(user.identity.certificate_pem.as_bytes())?;
+    let key = PrivateKeyDer::from_pem_slice(user.identity.key_pem.as_bytes())?;
+    let key = CertifiedKey::from_der(vec![certificate], key, &ring::default_provider())?;
+    let credentials = Credentials::Certificate(Arc::new(SingleCertAndKey::from(key)));
+    Ok(connect(server.parse()?, ca_certificate(user)?, credentials, program)?)
+}
+
+/// Hash of the cluster's CA. A token contains it, so that a joining node can
+/// authenticate the master.
+pub(super) fn ca_pin(dir: &Path) -> anyhow::Result<String> {
+    Ok(pki::pin(&ca_certificate(&read(dir)?)?))
+}
+
+/// Reads the master's URL, the CA and the administrator's certificate.
+pub(super) fn read(dir: &Path) -> anyhow::Result<Kubeconfig> {
+    let keys = match keys(dir) {
+        Ok(keys) => keys,
+        // A directory with only a copy of the file, or a user who may read nothing else.
+        Err(error) => return sole_cluster(&dir.join(kubeconfig::FILE)).or(Err(error)),
+    };
+    let ca = authority(&keys)?;
+    let server = match lab(dir)? {
+        Some(lab) => format!("https://127.0.0.1:{}", lab.plan.port),
+        None => master_url(dir, ca.certificate_pem())?,
+    };
+    Ok(Kubeconfig {
+        server,
+        ca_pem: ca.certificate_pem().into(),
+        identity: pki::admin(&ca, &keys)?,
+    })
+}
+
+/// Reads a kubeconfig with an embedded client certificate.
+pub(super) fn read_file(path: &Path) -> anyhow::Result<Kubeconfig> {
+    let read = || anyhow::Ok(skiff_yaml::decode(&fs::read(path)?)?.parse::<Kubeconfig>()?);
+    read().with_context(|| format!("cannot use {}", path.display()))
+}
+
+/// Whether a master has served with this directory.
+pub(super) fn is_master(dir: &Path) -> bool {
+    [pki::URL_FILE, kubeconfig::FILE].iter().any(|file| dir.join(file).exists())
+}
+
+/// The directory with the cluster's keys.
+pub(super) fn keys(dir: &Path) -> anyhow::Result<PathBuf> {
+    let of_lab = lab(dir)?.and_then(|lab| {
+        let mut all = lab.plan.masters().map(|master| pki::dir(&lab.plan.data_dir(master)));
+        all.find(|keys| keys.join("admin.crt").try_exists().unwrap_or(true))
+    });
+    let (keys, shown) = (of_lab.unwrap_or_else(|| pki::dir(dir)), dir.display());
+    match File::open(keys.join("ca.key")).map_err(|error| error.kind()) {
+        Err(ErrorKind::PermissionDenied) => {
+            bail!("only root may read the keys in {shown}; run this with sudo")
+        }
+        Err(ErrorKind::NotFound) if dir.join("agent/pki").exists() => {
+            bail!("{shown} belongs to a node; run this on a master")
+        }
+        Err(ErrorKind::NotFound) => bail!(
+            "{shown} holds no cluster; start one with `skiff install up`, or give its --data-dir"
+        ),
+        _ => Ok(keys),
+    }
+}
+
+/// Reads the CA in a directory of keys, without renewing it.
+pub(super) fn authority(keys: &Path) -> anyhow::Result<CertificateAuthority> {
+    let read = |name: &str| fs::read_to_string(keys.join(name));
+    let open = || anyhow::Ok(CertificateAuthority::from_pem(&read("ca.crt")?, &read("ca.key")?)?);
+    open().with_context(|| format!("cannot use the CA in {}", keys.display()))
+}
+
+/// The lab in `dir`. The directory of one of its masters stands for it, except on that machine.
+pub(super) fn lab(dir: &Path) -> anyhow::Result<Option<Lab>> {
+    let open = |dir: &Path| Lab::open(dir, Path::new("skiff"));
+    if dir.join("lab.json").exists() {
+        return Ok(Some(open(dir)?));
+    }
+    let here = Path::new("/proc/thread-self/ns/net");
+    Ok(open(&dir.join("..")).ok().filter(|lab| {
+        lab.plan.masters().any(|master| {
+            is_same_place(dir, &lab.plan.data_dir(master))
+                && !is_same_place(here, &netns::path(&master.namespace))
+        })
+    }))
+}
+
+fn master_url(dir: &Path, ca_pem: &str) -> anyhow::Result<String> {
+    if let Some(url) = pki::files::read(&dir.join(pki::URL_FILE))? {
+        return Ok(url.trim().to_owned());
+    }
+    // A master of an older release has its URL only in the user's file.
+    let file = kubeconfig::read(&dir.join(kubeconfig::FILE)).unwrap_or_default();
+    let others = items(&file["clusters"]).iter().map(|entry| &entry["cluster"]);
+    let mut clusters = kubeconfig::entry(&file, "cluster", CLUSTER).into_iter().chain(others);
+    let own = clusters.find(|cluster| kubeconfig::trusts(cluster, ca_pem));
+    own.and_then(|cluster| cluster["server"].as_str()).map(str::to_owned).with_context(|| {
+        format!("the master of {} has not recorded its URL; start or restart it", dir.display())
+    })
+}
+
+fn sole_cluster(path: &Path) -> anyhow::Result<Kubeconfig> {
+    ensure!(items(&kubeconfig::read(path)?["clusters"]).len() == 1, "it has several clusters");
+    read_file(path)
+}
+
+fn ca_certificate(user: &Kubeconfig) -> anyhow::Result<CertificateDer<'static>> {
+    CertificateDer::from_pem_slice(user.ca_pem.as_bytes()).context("the kubeconfig's CA is damaged")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn edits_of_the_kubeconfig_do_not_reach_the_commands() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, own) = (dir.path(), [127, 0, 0, 1]);
+        let config = skiff_apiserver::Config::new(dir, (own, 7443).into(), own.into());
+        let pki = skiff_apiserver::open_pki(&config).unwrap();
+        let renew = || pki.ensure_admin_kubeconfig((own, 7443).into()).unwrap();
+        let path = renew();
+        let parts = |it: Kubeconfig| (it.server, it.ca_pem, it.identity.key_pem);
+        let expected = parts(read_file(&path).unwrap());
+        let mut file = kubeconfig::read(&path).unwrap();
+
+        fs::write(&path, b"\xff: b: c").unwrap();
+        assert_eq!(fs::read(renew()).unwrap(), b"\xff: b: c");
+        assert_eq!(parts(read(dir).unwrap()), expected, "a damaged file");
+
+        fs::remove_file(dir.join(pki::URL_FILE)).unwrap();
+        let other = json!({"name": "kind", "cluster": {"server": "https://kind.test"}});
+        file["clusters"].as_array_mut().unwrap().insert(0, other);
+        file["users"].as_array_mut().unwrap().insert(0, json!({"name": "alice", "user": {}}));
+        fs::write(&path, file.to_string()).unwrap();
+        assert_eq!(parts(read(dir).unwrap()), expected, "a master of an older release");
+
+        fs::remove_file(dir.join("pki/ca.key")).unwrap();
+        assert!(read(dir).is_err(), "nothing tells the two clusters apart");
+        file["clusters"].as_array_mut().unwrap().remove(0);
+        fs::write(&path, file.to_string()).unwrap();
+        assert_eq!(parts(read(dir).unwrap()), expected, "a copy without keys");
+    }
+}

@@ -1,0 +1,151 @@
+//! Masters with the cluster's keys but another store: founded anew, restored, or reset.
+
+use std::time::Duration;
+
+use skiff_tests::{Lab, Output, containers_of, eventually, run, skiff, skiffctl, step, words};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// A pod with a volume at `/data`.
+pub(crate) const KEEPER: &str = r#"---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: keeper},
+ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: keeper}, spec: {terminationGracePeriodSeconds: 1,
+ volumes: [{name: data, persistentVolumeClaim: {claimName: keeper}}],
+ containers: [{name: a, image: skiff-example/busybox, imagePullPolicy: Never, command: [sleep, "9999"],
+  volumeMounts: [{name: data, mountPath: /data}]}]}}
+"#;
+
+#[test]
+fn a_node_follows_no_new_cluster_until_it_is_moved() {
+    let lab = Lab::up_with(3, 1);
+    lab.kubectl_with(&words("apply -f -"), KEEPER).ok();
+    let touch = || lab.kubectl_line("exec keeper -- touch /data/file").result();
+    eventually("the pod", LIMIT, touch);
+    let volume = lab.kubectl_line("get pvc keeper -o jsonpath={.spec.volumeName}").ok();
+    let containers = || containers_of(&lab.path().join("node-1"), true);
+    let before = containers();
+
+    step("master-1 founds a cluster, and is the only master that the running node reaches");
+    order(&lab, "kill master-1 master-2 master-3");
+    found_anew(&lab);
+    let command = logged(&lab, "node-1", "`skiff move-node ");
+
+    step("the other masters start beside it, and a restarted node finds them");
+    order(&lab, "stop node-1");
+    order(&lab, "start master-2 master-3");
+    let heartbeat = "-n kube-node-lease get lease node-1 -o jsonpath={.spec.renewTime}";
+    let last = wait_at(&lab, "master-2", heartbeat, |_| true);
+    order(&lab, "start node-1");
+    wait_at(&lab, "master-2", heartbeat, |time| time != last);
+    let endpoints = "get endpoints kubernetes -o jsonpath={..ip}";
+    wait_at(&lab, "master-2", endpoints, |said| said == "172.29.0.2 172.29.0.3");
+    assert_eq!(at(&lab, "master-1", "get nodes -o name").ok(), "");
+    assert_eq!(containers(), before);
+
+    step("the command in the log moves the node");
+    order(&lab, "kill master-2 master-3");
+    run(skiff(&words(command.split('`').nth(1).unwrap())[1..]), None).ok();
+    wait_at(&lab, "master-1", "get nodes", |said| said.contains(" Ready "));
+    eventually("the end of the pod", LIMIT, || containers().pop().map_or(Ok(()), Err));
+    assert!(lab.path().join("node-1/volumes").join(volume).join("file").exists());
+}
+
+#[test]
+fn masters_that_a_restore_left_behind_stop_until_they_join() {
+    let mut lab = Lab::up_with(3, 0);
+    let root = lab.path();
+    let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
+    let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
+    let (file, dir) = (path("backup"), path("master-1"));
+    lab.exec("master-1", &[&program, "backup", &file, "--data-dir", &dir]).ok();
+    order(&lab, "stop master-1");
+    move_away(&lab, "master-1/store");
+    run(skiff(&["restore", &file, "--data-dir", &dir]), None).ok();
+    order(&lab, "start master-1");
+
+    step("the running group loses its majority");
+    eventually("the end of its leader", LIMIT, || {
+        let found = |master| in_log(&lab, master, "store is outdated");
+        found("master-2").or_else(|_| found("master-3"))
+    });
+
+    step("its masters do not start again, and their advice works");
+    order(&lab, "stop master-2 master-3");
+    for master in ["master-2", "master-3"] {
+        let said = lab.exec(master, &[&program, "server", "--data-dir", &path(master)]).refused();
+        assert!(said.contains("another group") && said.contains("master.json away"), "{said}");
+        move_away(&lab, &format!("{master}/store"));
+        move_away(&lab, &format!("{master}/master.json"));
+    }
+    lab.begin(3, 0);
+}
+
+#[test]
+fn a_reset_keeps_the_group_and_uses_no_revision_twice() {
+    let lab = Lab::up_with(3, 0);
+    // Its saved store lacks a write.
+    order(&lab, "stop master-1");
+    let create = |name: &str| {
+        let line = format!("create configmap {name} -o jsonpath={{.metadata.resourceVersion}}");
+        eventually(name, LIMIT, || lab.kubectl_line(&line).result())
+    };
+    create("saved");
+    order(&lab, "save");
+    for _ in 0..2 {
+        let seen = create("discarded");
+        order(&lab, "reset");
+        create("later");
+        let watch = format!("/api/v1/configmaps?watch=1&timeoutSeconds=3&resourceVersion={seen}");
+        for master in ["master-1", "master-2", "master-3"] {
+            at(&lab, master, "get configmap saved later").ok();
+            let said = at(&lab, master, &format!("get --raw {watch}")).ok();
+            assert!(said.contains(r#""code":410"#), "{master}: {said}");
+        }
+    }
+}
+
+/// Starts the stopped master-1 with its keys and without its store.
+pub(crate) fn found_anew(lab: &Lab) {
+    move_away(lab, "master-1/store");
+    move_away(lab, "master-1/store.json");
+    // The lab starts no master without this directory.
+    std::fs::create_dir(lab.path().join("master-1/store")).unwrap();
+    order(lab, "start master-1");
+}
+
+/// Waits for a line of a machine's log, and returns it from `text` on.
+pub(crate) fn logged(lab: &Lab, machine: &str, text: &str) -> String {
+    eventually(text, LIMIT, || in_log(lab, machine, text))
+}
+
+fn in_log(lab: &Lab, machine: &str, text: &str) -> Result<String, String> {
+    let log = std::fs::read_to_string(lab.path().join(format!("{machine}.log"))).unwrap();
+    let found = log.lines().find_map(|line| Some(line[line.find(text)?..].to_owned()));
+    found.ok_or(format!("not in the log of {machine}"))
+}
+
+fn move_away(lab: &Lab, path: &str) {
+    let aside = lab.path().with_file_name(path.replace('/', "-"));
+    std::fs::rename(lab.path().join(path), aside).unwrap();
+}
+
+fn order(lab: &Lab, line: &str) {
+    lab.lab(&words(line)).ok();
+}
+
+/// Runs `skiffctl` against one master.
+fn at(lab: &Lab, master: &str, line: &str) -> Output {
+    let kubeconfig = lab.path().join(master).join("admin.kubeconfig");
+    let program = skiffctl(&kubeconfig, &[]).get_program().to_owned();
+    let start = [program.to_str().unwrap(), "--kubeconfig", kubeconfig.to_str().unwrap()];
+    lab.exec(master, &[&start[..], &words(line)[..]].concat())
+}
+
+fn wait_at(lab: &Lab, master: &str, line: &str, accept: impl Fn(&str) -> bool) -> String {
+    eventually(line, LIMIT, || {
+        let said = at(lab, master, line).result()?;
+        if accept(&said) { Ok(said) } else { Err(said) }
+    })
+}
