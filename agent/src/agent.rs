@@ -131,6 +131,7 @@ pub async fn run_with(
     let sharing = cancel.clone().run_until_cancelled_owned(sharing);
     tasks.spawn(named("shared volumes", async { sharing.await.unwrap_or_default() }));
     workers.drivers.register(Arc::new(shared.clone()));
+    workers.drivers.register(Arc::new(crate::volume::shared::InlineNfs(client.clone())));
     let shutdown = Shutdown::new(&config, workers.clone(), recorder.clone(), shutdown_tx);
     tasks.spawn(named("shutdown", shutdown.run(cancel.clone())));
     let backend = backend(&config, runtime.clone(), workers.clone(), metrics.clone())

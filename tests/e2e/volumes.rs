@@ -100,6 +100,11 @@ fn a_claim_for_many_nodes_is_shared_without_set_up() {
     let volume = field(&namespace, "pvc/data", ".spec.volumeName");
     let parent = r".items[0].metadata.annotations.skiff\.dev/local-volumes";
     let directory = Path::new(&field(&namespace, "nodes", parent)).join(&volume);
+    // The agent refuses orders that the objects do not confirm.
+    let agent = format!("/api/v1/nodes/{}/proxy", expected[0]);
+    let order = format!("delete --raw {agent}/localVolumes/{volume}");
+    let refusal = namespace.kubectl(&order).refused();
+    assert!(refusal.contains("does not confirm the deletion"), "{refusal}");
     assert!(directory.join("file").exists(), "{directory:?}");
     namespace.kubectl("delete pod,pvc --all --now").ok();
     namespace.wait("no volume", &format!("get pv/{volume} --ignore-not-found"), str::is_empty);

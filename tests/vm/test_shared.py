@@ -129,6 +129,30 @@ def test_shared_export_is_for_the_nodes_of_its_pods(cluster: Any) -> None:
     assert home.sh("exportfs -s; ls /etc/exports.d; nft list tables | grep skiff || true") == own
 
 
+def test_shared_export_is_closed_to_inline_volumes(cluster: Any) -> None:
+    home, other = cluster.nodes
+    home.sh("mkdir -p /srv/own; echo own >/srv/own/file; ln -sfn /var/lib/skiff/volumes /srv/own/link")
+    home.sh(f"systemctl start nfs-server; exportfs -o ro,no_subtree_check {other.address}:/srv/own")
+    claim(cluster, "data")
+    for node in cluster.nodes:
+        start(cluster, node, ["data"])
+    cluster.kubectl("label namespace default pod-security.kubernetes.io/enforce=baseline")
+    refused = {"root": (other, home.address, "/"), "loopback": (home, "localhost", "/"), "link": (other, home.address, "/srv/own/link")}
+    image = {"image": "skiff-example/busybox:latest", "imagePullPolicy": "Never"}
+    container = {"name": "c", "command": ["cat", "/v/file"], "volumeMounts": [{"name": "v", "mountPath": "/v"}], **image}
+    for name, (node, server, path) in {**refused, "own": (other, home.address, "/srv/own")}.items():
+        volumes = [{"name": "v", "nfs": {"server": server, "path": path}}]
+        create(cluster, "Pod", name, spec={"nodeName": node.name, "restartPolicy": "Never", "containers": [container], "volumes": volumes})
+
+    def all_are_refused() -> bool:
+        messages = cluster.field("events", ".items[*].message")
+        return all(f"{server}:{path} may lead to the shared volumes" in messages for _, server, path in refused.values())
+
+    eventually("the user's own export", lambda: cluster.field("pod own", ".status.phase") == "Succeeded")
+    eventually("the refusals", all_are_refused)
+    assert {cluster.field(f"pod {name}", ".status.phase") for name in refused} == {"Pending"}
+
+
 def test_shared_class_on_a_nas(cluster: Any) -> None:
     nas = cluster.master
     nas.sh("mkdir -p /srv/nas/photos; systemctl start nfs-server; exportfs -o rw,no_root_squash 192.168.56.0/24:/srv/nas")

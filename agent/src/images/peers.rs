@@ -23,6 +23,7 @@ use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use rustls::ClientConfig;
+use skiff_api::node::is_quarantined;
 use skiff_client::Api;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
@@ -179,15 +180,6 @@ fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidat
     found.sort_by(|a, b| (!a.has, !a.ready, &a.node).cmp(&(!b.has, !b.ready, &b.node)));
     found.truncate(ASKED);
     found
-}
-
-/// Whether a node is cordoned and has a `NoExecute` taint, as after a theft. It can undo
-/// neither.
-fn is_quarantined(node: &Node) -> bool {
-    node.spec.as_ref().is_some_and(|spec| {
-        spec.unschedulable == Some(true)
-            && spec.taints.iter().flatten().any(|taint| taint.effect == "NoExecute")
-    })
 }
 
 fn address(node: &Node) -> Option<SocketAddr> {

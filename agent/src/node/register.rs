@@ -10,6 +10,7 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::Status;
 use serde_json::{Value, json};
 use skiff_api::pod::PREFERRED_POD_CIDRS;
+use skiff_api::shared_volume::EXPORTED_DIR;
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_client::Change;
 use skiff_files::Access;
@@ -160,11 +161,17 @@ impl NodeAgent {
         let dir = volumes_dir(&std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
         let own = hardware.keys().filter(|name| !self.config.node_labels.contains_key(*name));
         let own: Vec<&str> = own.map(String::as_str).collect();
-        BTreeMap::from([
+        let mut annotations = BTreeMap::from([
             (LOCAL_VOLUMES_DIR.to_owned(), dir.to_string_lossy().into_owned()),
             (HARDWARE_LABELS.to_owned(), own.join(",")),
             (skiff_api::csi::CONTROLLER_ATTACHES.to_owned(), "true".to_owned()),
-        ])
+        ]);
+        let in_data_dir = |_| self.config.data_dir.canonicalize().map(|real| volumes_dir(&real));
+        if let Some(real) = dir.canonicalize().or_else(in_data_dir).ok().filter(|real| *real != dir)
+        {
+            annotations.insert(EXPORTED_DIR.to_owned(), real.to_string_lossy().into_owned());
+        }
+        annotations
     }
 
     fn taints(&self) -> Option<Vec<Taint>> {

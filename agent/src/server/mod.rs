@@ -18,6 +18,7 @@ mod exec_session;
 mod exec_spdy;
 mod images;
 mod logs;
+mod master;
 mod pod_connection;
 mod pod_facts;
 mod port_forward;
@@ -111,7 +112,10 @@ pub async fn run(
     let reviewer = Arc::new(ApiReviewer::new(client.clone(), &settings.node_name));
     let transfers =
         Transfers::new(client.clone(), &settings.node_name, &settings.ca_pem, &settings.data_dir);
-    let router = router(backend, reviewer).merge(volume_transfer::router(transfers));
+    let master = master::Master { client: client.clone(), node: settings.node_name.clone() };
+    let router = router(backend, reviewer)
+        .layer(Extension(master))
+        .merge(volume_transfer::router(transfers));
     tokio::join!(
         serve_routes(listener, tls, router, cancel.clone()),
         cancel.run_until_cancelled(keep_fresh(&settings, &client, &certificate, identity)),

@@ -2,20 +2,35 @@
 
 use std::sync::Arc;
 
-use axum::{Json, extract::State, http::StatusCode};
+use axum::extract::{Query, State};
+use axum::{Extension, Json, http::StatusCode};
+use kube::ResourceExt;
+use serde::Deserialize;
 use skiff_api::shared_volume::{Assignment, NasDirectory, Report};
 
 use super::backend::Backend;
+use super::master::Master;
 use crate::volume::shared::nas;
 
 type Failure = (StatusCode, String);
 
-/// `PUT /sharedVolumes`
+#[derive(Deserialize)]
+pub(super) struct Origin {
+    /// Missing in the requests of earlier releases, which may lead during an upgrade.
+    sender: Option<String>,
+}
+
+/// `PUT /sharedVolumes?sender=ID`
 pub(super) async fn assign(
     State(node): State<Arc<dyn Backend>>,
+    master: Option<Extension<Master>>,
+    Query(origin): Query<Origin>,
     Json(desired): Json<Assignment>,
 ) -> Result<Json<Report>, Failure> {
     let shared = node.shared_volumes().ok_or((StatusCode::NOT_FOUND, String::new()))?;
+    if let Some((master, sender)) = master.zip(origin.sender) {
+        master.confirm_sender(&sender).await.map_err(refused)?;
+    }
     let report = shared.assign(desired).await;
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
 }
@@ -23,8 +38,18 @@ pub(super) async fn assign(
 /// `PUT /nasDirectories`
 pub(super) async fn ensure_on_nas(
     State(node): State<Arc<dyn Backend>>,
-    Json(desired): Json<NasDirectory>,
+    master: Option<Extension<Master>>,
+    Json(mut desired): Json<NasDirectory>,
 ) -> Result<(), Failure> {
     let data_dir = node.volumes_dir().parent().ok_or((StatusCode::NOT_FOUND, String::new()))?;
+    // A new directory precedes its object, and harms nothing.
+    if let Some(master) = master.filter(|_| !desired.exists) {
+        let name = desired.volume.name_any();
+        desired.volume = master.confirm_deletion(&name).await.map_err(refused)?;
+    }
     nas::ensure(data_dir, &desired).await.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, why))
+}
+
+fn refused(error: std::io::Error) -> Failure {
+    (StatusCode::FORBIDDEN, error.to_string())
 }

@@ -1,15 +1,16 @@
-//! Sizes and removes local volumes at the request of the controllers.
+//! Sizes and removes local volumes at the request of the controllers, if the node's master agrees.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use serde_json::json;
 
 use super::backend::Backend;
+use super::master::Master;
 use crate::volume::local::Stored;
 use crate::volume::{blocking, persistent};
 
@@ -17,18 +18,35 @@ use crate::volume::{blocking, persistent};
 /// 409 means that the file system grows when no pod uses it.
 pub(super) async fn set_size(
     State(node): State<Arc<dyn Backend>>,
+    master: Option<Extension<Master>>,
     Path((name, bytes)): Path<(String, u64)>,
 ) -> Response {
-    let volume = Stored::named(&name, node.volumes_dir());
-    answer(blocking(move || volume?.reserve(bytes)).await)
+    let reserve = async {
+        let mut volume = Stored::named(&name, node.volumes_dir())?;
+        if let Some(master) = master {
+            volume = Stored::of(&master.confirm_size(&name, bytes).await?, node.volumes_dir())?;
+        }
+        blocking(move || volume.reserve(bytes)).await
+    };
+    answer(reserve.await)
 }
 
 /// `DELETE /localVolumes/NAME`. Succeeds for a missing volume.
 pub(super) async fn remove(
     State(node): State<Arc<dyn Backend>>,
+    master: Option<Extension<Master>>,
     Path(name): Path<String>,
 ) -> Response {
-    answer(persistent::remove(&name, node.volumes_dir()).await)
+    let remove = async {
+        let volume = Stored::named(&name, node.volumes_dir())?;
+        if let Some(master) = master
+            && let Err(refusal) = master.confirm_deletion(&name).await
+        {
+            return blocking(move || volume.find()).await?.map_or(Ok(()), |_| Err(refusal));
+        }
+        persistent::remove(&name, node.volumes_dir()).await
+    };
+    answer(remove.await)
 }
 
 fn answer(done: io::Result<()>) -> Response {
@@ -37,9 +55,13 @@ fn answer(done: io::Result<()>) -> Response {
     };
     let code = match error.kind() {
         ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
+        ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
         ErrorKind::ResourceBusy => StatusCode::CONFLICT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let status = json!({"status": "Failure", "code": code.as_u16(), "message": error.to_string()});
+    let status = json!({
+        "apiVersion": "v1", "kind": "Status",
+        "status": "Failure", "code": code.as_u16(), "message": error.to_string(),
+    });
     (code, Json(status)).into_response()
 }

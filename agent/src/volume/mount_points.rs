@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxAttributes, StatxFlags, statx};
@@ -16,6 +17,15 @@ const PLACES: usize = 500;
 
 /// A mount point with its own options.
 pub(super) type Row = (PathBuf, String);
+
+/// An NFS mount as the kernel has made it, after the lookup of the name and the server's links.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct NfsMount {
+    pub(super) point: PathBuf,
+    pub(super) server: Option<IpAddr>,
+    /// The path on the server. Only NFS 4 tells it.
+    pub(super) path: Option<PathBuf>,
+}
 
 /// Whether `place` is a mount point; false for a missing path.
 pub(super) fn is_mount_point(place: &Path) -> io::Result<bool> {
@@ -63,6 +73,25 @@ pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
     let above = rows.filter(|(point, _)| path.starts_with(point));
     let holder = above.max_by_key(|(point, _)| point.as_os_str().len());
     Ok(holder.is_some_and(|(_, line)| line.contains(" shared:")))
+}
+
+/// The NFS mounts at and below `dir`.
+pub(super) fn nfs_below(dir: &Path) -> io::Result<Vec<NfsMount>> {
+    let (dir, table) = (resolved(dir)?, fs::read("/proc/thread-self/mounts")?);
+    let table = String::from_utf8_lossy(&table);
+    Ok(table.lines().filter_map(nfs_of).filter(|mount| mount.point.starts_with(&dir)).collect())
+}
+
+fn nfs_of(line: &str) -> Option<NfsMount> {
+    let fields: Vec<&str> = line.split(' ').collect();
+    let [source, point, kind @ ("nfs" | "nfs4"), options, ..] = fields[..] else { return None };
+    let server = options.split(',').find_map(|option| option.strip_prefix("addr="));
+    let path = source.split_once(":/").filter(|_| kind == "nfs4");
+    Some(NfsMount {
+        point: unescaped(point),
+        server: server.and_then(|server| server.split('%').next()?.parse().ok()),
+        path: path.map(|(_, path)| Path::new("/").join(unescaped(path))),
+    })
 }
 
 /// A path as the mount table spells it. A link at its end is not followed.
@@ -145,6 +174,19 @@ mod tests {
 
     use super::super::mounts::in_host_namespace;
     use super::*;
+
+    #[test]
+    fn an_nfs_mount_shows_its_server_and_path() {
+        for (line, server, path) in [
+            ("nas:/a\\040b /p nfs4 rw,clientaddr=::2,addr=fe80::1%2 0 0", "fe80::1", Some("/a b")),
+            ("[::1]:/ /p nfs4 rw,addr=::1 0 0", "::1", Some("/")),
+            ("nas:/a /p nfs rw,mountaddr=192.0.2.2,addr=192.0.2.1 0 0", "192.0.2.1", None),
+        ] {
+            let (server, path) = (server.parse().ok(), path.map(PathBuf::from));
+            assert_eq!(nfs_of(line), Some(NfsMount { point: "/p".into(), server, path }));
+        }
+        assert_eq!(nfs_of("nfsd /proc/fs/nfsd nfsd rw 0 0"), None);
+    }
 
     #[test]
     fn mount_points_are_unescaped() {

@@ -13,15 +13,16 @@ use anyhow::Context as _;
 use serde_json::Value;
 use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
 use skiff_api::volume::size_limit;
+use skiff_api::volume_transfer::{Transfer, blocked};
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::TableNotices;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
 use super::state::{Export, LOOPBACK, State};
-use super::{DIR, guard, nas, server};
+use super::{DIR, PLUGIN, answer, guard, nas, server};
 use crate::volume::local::Stored;
-use crate::volume::mount_points::is_mount_point;
+use crate::volume::mount_points::{NfsMount, is_mount_point, nfs_below};
 use crate::volume::mounts::{ensure_dir, in_host_namespace};
 use crate::volume::{blocking, persistent};
 
@@ -52,7 +53,7 @@ impl Keeper {
             data_dir: data_dir.to_owned(),
             node: node.to_owned(),
             address,
-            used_tx: watch::Sender::new(state.used.clone()),
+            used_tx: watch::Sender::new(answer::checked(&state, node)),
             state,
             granted: BTreeMap::new(),
             guard: None,
@@ -90,9 +91,10 @@ impl Keeper {
 
     async fn apply(&mut self, desired: &Assignment) -> anyhow::Result<Report> {
         let mut next = self.state.plan(desired);
+        drop_unused_addresses(&mut next).await?;
         let (mut paths, mut failures) = (BTreeMap::new(), BTreeMap::new());
         for (name, held) in &desired.held {
-            let export = match open_volume(&self.data_dir, name, held).await {
+            let export = match open_volume(&self.data_dir, held).await {
                 Ok(export) => export,
                 Err(error) => {
                     failures.insert(name.clone(), error.to_string());
@@ -114,7 +116,7 @@ impl Keeper {
         self.change_to(next).await?;
         self.ensure_guard().await?;
         failures.extend(self.ensure_exports().await);
-        self.used_tx.send_replace(self.state.used.clone());
+        self.used_tx.send_replace(answer::checked(&self.state, &self.node));
         let report = desired.held.iter().map(|(name, held)| {
             (name.clone(), self.answer(name, held, paths.get(name), failures.get(name)))
         });
@@ -235,6 +237,18 @@ pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     Ok(nas::unmount_all(data_dir).await?)
 }
 
+/// Forgets the former addresses of servers that no mount of a shared volume uses. They may
+/// belong to another NFS server, whose connections the home must not get.
+async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
+    if !state.former.is_empty() {
+        let mounts = blocking(|| in_host_namespace(|| nfs_below(Path::new("/")))).await?;
+        let is_shared = |mount: &&NfsMount| mount.point.iter().any(|part| part == PLUGIN);
+        let used = Vec::from_iter(mounts.iter().filter(is_shared).filter_map(|mount| mount.server));
+        state.former.retain(|address, _| used.contains(address));
+    }
+    Ok(())
+}
+
 async fn end_exports(observed: &State, desired: &State) -> io::Result<()> {
     server::revoke(&observed.exports, &desired.exports).await?;
     if desired.exports.is_empty() && !observed.exports.is_empty() {
@@ -245,7 +259,7 @@ async fn end_exports(observed: &State, desired: &State) -> io::Result<()> {
 }
 
 /// The stored state. The next assignment replaces one that is damaged.
-fn load(data_dir: &Path) -> State {
+pub(super) fn load(data_dir: &Path) -> State {
     let file = data_dir.join(DIR).join(STATE_FILE);
     let Ok(json) = std::fs::read(&file) else { return State::default() };
     let state = serde_json::from_slice(&json);
@@ -253,8 +267,12 @@ fn load(data_dir: &Path) -> State {
 }
 
 /// Creates or mounts the volume. Returns an export of it without clients.
-async fn open_volume(data_dir: &Path, name: &str, held: &Held) -> io::Result<Export> {
-    let stored = Stored::named(name, &persistent::volumes_dir(data_dir))?;
+async fn open_volume(data_dir: &Path, held: &Held) -> io::Result<Export> {
+    let stored = Stored::of(&held.volume, &persistent::volumes_dir(data_dir))?;
+    // Its content is on the way, and an empty volume with a limit would take the space twice.
+    if matches!(Transfer::of(&held.volume), Some(Transfer::Restore)) && !stored.path().exists() {
+        return Err(io::Error::other(blocked(&held.volume).unwrap_or_default()));
+    }
     let limit = size_limit(&held.volume);
     blocking(move || {
         // The server knows a directory by its path without links.
@@ -267,4 +285,39 @@ async fn open_volume(data_dir: &Path, name: &str, held: &Held) -> io::Result<Exp
         })
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_api::volume::CREATED;
+    use skiff_api::volume_transfer::TRANSFER;
+
+    use super::*;
+    use crate::pod::testing::typed;
+
+    #[tokio::test]
+    async fn only_a_new_volume_is_created() {
+        let dir = tempfile::tempdir().unwrap();
+        for (notes, is_new) in [
+            (json!({CREATED: "true"}), false),
+            (json!({TRANSFER: Transfer::Restore.to_string()}), false),
+            (json!({}), true),
+        ] {
+            let volume = typed(json!({"metadata": {"name": "v", "annotations": notes}}));
+            let opened = open_volume(dir.path(), &Held { volume, ..Held::default() }).await;
+            assert_eq!(
+                [opened.is_ok(), dir.path().join("volumes/v").exists()],
+                [is_new; 2],
+                "{notes}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_former_address_without_a_mount_is_not_translated() {
+        let mut state: State = typed(json!({"former": {"192.0.2.9": "home"}}));
+        drop_unused_addresses(&mut state).await.unwrap();
+        assert_eq!(state, State::default());
+    }
 }

@@ -3,26 +3,32 @@
 //! The controllers send the node its part as an [`Assignment`]. `keeper` applies it: `state`
 //! decides, `guard` keeps pods from the NFS servers, and `server` exports. This file has the
 //! volume driver, which waits until an assignment tells the way to the volume. `nas` creates
-//! and deletes directories on a NAS; pods mount those as plain `nfs` volumes.
+//! and deletes directories on a NAS; pods mount those as plain `nfs` volumes. `answer` and
+//! `inline` check the sources that other nodes and pods name.
 
+mod answer;
 mod guard;
+mod inline;
 mod keeper;
 pub(crate) mod nas;
 mod server;
 mod state;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use skiff_api::shared_volume::{Access, Assignment, NFS_PORT, Report, Used};
-use skiff_api::volume::{home, is_shared};
+use skiff_api::volume::{home, is_shared, size_limit};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::driver::{Driver, Mounted, Request, Source};
+use super::mount_points::is_mount_point;
 use super::{mounts, nfs};
+pub(crate) use inline::InlineNfs;
 pub(crate) use keeper::teardown;
 use keeper::{Job, Keeper};
 
@@ -89,12 +95,24 @@ impl Driver for Shared {
         }
         let home = home(volume).unwrap_or_default();
         match self.access(name, home).await {
-            Some(Access::Directory(path)) if Path::new(&path).ends_with(name) => {
-                let bound = mounts::bind(Path::new(&path), target).await;
+            Some(Access::Directory(path)) => {
+                let (data_dir, source) = (request.data_dir.to_owned(), PathBuf::from(&path));
+                let (node, name) = (home.to_owned(), name.clone());
+                let is_limited = size_limit(volume).is_some();
+                let bind = move |target: &Path| {
+                    answer::check_directory(&data_dir, &node, &name, &source)?;
+                    // An answer from before a reboot may lead to a bare mount point.
+                    if is_limited && !is_mount_point(&source)? {
+                        return Err(io::Error::other(
+                            "its file system is not mounted; see the node's log",
+                        ));
+                    }
+                    mounts::ensure_bind(&source, target)
+                };
+                let bound = mounts::may_hang(target, mounts::ANSWER, bind).await;
                 bound.map_err(|error| format!("cannot mount {path} of node {home}: {error}"))?;
                 Ok(Mounted { relabel: true, ..mounted })
             }
-            Some(Access::Directory(path)) => Err(format!("{path} is not volume {name}")),
             Some(Access::Nfs(server, path)) => {
                 let options = with_version(request.source.mount_options());
                 let done = nfs::mount(&server.to_string(), &path, &options, target).await;

@@ -7,6 +7,8 @@
 //! An export has to outlast the mount. Without it a client cannot return its locks and
 //! delegations, and the server keeps other nodes from those files.
 //!
+//! Before its first request to a node, the controller names itself in the Node ([`SENDER`]).
+//!
 //! Answers are kept in memory only. Agents store their part, so mounts and exports do not
 //! depend on the control plane.
 
@@ -16,19 +18,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use skiff_api::node::{is_hollow, is_ready};
-use skiff_api::shared_volume::{Access, Assignment};
+use skiff_api::shared_volume::{Access, Assignment, SENDER};
 use skiff_api::volume::{
     SELECTED_NODE, SHARED_PROVISIONER, WAIT_FOR_CONSUMER, class_of_claim, home, is_bound_to,
     is_shared,
 };
 use skiff_api::volume_transfer::Transfer;
+use skiff_client::Api;
 use tracing::warn;
 
 use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
 use crate::context::Context;
-use crate::error::Error;
+use crate::error::{Error, chain};
 use crate::events::Severity;
 use crate::indexes::{by_claim, claim_key};
 use crate::meta::{self, Key};
@@ -65,6 +69,8 @@ pub(crate) enum Task {
 /// The shared volume controller.
 pub(crate) struct SharedVolumes {
     context: Context,
+    /// The value for [`SENDER`].
+    id: String,
     queue: Queue<Task>,
     answers: Mutex<Answers>,
     leaving: Arc<Mutex<HashSet<Leaving>>>,
@@ -120,8 +126,9 @@ impl SharedVolumes {
             let changed = if old == new { [None, None] } else { [old, new] };
             Vec::from_iter(changed.into_iter().flatten().flat_map(|one| one.1).map(Task::Claim))
         });
-        let answers = Mutex::default();
-        (Arc::new(Self { context: context.clone(), queue: queue.clone(), answers, leaving }), queue)
+        let (context, answers) = (context.clone(), Mutex::default());
+        let id = uuid::Uuid::new_v4().to_string();
+        (Arc::new(Self { context, id, queue: queue.clone(), answers, leaving }), queue)
     }
 
     fn answers(&self) -> MutexGuard<'_, Answers> {
@@ -200,7 +207,7 @@ impl SharedVolumes {
         let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
         let volumes = self.in_use(self.context.caches.volumes.all());
         let desired = plan(node, &nodes, &volumes, &self.answers());
-        let answer = self.send(name, desired).await;
+        let answer = self.send(node, desired).await;
         let before = self.answers().insert(name.to_owned(), answer.clone());
         if before.as_ref() != Some(&answer) {
             let concerned = |one: &&InUse| home(&one.0) == Some(name) || one.1.contains(name);
@@ -219,8 +226,16 @@ impl SharedVolumes {
         if is_done { Next::OnChange } else { Next::After(RETRY) }
     }
 
-    async fn send(&self, node: &str, desired: Assignment) -> Result<Answer, String> {
-        let text = super::put(&self.context.client, node, "sharedVolumes", json!(desired)).await?;
+    async fn send(&self, object: &Node, desired: Assignment) -> Result<Answer, String> {
+        let (client, node, id) = (&self.context.client, meta::name(&object.metadata), &self.id);
+        if meta::annotation(&object.metadata, SENDER) != Some(id.as_str()) {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: id}}}));
+            let nodes: Api<Node> = Api::all(client.clone());
+            let named = nodes.patch(node, &PatchParams::default(), &patch).await;
+            named.map_err(|error| format!("cannot annotate node {node}: {}", chain(&error)))?;
+        }
+        let route = format!("sharedVolumes?sender={id}");
+        let text = super::put(client, node, &route, json!(desired)).await?;
         let report =
             serde_json::from_str(&text).map_err(|error| format!("node {node}: {error}"))?;
         Ok(Answer { guarded: desired.servers, report })

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::json;
-use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::node::{is_hollow, is_quarantined, is_ready};
 use skiff_api::shared_volume::NasDirectory;
 use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
 
@@ -75,7 +75,7 @@ async fn ensure(
     preferred: Option<&str>,
 ) -> Result<String, Error> {
     let mut nodes = context.caches.nodes.all();
-    nodes.retain(|node| is_ready(node) && !is_hollow(node));
+    nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
     nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
     // The node of the first pod has to reach the NAS anyway.
     nodes.truncate(if exists && preferred.is_some() { 1 } else { ATTEMPTS });

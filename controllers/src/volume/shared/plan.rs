@@ -58,6 +58,8 @@ pub(super) fn plan(
         let access = match (holder, answers.get(home)) {
             (None, _) => refused("has left the cluster"),
             (Some(holder), _) if !is_ready(holder) => refused("is not ready"),
+            // Only an answer from its present address proves that the home has that address.
+            (_, Some(Ok(answer))) if answer.guarded.get(home) != desired.servers.get(home) => None,
             (_, Some(Ok(answer))) => answer.report.get(name).and_then(|all| all.get(own)).cloned(),
             (_, Some(Err(why))) if home != own => Some(Access::Refused(why.clone())),
             _ => None,
@@ -88,7 +90,8 @@ fn client(home: &Node, user: &Node, answers: &Answers) -> Option<Client> {
 }
 
 /// Whether both nodes see the same files, as in a lab. Nodes in containers share a kernel
-/// too, but each has its own files at the same path.
+/// too, but each has its own files at the same path. This is the nodes' own word, so an agent
+/// checks it on its disk before it mounts.
 fn is_same_disk(one: &Node, other: &Node) -> bool {
     let dirs = [one, other].map(|node| meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR));
     one.metadata.name == other.metadata.name
@@ -149,7 +152,9 @@ mod tests {
         };
         let nfs = Access::Nfs(ip(1), "/v".into());
         let report = [("v".into(), [("n2".into(), nfs.clone())].into())].into();
-        let granted = Answer { report, ..Answer::default() };
+        let granted = Answer { report, guarded: [("n1".into(), ip(1))].into() };
+        let outdated = Answer { guarded: [("n1".into(), ip(9))].into(), ..granted.clone() };
+        assert_eq!(access(&nodes, Ok(outdated)), None);
         assert_eq!(access(&nodes, Ok(granted.clone())), Some(nfs));
         assert_eq!(access(&nodes, Ok(Answer::default())), None);
         assert_eq!(access(&nodes, Err("why".into())), Some(Access::Refused("why".into())));

@@ -1,0 +1,168 @@
+//! Confirms requests about volumes with the master that this node follows.
+//!
+//! A master's certificate is not enough: one that was restored on a spare machine has the same
+//! keys, and knows the nodes' addresses.
+
+use std::io::{self, ErrorKind};
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use kube::ResourceExt;
+use skiff_api::shared_volume::SENDER;
+use skiff_api::volume::{SIZE_ENFORCED, is_home, size_limit};
+use skiff_api::volume_transfer::Transfer;
+use skiff_client::{Api, chain};
+
+/// The API as this node reads it. A server that [`super::serve`] runs follows none.
+#[derive(Clone)]
+pub(super) struct Master {
+    pub(super) client: kube::Client,
+    pub(super) node: String,
+}
+
+impl Master {
+    /// Returns the volume if its files may be deleted: it is released with the policy `Delete`,
+    /// or was never ready for a claim.
+    pub(super) async fn confirm_deletion(&self, name: &str) -> io::Result<PersistentVolume> {
+        let volume = self.volume(name).await?;
+        let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+        let policy =
+            volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+        let is_over = matches!(phase, Some("Released" | "Failed")) && policy == Some("Delete");
+        let is_unfinished = matches!(Transfer::of(&volume), Some(Transfer::Clone { .. }))
+            || volume.annotations().get(SIZE_ENFORCED).is_some_and(|state| state == "pending");
+        self.ensure(is_over || is_unfinished, &format!("the deletion of volume {name}"))?;
+        Ok(volume)
+    }
+
+    /// Returns the volume if it is on this node, and it or its claim asks for that many bytes.
+    pub(super) async fn confirm_size(
+        &self,
+        name: &str,
+        bytes: u64,
+    ) -> io::Result<PersistentVolume> {
+        let (volume, node) = (self.volume(name).await?, self.node().await?);
+        let is_wanted = match size_limit(&volume).filter(|_| is_home(&volume, &node)) {
+            Some(limit) => bytes <= limit || self.is_claimed(volume.clone(), bytes).await?,
+            None => false,
+        };
+        self.ensure(is_wanted, &format!("{bytes} bytes for volume {name}"))?;
+        Ok(volume)
+    }
+
+    /// Confirms the controller that has sent an assignment of shared volumes.
+    pub(super) async fn confirm_sender(&self, sender: &str) -> io::Result<()> {
+        let is_named = self.node().await?.annotations().get(SENDER).is_some_and(|id| id == sender);
+        self.ensure(is_named, "this assignment of shared volumes")
+    }
+
+    async fn is_claimed(&self, mut volume: PersistentVolume, bytes: u64) -> io::Result<bool> {
+        let spec = volume.spec.get_or_insert_default();
+        let claim = spec.claim_ref.take().unwrap_or_default();
+        let claims: Api<PersistentVolumeClaim> =
+            Api::namespaced(self.client.clone(), &claim.namespace.unwrap_or_default());
+        let name = claim.name.unwrap_or_default();
+        let claim = match claims.get(&name).await {
+            // A master of an earlier release shows a claim only to the nodes of its pods.
+            Err(kube::Error::Api(status)) if status.code == 403 => return Ok(true),
+            claim => claim.map_err(|error| self.unread("claim", &name, &error))?,
+        };
+        spec.capacity = claim.spec.and_then(|spec| spec.resources?.requests);
+        Ok(size_limit(&volume) >= Some(bytes))
+    }
+
+    async fn volume(&self, name: &str) -> io::Result<PersistentVolume> {
+        let found = Api::<PersistentVolume>::all(self.client.clone()).get(name).await;
+        found.map_err(|error| self.unread("volume", name, &error))
+    }
+
+    async fn node(&self) -> io::Result<Node> {
+        let found = Api::<Node>::all(self.client.clone()).get(&self.node).await;
+        found.map_err(|error| self.unread("node", &self.node, &error))
+    }
+
+    fn unread(&self, kind: &str, name: &str, error: &kube::Error) -> io::Error {
+        let (node, cause) = (&self.node, chain(error));
+        io::Error::other(format!("node {node} cannot read {kind} {name} from its master: {cause}"))
+    }
+
+    fn ensure(&self, is_confirmed: bool, request: &str) -> io::Result<()> {
+        if is_confirmed {
+            return Ok(());
+        }
+        let message = format!(
+            "the master that node {} follows does not confirm {request}; make the change through \
+             the claim in that cluster",
+            self.node
+        );
+        Err(io::Error::new(ErrorKind::PermissionDenied, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+    use skiff_api::volume_transfer::TRANSFER;
+
+    use super::*;
+    use crate::pod::fake_api::FakeApi;
+
+    const VOLUME: &str = "/api/v1/persistentvolumes/v";
+
+    fn start() -> (FakeApi, Master) {
+        let api = FakeApi::new();
+        api.put(
+            "/api/v1/nodes/n",
+            json!({"metadata": {"name": "n", "annotations": {SENDER: "1"}}}),
+        );
+        (api.clone(), Master { client: api.client(), node: "n".into() })
+    }
+
+    #[tokio::test]
+    async fn only_a_released_or_unfinished_volume_is_deleted() {
+        let (api, master) = start();
+        assert!(master.confirm_deletion("v").await.is_err(), "an unknown volume");
+        for (phase, policy, notes, expected) in [
+            ("Bound", "Delete", json!({SIZE_ENFORCED: "true"}), false),
+            ("Released", "Retain", json!({}), false),
+            ("Released", "Delete", json!({}), true),
+            ("Failed", "Delete", json!({}), true),
+            ("Pending", "Retain", json!({SIZE_ENFORCED: "pending"}), true),
+            ("Pending", "Retain", json!({TRANSFER: "clone:old"}), true),
+        ] {
+            let volume = json!({
+                "metadata": {"annotations": notes},
+                "spec": {"persistentVolumeReclaimPolicy": policy}, "status": {"phase": phase},
+            });
+            api.put(VOLUME, volume.clone());
+            assert_eq!(master.confirm_deletion("v").await.is_ok(), expected, "{volume}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_volume_grows_on_its_home_up_to_its_claim() {
+        let (api, master) = start();
+        let claim = json!({"spec": {"resources": {"requests": {"storage": "32Mi"}}}});
+        api.put("/api/v1/namespaces/a/persistentvolumeclaims/c", claim);
+        let spec =
+            json!({"capacity": {"storage": "16Mi"}, "claimRef": {"namespace": "a", "name": "c"}});
+        for (home, mebibytes, expected) in
+            [("n", 16, true), ("n", 32, true), ("n", 33, false), ("m", 16, false)]
+        {
+            let notes =
+                json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: home, SIZE_ENFORCED: "true"});
+            api.put(VOLUME, json!({"metadata": {"annotations": notes}, "spec": spec}));
+            let confirmed = master.confirm_size("v", mebibytes << 20).await;
+            assert_eq!(confirmed.is_ok(), expected, "{home} {mebibytes}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_controller_in_the_node_assigns() {
+        let (api, master) = start();
+        master.confirm_sender("1").await.unwrap();
+        assert!(master.confirm_sender("2").await.is_err());
+        api.set_down(true);
+        assert!(master.confirm_sender("1").await.is_err());
+    }
+}

@@ -1,0 +1,99 @@
+//! Checks the answer of a volume's home, which may be a stolen node, before it is mounted.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use skiff_api::shared_volume::{Access, Used};
+
+use super::state::{LOOPBACK, State};
+use crate::volume::persistent::volumes_dir;
+
+/// The answers for the pods of `node`. An export has to be on the home, and have the volume's name.
+pub(super) fn checked(state: &State, node: &str) -> BTreeMap<String, Used> {
+    let mut all = state.used.clone();
+    for (name, Used { home, access }) in &mut all {
+        let expected =
+            if home == node { Some(&LOOPBACK) } else { state.servers.get(home.as_str()) };
+        if let Access::Nfs(server, path) = &*access
+            && !(Some(server) == expected && Path::new(path).ends_with(name))
+        {
+            *access = Access::Refused(refusal(home, name, &format!("{server}:{path}")));
+        }
+    }
+    all
+}
+
+/// Fails unless `path` is the volume in the data directory of its home. That is this node's own,
+/// or one beside it as in a lab. Blocks.
+pub(super) fn check_directory(
+    data_dir: &Path,
+    home: &str,
+    name: &str,
+    path: &Path,
+) -> io::Result<()> {
+    let holds =
+        |dir: &Path| volumes_dir(dir).join(name).canonicalize().is_ok_and(|real| real == path);
+    let is_home = |dir: &PathBuf| crate::name::read(dir).ok().flatten().as_deref() == Some(home);
+    if holds(data_dir) {
+        return Ok(());
+    }
+    let beside = fs::read_dir(data_dir.join(".."))?.flatten().map(|entry| entry.path());
+    if beside.filter(is_home).any(|dir| holds(&dir)) {
+        return Ok(());
+    }
+    Err(io::Error::other(refusal(home, name, &path.to_string_lossy())))
+}
+
+fn refusal(home: &str, name: &str, source: &str) -> String {
+    format!(
+        "{source} is not the place of volume {name} on node {home}; check that node and its disk"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::pod::testing::typed;
+
+    #[test]
+    fn an_export_is_the_volume_on_its_home() {
+        for (node, server, path, is_kept) in [
+            ("client", "192.0.2.1", "/volumes/v", true),
+            ("client", "192.0.2.1", "/volumes/other", false),
+            ("client", "192.0.2.2", "/volumes/v", false),
+            ("client", "127.0.0.1", "/volumes/v", false),
+            ("home", "127.0.0.1", "/volumes/v", true),
+        ] {
+            let state: State = typed(json!({
+                "servers": {"home": "192.0.2.1", "other": "192.0.2.2"},
+                "used": {"v": {"home": "home", "access": {"Nfs": [server, path]}}},
+            }));
+            assert_eq!(checked(&state, node) == state.used, is_kept, "{node} {server}:{path}");
+        }
+    }
+
+    #[test]
+    fn a_directory_is_the_volume_on_this_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let lab = dir.path().canonicalize().unwrap();
+        for node in ["a", "b"] {
+            fs::create_dir_all(lab.join(node).join("volumes/v/v")).unwrap();
+            crate::name::keep(&lab.join(node), node).unwrap();
+        }
+        std::os::unix::fs::symlink("b/volumes/v", lab.join("v")).unwrap();
+        for (home, path, is_accepted) in [
+            ("a", "a/volumes/v", true),
+            ("b", "b/volumes/v", true),
+            ("b", "b/volumes/v/v", false),
+            ("b", "v", false),
+            ("far", "b/volumes/v", false),
+        ] {
+            let checked = check_directory(&lab.join("a"), home, "v", &lab.join(path));
+            assert_eq!(checked.is_ok(), is_accepted, "{home} {path}");
+        }
+    }
+}

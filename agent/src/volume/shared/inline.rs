@@ -1,0 +1,201 @@
+//! Keeps inline `nfs` volumes from the exports of shared volumes.
+//!
+//! The node mounts from its own address, which the exports trust. So in a namespace with a Pod
+//! Security level, a pod may not name a node's server with a path in or above the volumes. That
+//! holds for every node, because a mount of `/` also shows later exports. Without a level, a
+//! pod may be root on its node anyway.
+//!
+//! The mount is checked again in the kernel's table: a name may resolve differently the second
+//! time, and a path may be a link.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service, Volume};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
+use serde_json::json;
+use skiff_api::pod::is_static;
+use skiff_api::pod_security::{Level, Policies};
+use skiff_api::shared_volume::{EXPORTED_DIR, NFS_PORT};
+use skiff_api::volume::LOCAL_VOLUMES_DIR;
+use skiff_client::{Api, chain};
+
+use crate::volume::driver::{Driver, Mounted, Request, Source};
+use crate::volume::mount_points::nfs_below;
+use crate::volume::mounts;
+use crate::volume::nfs::Nfs;
+
+/// The driver of inline `nfs` volumes.
+pub(crate) struct InlineNfs(pub(crate) Client);
+
+#[async_trait]
+impl Driver for InlineNfs {
+    fn plugin(&self) -> &'static str {
+        Nfs.plugin()
+    }
+
+    fn handles(&self, source: Source<'_>) -> bool {
+        matches!(source, Source::Inline(_)) && Nfs.handles(source)
+    }
+
+    async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, String> {
+        let closed = Closed::read(&self.0, request.pod, request.data_dir).await;
+        let closed =
+            closed.map_err(|error| format!("cannot check the server: {}", chain(&error)))?;
+        let (Some(closed), Source::Inline(Volume { nfs: Some(asked), .. })) =
+            (closed, request.source)
+        else {
+            return Nfs.set_up(request).await;
+        };
+        let refusal = format!(
+            "{}:{} may lead to the shared volumes of a node, and the namespace has a Pod Security \
+             level; use a claim, for which an administrator can create a PersistentVolume",
+            asked.server, asked.path
+        );
+        let found =
+            tokio::net::lookup_host((asked.server.trim_matches(['[', ']']), NFS_PORT)).await;
+        let path = Some(Path::new(&asked.path));
+        if found.into_iter().flatten().any(|server| closed.covers(Some(server.ip()), path)) {
+            return Err(refusal);
+        }
+        let mounted = Nfs.set_up(request).await?;
+        let made = mounts::may_hang(&mounted.path, mounts::ANSWER, nfs_below).await;
+        let made = made.map_err(|error| error.to_string())?;
+        if made.iter().any(|mount| closed.covers(mount.server, mount.path.as_deref())) {
+            mounts::detach_tree(&mounted.path).await.map_err(|error| error.to_string())?;
+            return Err(refusal);
+        }
+        Ok(mounted)
+    }
+}
+
+/// The exports that a pod may not name.
+struct Closed {
+    /// The addresses that lead to a node's NFS server, besides the loopback.
+    servers: BTreeSet<IpAddr>,
+    /// The nodes' directories of volumes.
+    dirs: BTreeSet<PathBuf>,
+}
+
+impl Closed {
+    /// `None` if the pod may mount all that its node may.
+    async fn read(client: &Client, pod: &Pod, data_dir: &Path) -> kube::Result<Option<Self>> {
+        if is_static(pod) {
+            return Ok(None);
+        }
+        let namespace = pod.namespace().unwrap_or_default();
+        let namespace = Api::<Namespace>::all(client.clone()).get(&namespace).await?;
+        if Policies::of(&json!(namespace)).0.enforce.level == Level::Privileged {
+            return Ok(None);
+        }
+        let state = super::keeper::load(data_dir);
+        let mut closed = Self { servers: state.retired, dirs: BTreeSet::new() };
+        closed.servers.extend(state.former.keys().chain(state.servers.values()));
+        for node in Api::<Node>::all(client.clone()).list(&ListParams::default()).await? {
+            let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+            closed.servers.extend(parsed(addresses.map(|one| &one.address)));
+            let dirs = [LOCAL_VOLUMES_DIR, EXPORTED_DIR].map(|name| node.annotations().get(name));
+            closed.dirs.extend(dirs.into_iter().flatten().map(PathBuf::from));
+        }
+        closed.add_services(client).await?;
+        Ok(Some(closed))
+    }
+
+    /// Adds the addresses of Services that have a node's NFS server as an endpoint.
+    async fn add_services(&mut self, client: &Client) -> kube::Result<()> {
+        let mut slices =
+            Api::<EndpointSlice>::all(client.clone()).list(&ListParams::default()).await?;
+        slices.retain(|slice| {
+            let mut endpoints = parsed(slice.endpoints.iter().flat_map(|one| &one.addresses));
+            slice.ports.iter().flatten().any(|one| one.port == Some(NFS_PORT.into()))
+                && endpoints.any(|endpoint| self.servers.contains(&endpoint))
+        });
+        for slice in slices {
+            let Some(name) = slice.labels().get("kubernetes.io/service-name") else { continue };
+            let services: Api<Service> =
+                Api::namespaced(client.clone(), &slice.namespace().unwrap_or_default());
+            let service = services.get_opt(name).await?.unwrap_or_default();
+            let spec = service.spec.unwrap_or_default();
+            let ingress = service.status.and_then(|status| status.load_balancer?.ingress);
+            let balanced = ingress.iter().flatten().filter_map(|one| one.ip.as_ref());
+            let own = spec.cluster_ips.iter().chain(&spec.external_ips).flatten();
+            self.servers.extend(parsed(own.chain(balanced)));
+        }
+        Ok(())
+    }
+
+    /// Whether a mount is closed. An unknown server or path may be any.
+    fn covers(&self, server: Option<IpAddr>, path: Option<&Path>) -> bool {
+        let is_node =
+            |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || self.servers.contains(&ip);
+        let has_volumes = |path: &Path| {
+            path.iter().any(|part| part == ".." || part.to_string_lossy().starts_with("pvc-"))
+                || self.dirs.iter().any(|dir| dir.starts_with(path) || path.starts_with(dir))
+        };
+        server.is_none_or(|ip| is_node(ip.to_canonical())) && path.is_none_or(has_volumes)
+    }
+}
+
+fn parsed<'a>(texts: impl Iterator<Item = &'a String>) -> impl Iterator<Item = IpAddr> {
+    texts.filter_map(|text| text.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pod::fake_api::FakeApi;
+    use crate::pod::testing::typed;
+
+    #[tokio::test]
+    async fn a_level_closes_only_the_volumes_of_nodes() {
+        let (api, dir) = (FakeApi::new(), tempfile::tempdir().unwrap());
+        let dirs = json!({LOCAL_VOLUMES_DIR: "/skiff/volumes", EXPORTED_DIR: "/disk/volumes"});
+        let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
+        api.put("/api/v1/nodes/n", json!({"metadata": {"annotations": dirs}, "status": status}));
+        for (name, ip, endpoint) in
+            [("node", "10.96.0.2", "192.0.2.1"), ("pod", "10.96.0.3", "10.244.0.2")]
+        {
+            let slice = json!({
+                "metadata": {"namespace": "a", "labels": {"kubernetes.io/service-name": name}},
+                "addressType": "IPv4", "ports": [{"port": 2049}], "endpoints": [{"addresses": [endpoint]}],
+            });
+            api.put(
+                &format!("/apis/discovery.k8s.io/v1/namespaces/a/endpointslices/{name}"),
+                slice,
+            );
+            api.put(
+                &format!("/api/v1/namespaces/a/services/{name}"),
+                json!({"spec": {"clusterIPs": [ip]}}),
+            );
+        }
+        let (client, pod): (_, Pod) =
+            (api.client(), typed(json!({"metadata": {"namespace": "a"}})));
+        let read = || Closed::read(&client, &pod, dir.path());
+        assert!(read().await.is_err(), "the level is unknown");
+        api.put("/api/v1/namespaces/a", json!({}));
+        assert!(read().await.unwrap().is_none());
+        let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+        api.put("/api/v1/namespaces/a", json!({"metadata": {"labels": labels}}));
+        let closed = read().await.unwrap().unwrap();
+        for (server, path, expected) in [
+            ("192.0.2.1", Some("/"), true),
+            ("192.0.2.1", Some("//skiff/./volumes/v/a"), true),
+            ("192.0.2.1", Some("/srv/../skiff"), true),
+            ("192.0.2.1", Some("/disk"), true),
+            ("192.0.2.1", None, true),
+            ("::ffff:127.0.0.2", Some("/"), true),
+            ("0.0.0.0", Some("/other/pvc-1"), true),
+            ("10.96.0.2", Some("/"), true),
+            ("192.0.2.1", Some("/srv/media"), false),
+            ("10.96.0.3", Some("/"), false),
+            ("192.0.2.9", None, false),
+        ] {
+            let covered = closed.covers(server.parse().ok(), path.map(Path::new));
+            assert_eq!(covered, expected, "{server} {path:?}");
+        }
+    }
+}
