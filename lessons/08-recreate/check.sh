@@ -6,7 +6,7 @@ old_ended_first() {
         -o 'jsonpath={range .items[*]}{.message}{"\n"}{end}')
     last=$(echo "$steps" | grep -E "Scaled up replica set $new from 0|Scaled down .* to 0" | tail -n 1)
     case $last in
-    *down*) fail "both versions ran at once; \`skiff learn reset\` gives another try:
+    *down*) fail "both versions ran at once; \`skiff learn reset\` erases the lab's volumes and gives another try:
 $steps" ;;
     esac
 }

@@ -5,7 +5,7 @@ has_node() { pods '' '{{or .spec.nodeName ""}}' | grep -q . || fail "not yet; ta
 waits() {
     phases=$(pods '' '{{.status.phase}}')
     starts=$(field events '.items[?(@.reason=="Started")].reason')
-    ! echo "$phases$starts" | grep -qvx Pending || fail "it has started; \`skiff learn reset\` gives another try"
+    ! echo "$phases$starts" | grep -qvx Pending || fail "it has started; \`skiff learn reset\` erases the lab's volumes and gives another try"
 }
 expect "You have created the Deployment web" is deployment/web '.spec.template.spec.containers[0].image' '.*skiff-example/lesson:v[12]'
 expect "The Deployment's controller has made a ReplicaSet" some replicasets

@@ -192,7 +192,10 @@ pub fn need_whole(lab: &Lab) -> Result<(), LabError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         name => {
             let name = name.unwrap_or_default();
-            refuse("use the lab", format!("a reset was interrupted; run `skiff lab reset {name}`"))
+            let why = format!(
+                "a reset was interrupted; run `skiff lab reset {name}`, which erases newer data in volumes"
+            );
+            refuse("use the lab", why)
         }
     }
 }

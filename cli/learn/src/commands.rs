@@ -140,7 +140,7 @@ impl<I: Images> Session<I> {
         }
         if !report.status.success() {
             say!(
-                "Not solved yet. `skiff learn hint` helps, and `skiff learn reset` begins again, with empty volumes."
+                "Not solved yet. `skiff learn hint` helps, and `skiff learn reset` begins again, which erases the volumes."
             );
             return Ok(ExitCode::FAILURE);
         }
@@ -269,10 +269,14 @@ impl<I: Images> Session<I> {
 
     fn need_lab(&mut self) -> anyhow::Result<()> {
         let boot = self.progress.attempt()?.boot.as_ref();
-        let boot =
-            boot.context("the lesson's set-up did not finish; `skiff learn reset` repeats it")?;
+        let boot = boot.context(
+            "the lesson's set-up did not finish; `skiff learn reset` repeats it, and erases its volumes",
+        )?;
         let is_up = *boot == progress::boot() && self.runner.lab().join("lab.json").exists();
-        ensure!(is_up, "the lesson's lab is gone; `skiff learn reset` makes a new one");
+        ensure!(
+            is_up,
+            "the lesson's lab is gone; `skiff learn reset` makes a new one, and erases the old volumes"
+        );
         Ok(())
     }
 

@@ -105,7 +105,8 @@ pub(crate) fn ending(lesson: &Lesson, next: Option<&Lesson>, runner: &Runner) {
         }
     }
     let next = next.map(|next| format!("`skiff learn start {}` goes on. ", next.id));
-    say!("\n{}`skiff learn stop` removes the lab with its volumes.", next.unwrap_or_default());
+    say!("\n{}`skiff learn stop` removes the lab.", next.unwrap_or_default());
+    say!("Leaving a lesson erases its volumes.");
 }
 
 pub(crate) fn source(lesson: &Lesson) -> anyhow::Result<()> {

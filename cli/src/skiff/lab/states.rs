@@ -45,7 +45,9 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
         power::frozen(lab, || states.stage()).await??;
         states.commit(name)?;
         let seconds = began.elapsed().as_secs_f64();
-        println!("skiff: saved in {seconds:.2}s; `skiff lab reset {name}` returns to this state");
+        println!(
+            "skiff: saved in {seconds:.2}s; `skiff lab reset {name}` returns to this state, and erases newer data in volumes"
+        );
         for machine in lab.plan.machines.iter().filter(|machine| lab.pid(machine).is_none()) {
             eprintln!("skiff: {} is down now, but runs after a reset", machine.name);
         }
