@@ -270,7 +270,7 @@ pub(super) async fn apply(
         };
         // Merge three ways: the last manifest, this one, and the live object.
         let original = last_applied(args, kind, &live)?;
-        let (patch, content_type) = write::merge(kind, &original, &wanted, &live);
+        let (mut patch, content_type) = write::merge(kind, &original, &wanted, &live);
         if patch == json!({}) {
             return Ok(("unchanged", live));
         }
@@ -285,12 +285,17 @@ pub(super) async fn apply(
             return Ok(("configured", wanted));
         }
         // Patch. After a conflict read again; with `--force` replace what cannot be patched.
-        match session.patch(&format!("{path}{query}"), content_type, &patch).await {
+        let target = format!("{path}{query}");
+        let is_stale = patch["metadata"]["resourceVersion"].is_string();
+        match session.patch(&target, content_type, &patch).await {
             Ok(same) if same == live => return Ok(("unchanged", same)),
+            // `kubectl` would delete the object for an old export, and its data with it.
+            Err(error) if args.force && is_stale && is_conflict(&error) => {
+                write::forget_version(&mut patch);
+                return Ok(("configured", session.patch(&target, content_type, &patch).await?));
+            }
             Err(error) if attempt < ATTEMPTS && is_conflict(&error) => {}
-            Err(error)
-                if args.force && status(&error).is_some_and(|it| matches!(it.code, 409 | 422)) =>
-            {
+            Err(error) if args.force && status(&error).is_some_and(|it| it.code == 422) => {
                 let old = Found { kind: kind.clone(), namespace: namespace.into(), object: live };
                 return Ok(("configured", recreate::one(session, old, wanted, &query).await?));
             }
