@@ -21,7 +21,7 @@ use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::ResourceExt;
 use kube::api::ListParams;
-use skiff_api::volume::{is_home, size_limit};
+use skiff_api::volume::{is_home, size_limit, was_created};
 use skiff_api::volume_transfer::{RESTORE_ON, Report, Transfer, blocked, copies};
 use skiff_client::Api;
 use tokio::runtime::Handle;
@@ -35,6 +35,7 @@ use crate::images::peers::ClusterPeers;
 pub(crate) use stream::{Pieces, Progress};
 
 const IN_USE: &str = "a pod still uses the volume; delete it, and wait for its end";
+const LOST_THERE: &str = "the volume's files are missing there; mount their disk, or import them";
 const NO_MEMBERS: &str = "the archive is empty or no tar, so the volume keeps its files; to \
                           delete them, import the tar of an empty directory";
 
@@ -179,7 +180,7 @@ impl Transfers {
                 true => self.export(&source).await?,
                 false => self.download(home, &source, name).await?,
             };
-            self.fill(permit, size_limit(&original).is_some(), pieces, progress).await
+            self.fill(permit, Some(&original), pieces, progress).await
         };
         copy.await.with_context(|| format!("cannot copy from node {}", home.name_any()))
     }
@@ -211,8 +212,7 @@ impl Transfers {
                 );
             }
         }
-        // The master repeats a restore that does not fit.
-        self.fill(permit, is_restore, pieces, progress).await
+        self.fill(permit, None, pieces, progress).await
     }
 
     /// Deletes the copy that a move has left here.
@@ -232,15 +232,18 @@ impl Transfers {
     }
 
     /// Unpacks beside the volume, and replaces its content if the transfer is still wanted.
-    /// Content `must_fit` if it was written under the volume's limit, or a lower one.
+    /// `original` is the volume that a move or a clone copies.
     async fn fill(
         self: &Arc<Self>,
         Permit { volume, transfer, lock }: Permit,
-        must_fit: bool,
+        original: Option<&PersistentVolume>,
         pieces: Pieces,
         progress: &Progress,
     ) -> anyhow::Result<Report> {
         let (this, stored) = (self.clone(), Stored::of(&volume, &self.volumes_dir)?);
+        // Content that was written under a limit has to fit. The master repeats a restore.
+        let must_fit = transfer == Transfer::Restore || original.and_then(size_limit).is_some();
+        let had_directory = original.is_some_and(was_created);
         let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
             let _lock = lock;
             check_unused(&stored)?;
@@ -257,6 +260,8 @@ impl Transfers {
                 }
             })?;
             this.room.forget(&name);
+            // An older agent sends a lost volume like an unused one: without even `./`.
+            ensure!(has_members || !had_directory, LOST_THERE);
             ensure!(has_members || !has_files(&stored)?, NO_MEMBERS);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
                 stored.content().context("the archive is empty or no tar")?;
@@ -362,8 +367,8 @@ fn is_released(volume: &PersistentVolume) -> bool {
 
 /// Gives new content the owner and mode of the volume's directory, for an archive without `./`.
 fn inherit_access(stored: &Stored, root: &File) -> io::Result<()> {
-    // An import also replaces a file system that cannot be mounted.
-    let Ok(Some(path)) = stored.find() else { return Ok(()) };
+    // An import also replaces a file system that is lost or cannot be mounted.
+    let Ok(Some(path)) = stored.content() else { return Ok(()) };
     let old = in_host_namespace(|| path.metadata())?;
     std::os::unix::fs::fchown(root, Some(old.uid()), Some(old.gid()))?;
     root.set_permissions(old.permissions())
