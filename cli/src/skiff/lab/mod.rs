@@ -51,7 +51,9 @@ pub(super) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let lock = is_exclusive.then(|| power::lock(dir, &program)).transpose()?;
     if MoreCommand::has_subcommand(command) {
         let lab = Lab::open(&std::path::absolute(dir)?, &program)?;
-        super::wait_for("warn", run_more(lab, MoreCommand::from_arg_matches(matches)?, lock))?;
+        // A reset opens copies of running stores, whose logs have no clean end.
+        let log = "warn,raft_engine=error,skiff_store=error";
+        super::wait_for(log, run_more(lab, MoreCommand::from_arg_matches(matches)?, lock))?;
         return Ok(ExitCode::SUCCESS);
     }
     let args = LabArgs::from_arg_matches(matches)?;
