@@ -99,7 +99,8 @@ impl Guard {
         // Traefik ignores the case of names.
         let key = name.rsplit('/').next()?.to_ascii_lowercase();
         let value = value.trim().to_ascii_lowercase();
-        let is_off = matches!(&*value, "" | "none" | "false" | "f" | "off" | "0");
+        let is_off = matches!(&*value, "" | "none" | "false" | "f" | "off" | "0")
+            && !key.starts_with("headers.");
         let is_public = lists(ENTRY_POINTS, &key)
             && value.split(',').any(|entry| lists(PUBLIC_ENTRY_POINTS, entry.trim()));
         if is_off || is_public || (key == "router.tls.options" && value == "default") {

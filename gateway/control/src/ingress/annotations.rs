@@ -38,8 +38,9 @@ const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering
 const GUARDS: &str = "enable-modsecurity whitelist-source-range allow-list deny-list whitelist \
     blacklist basic-auth-secret auth-type auth-url";
 
-/// Guards that an empty value turns off, as in ingress-nginx.
-const OFF_IF_EMPTY: &str = "whitelist-source-range auth-type auth-url auth-tls-secret";
+/// Guards that an empty value turns off, with a warning.
+const OFF_IF_EMPTY: &str =
+    "whitelist-source-range denylist-source-range auth-type auth-url auth-tls-secret";
 
 pub(super) struct Annotations<'a> {
     /// Values by full name.

@@ -259,7 +259,7 @@ fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
         ("ingress.kubernetes.io/auth-secret=users", Some("auth-type")),
         ("konghq.com/plugins=a", Some("TrafficPolicy")),
         ("plugins.konghq.com=a", Some("TrafficPolicy")),
-        ("konghq.com/headers.x-key=a", Some("HTTPRoute")),
+        ("konghq.com/headers.x-outside=false", Some("HTTPRoute")),
         ("allowlist-source-range=", Some("list the clients")),
         ("allowlist-source-range= whitelist-source-range=10.0.0.0/8", None),
     ] {
@@ -286,8 +286,8 @@ fn a_guard_on_the_service_closes_its_paths_until_it_is_removed() {
 
 #[test]
 fn a_guard_that_is_off_for_lack_of_a_value_is_reported() {
-    let cluster = cluster(false, "a/1 h.x/ whitelist-source-range= auth-url= rewrite-target=");
-    assert_eq!(reasons(&cluster, "a/1"), ["AnnotationIgnored"; 2]);
+    let words = "a/1 h.x/ whitelist-source-range= denylist-source-range= auth-url= rewrite-target=";
+    assert_eq!(reasons(&cluster(false, words), "a/1"), ["AnnotationIgnored"; 3]);
 }
 
 fn reasons(cluster: &Cluster, ingress: &str) -> Vec<&'static str> {
