@@ -3,8 +3,12 @@
 //! The program stands in for `libfuzzer_sys`, so it needs no build of its own dependencies.
 
 extern crate self as libfuzzer_sys;
+extern crate self as skiff_fuzz;
 
 mod seeds;
+pub mod standalone;
+
+use standalone::{archive, certificates};
 
 macro_rules! fuzz_target {
     (|$data:ident: &[u8]| $body:expr) => {
@@ -31,16 +35,34 @@ macro_rules! targets {
 }
 
 targets! {
-    admission_answer aggregated_answer apply body cel cel_functions continue_token
-    conversion_answer dns patch quantity record request response routes schema selectors spdy
-    update
+    admission_answer aggregated_answer apply archive body cel cel_functions certificates
+    continue_token conversion_answer dns patch quantity record request response routes schema
+    selectors spdy update
 }
 
 #[test]
 fn targets_pass_their_seeds() {
-    seeds::each(|target, parts| {
+    let replay = |target: &str, parts: &[&[u8]]| {
         let (_, run) = TARGETS.iter().find(|(name, _)| *name == target).unwrap();
         run(&parts.concat());
+    };
+    seeds::each(replay);
+    standalone::seeds(replay);
+}
+
+#[test]
+fn standalone_seeds_reach_the_invariants_and_pass_them_when_damaged() {
+    standalone::seeds(|target, parts| {
+        let (check, step): (fn(&[u8]) -> bool, _) =
+            if target == "archive" { (archive::check, 257) } else { (certificates::check, 1) };
+        let seed = parts.concat();
+        assert!(check(&seed), "{target}");
+        let refused = (0..seed.len()).step_by(step).filter(|at| {
+            let mut damaged = seed.clone();
+            damaged[*at] ^= 1;
+            !check(&damaged)
+        });
+        assert_ne!(refused.count(), 0, "{target}");
     });
 }
 

@@ -1,5 +1,6 @@
 //! Writes the first inputs of the targets into `corpus/`.
 
+#[cfg(feature = "cluster")]
 mod seeds;
 
 // It has the functions that the coverage counters call.
@@ -7,9 +8,12 @@ use libfuzzer_sys as _;
 
 fn main() {
     let mut count = 0;
-    seeds::each(|target, parts| {
+    let mut write = |target: &str, parts: &[&[u8]]| {
         count += 1;
         std::fs::create_dir_all(format!("corpus/{target}")).expect("a directory");
         std::fs::write(format!("corpus/{target}/seed-{count}"), parts.concat()).expect("a file");
-    });
+    };
+    skiff_fuzz::seeds(&mut write);
+    #[cfg(feature = "cluster")]
+    seeds::each(&mut write);
 }

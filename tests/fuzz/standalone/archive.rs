@@ -1,0 +1,145 @@
+//! Feeds archives to the agent's tar reader, which unpacks them into temporary directories.
+//!
+//! Nothing outside the volume may change. An accepted archive gives the same tree when it is
+//! compressed, or packed again, and is refused without its last byte.
+
+#[path = "../../../agent/src/volume/archive/mod.rs"]
+mod product;
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use flate2::Compression;
+use flate2::read::GzEncoder;
+use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
+use skiff_files::tree::{Entry, walk};
+
+const BLOCK: usize = 512;
+/// The volume within its temporary directory, and the steps from there to the top.
+const VOLUME: &str = "a/a/a";
+const DEPTH: usize = 3;
+
+/// Checks one input. Returns whether the reader accepts it.
+pub fn check(data: &[u8]) -> bool {
+    let data = with_checksums(data);
+    if !is_confined(&data) {
+        return false;
+    }
+    let mut rest = data.as_slice();
+    let Ok(first) = Scratch::unpack(&mut rest) else { return false };
+    let (whole, files) = (&data[..data.len() - rest.len()], list(&first.volume()));
+    assert!(Scratch::unpack(&mut &whole[..whole.len() - 1]).is_err(), "truncated");
+    assert_eq!(product::measure(&first.volume()).expect("a size") == 0, files.is_empty());
+
+    let mut zipped = BufReader::with_capacity(61, GzEncoder::new(whole, Compression::fast()));
+    assert_eq!(list(&Scratch::unpack(&mut zipped).expect("compressed").volume()), files);
+
+    let mut packed = Vec::new();
+    let mut send = |piece: bytes::Bytes| packed.write_all(&piece);
+    let mut packer = product::Packer::new(&mut send);
+    packer.add_tree(&File::open(first.volume()).expect("the volume")).expect("packed");
+    assert_eq!(packer.finish().expect("packed").summary(BLOCK), None);
+    assert_eq!(list(&Scratch::unpack(&mut packed.as_slice()).expect("our own").volume()), files);
+    true
+}
+
+/// Archives of GNU tar.
+pub fn seeds() -> Vec<Vec<u8>> {
+    let trees = [
+        "mkdir d; echo a > d/f; ln d/f hard; mkfifo pipe",
+        "ln -s .. a; mkdir b; echo a > b/kept; ln -s ../kept c",
+        "long=$(printf %0120d 0); echo a > $long; ln -s $long link",
+        "truncate -s 1M sparse; echo a >> sparse",
+    ];
+    let formats =
+        ["gnu", "posix", "posix --pax-option=SCHILY.xattr.other.a:=b,comment=c,globexthdr.name=g"];
+    let pack = |tree: &str, format: &str| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let script = format!("{tree}; tar -cS -b1 --sort=name -H {format} .");
+        let made = Command::new("sh").args(["-ec", &script]).current_dir(&dir).output();
+        made.ok().filter(|made| made.status.success()).expect("GNU tar").stdout
+    };
+    trees.iter().flat_map(|tree| formats.map(|format| pack(tree, format))).collect()
+}
+
+/// A temporary directory with a volume, and a file beside it.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn unpack(archive: &mut dyn BufRead) -> io::Result<Self> {
+        let scratch = Self(tempfile::tempdir().expect("a directory").keep());
+        let (volume, kept) = (scratch.volume(), scratch.volume().with_file_name("kept"));
+        fs::create_dir_all(&volume).and_then(|()| fs::write(&kept, "kept")).expect("files");
+        let outside = || {
+            let paths = kept.ancestors().take(DEPTH + 1);
+            Vec::from_iter(paths.map(|path| {
+                let it = path.symlink_metadata().expect("still there");
+                let content = (fs::read(path).ok(), fs::read_dir(path).map_or(0, Iterator::count));
+                (it.ino(), it.mode(), it.uid(), it.gid(), it.nlink(), it.mtime(), content)
+            }))
+        };
+        let before = outside();
+        let unpacked = product::unpack(archive, &File::open(volume).expect("the volume"));
+        assert_eq!(outside(), before, "a change outside the volume");
+        unpacked.map(|_| scratch)
+    }
+
+    fn volume(&self) -> PathBuf {
+        self.0.join(VOLUME)
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        skiff_files::remove_tree(&self.0).expect("removable");
+    }
+}
+
+/// Repairs the checksums of headers, which a fuzzer would hardly hit.
+fn with_checksums(data: &[u8]) -> Vec<u8> {
+    let mut data = data.to_vec();
+    for block in data.chunks_exact_mut(BLOCK).filter(|block| block[257] == b'u') {
+        block[148..156].fill(b' ');
+        let sum: u32 = block.iter().copied().map(u32::from).sum();
+        block[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+    }
+    data
+}
+
+/// Whether even a faulty reader would stay in the temporary directory: no compression hides the
+/// names, none is absolute, and few lead up.
+fn is_confined(data: &[u8]) -> bool {
+    let count = |pair: &[u8]| data.windows(2).filter(|found| *found == pair).count();
+    let is_absolute = |block: &[u8]| [0, 157, 345].iter().any(|at| block.get(*at) == Some(&b'/'));
+    data.first() != Some(&0x1f)
+        && !data.chunks(BLOCK).any(is_absolute)
+        && count(b"=/") == 0
+        && count(b"..") <= DEPTH
+}
+
+/// The metadata and first bytes of each file.
+fn list(root: &Path) -> Vec<(String, Vec<u8>)> {
+    let mut files = Vec::new();
+    let add = |entry: &Entry<'_>| {
+        let (Entry { parent, name, stat }, mut content) = (entry, Vec::new());
+        match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Symlink => content = readlinkat(parent, *name, Vec::new())?.into_bytes(),
+            FileType::RegularFile => {
+                let file = File::from(openat(parent, *name, OFlags::RDONLY, Mode::empty())?);
+                file.take(16 << 10).read_to_end(&mut content)?;
+            }
+            _ => {}
+        }
+        // A directory that the archive only implies has the time of its creation.
+        let data = (!entry.is_dir()).then_some((stat.st_size, stat.st_mtime, stat.st_mtime_nsec));
+        let inode = (stat.st_mode, stat.st_uid, stat.st_gid, stat.st_nlink, stat.st_rdev);
+        files.push((format!("{name:?} {inode:?} {data:?}"), content));
+        Ok(true)
+    };
+    walk(root, add, |_, _| Ok(())).expect("readable");
+    files.sort();
+    files
+}

@@ -1,0 +1,160 @@
+//! Feeds chains to the second check of certificates, which follows a refusal by rustls.
+//!
+//! No changed certificate would keep its signature, so an input has unsigned ones, each after the
+//! number of the key that signs it here. The model thus knows every signer without verifying.
+//! A chain that only the second check accepts must have a valid path in the model.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use rustls::RootCertStore;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::verify_server_cert_signed_by_trust_anchor as verify_strictly;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::server::danger::ClientCertVerifier as _;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use skiff_http::{KnownClient, Trust, server_name, x509};
+
+const NOW: i64 = 2_000_000_000;
+const SEPARATOR: u8 = 0xf8;
+const SEQUENCE: u8 = 0x30;
+const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
+/// The number of the trusted key.
+const ROOT: u8 = 0;
+
+/// Keys whose public part lacks the separator.
+static KEYS: LazyLock<Vec<Ed25519KeyPair>> = LazyLock::new(|| {
+    let all = (0..=u8::MAX).flat_map(|seed| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]));
+    all.filter(|key| !key.public_key().as_ref().contains(&SEPARATOR)).take(4).collect()
+});
+
+/// Checks one input. Returns whether the second check accepts it for a client.
+pub fn check(data: &[u8]) -> bool {
+    let parts = data.split(|byte| *byte == SEPARATOR).filter_map(<[u8]>::split_first).take(8);
+    let (signers, chain): (Vec<u8>, Vec<_>) =
+        parts.map(|(signer, fields)| (*signer, sign(*signer, fields))).unzip();
+    let Some((leaf, others)) = chain.split_first() else { return false };
+    let roots = Arc::new(RootCertStore::from_iter([TrustAnchor {
+        subject: name(ROOT).into(),
+        subject_public_key_info: key_info(ROOT).into(),
+        name_constraints: None,
+    }]));
+    let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW as u64));
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+
+    let host = server_name("a.test").expect("a name");
+    if Trust::Roots(roots.clone()).verify_server_cert(leaf, others, &host, &[], now).is_ok() {
+        let all = provider.signature_verification_algorithms.all;
+        let strict = ParsedCertificate::try_from(leaf)
+            .and_then(|leaf| verify_strictly(&leaf, &roots, others, now, all));
+        assert!(strict.is_ok() || has_path(&chain, &signers, &[0], false), "a false server");
+        let is_host = |text: &[u8]| matches!(&text.to_ascii_lowercase()[..], b"a.test" | b"*.test");
+        assert!(leaf.windows(6).any(is_host), "a server of another name");
+    }
+
+    let lenient = KnownClient::new(roots.clone()).expect("a root");
+    let strict = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+    let is_reconsidered = lenient.verify_client_cert(leaf, others, now).is_ok()
+        && strict.expect("a root").verify_client_cert(leaf, others, now).is_err();
+    assert!(!is_reconsidered || has_path(&chain, &signers, &[0], true), "a false client");
+    is_reconsidered
+}
+
+/// Chains of one to three certificates whose leaf has version 1, or is marked as an authority.
+pub fn seeds() -> Vec<Vec<u8>> {
+    let extension = |id: u8, value: &[u8]| {
+        der(SEQUENCE, &[b"\x06\x03\x55\x1d", &[id], b"\x01\x01\xff", &der(4, &[value])])
+    };
+    let purpose = |id: u8| der(6, &[b"\x2b\x06\x01\x05\x05\x07\x03", &[id]]);
+    let extensions = [
+        // An authority with a path length of 1, which signs certificates.
+        extension(19, b"\x30\x06\x01\x01\xff\x02\x01\x01"),
+        extension(15, b"\x03\x02\x02\x84"),
+        // A server and client with a name.
+        extension(37, &der(SEQUENCE, &[&purpose(1), &purpose(2)])),
+        extension(17, b"\x30\x08\x82\x06a.test"),
+    ];
+    let extensions = der(0xa3, &[&der(SEQUENCE, &[&extensions.concat()])]);
+    let certificate = |own: u8, is_version_1: bool| {
+        let validity = b"\x17\x0d330101000000Z\x17\x0d340101000000Z".to_vec();
+        let fields = [name(own - 1), validity, name(own), key_info(own)];
+        let fields = fields.map(|field| der(SEQUENCE, &[&field])).concat();
+        let [version, extensions]: [&[u8]; 2] =
+            if is_version_1 { [b"", b""] } else { [b"\xa0\x03\x02\x01\x02", &extensions] };
+        [[SEPARATOR, own - 1].as_slice(), version, b"\x02\x01\x01", ED25519, &fields, extensions]
+            .concat()
+    };
+    let chain = |leaf: u8, is_version_1: bool| -> Vec<u8> {
+        (1..=leaf).rev().flat_map(|own| certificate(own, is_version_1 && own == leaf)).collect()
+    };
+    (1..=3).flat_map(|leaf| [chain(leaf, true), chain(leaf, false)]).collect()
+}
+
+/// The model: whether `path`, places in `chain` from the leaf up, can be continued to the root.
+fn has_path(chain: &[CertificateDer<'_>], signers: &[u8], path: &[usize], is_client: bool) -> bool {
+    let at = path[path.len() - 1];
+    let Ok(own) = x509::parse(&chain[at]) else { return false };
+    let lifetime = own.validity().not_before.timestamp()..=own.validity().not_after.timestamp();
+    let has_purpose = own.extended_key_usage().is_ok_and(|usage| {
+        let usage = usage.map(|usage| usage.value);
+        usage.is_none_or(|it| it.any || if is_client { it.client_auth } else { it.server_auth })
+    });
+    let is_understood = own.extensions().iter().all(|extension| match extension.oid.as_bytes() {
+        [0x55, 0x1d, 15 | 17 | 19 | 31 | 32 | 37] => true,
+        // Constraints on names and policies.
+        [0x55, 0x1d, 30 | 33 | 36] => false,
+        _ => !extension.critical,
+    });
+    if !(lifetime.contains(&NOW) && has_purpose && is_understood) {
+        return false;
+    }
+    let signer = public_key(signers[at]);
+    if signer == public_key(ROOT) && own.issuer().as_raw().ends_with(&name(ROOT)) {
+        return true;
+    }
+    (1..chain.len()).filter(|next| !path.contains(next)).any(|next| {
+        let Ok(issuer) = x509::parse(&chain[next]) else { return false };
+        let Ok(Some(basic)) = issuer.basic_constraints() else { return false };
+        issuer.version().0 == 2
+            && basic.value.ca
+            && basic.value.path_len_constraint.is_none_or(|most| path.len() - 1 <= most as usize)
+            && issuer.key_usage().is_ok_and(|usage| usage.is_none_or(|it| it.value.key_cert_sign()))
+            && issuer.subject().as_raw() == own.issuer().as_raw()
+            && *issuer.public_key().subject_public_key.data == *signer
+            && has_path(chain, signers, &[path, &[next]].concat(), is_client)
+    })
+}
+
+fn sign(signer: u8, fields: &[u8]) -> CertificateDer<'static> {
+    let unsigned = der(SEQUENCE, &[fields]);
+    let signature = der(3, &[&[0], key(signer).sign(&unsigned).as_ref()]);
+    der(SEQUENCE, &[&unsigned, ED25519, &signature]).into()
+}
+
+fn key(number: u8) -> &'static Ed25519KeyPair {
+    &KEYS[usize::from(number) % KEYS.len()]
+}
+
+fn public_key(number: u8) -> &'static [u8] {
+    key(number).public_key().as_ref()
+}
+
+fn key_info(number: u8) -> Vec<u8> {
+    [ED25519, &der(3, &[&[0], public_key(number)])].concat()
+}
+
+/// A common name of one digit.
+fn name(number: u8) -> Vec<u8> {
+    der(0x31, &[&der(SEQUENCE, &[b"\x06\x03\x55\x04\x03\x0c\x01", &[b'0' + number]])])
+}
+
+fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let content = parts.concat();
+    let head = match (content.len() as u16).to_be_bytes() {
+        [0, low @ ..0x80] => vec![tag, low],
+        [0, low] => vec![tag, 0x81, low],
+        [high, low] => vec![tag, 0x82, high, low],
+    };
+    [head, content].concat()
+}
