@@ -81,7 +81,7 @@ fn files_that_change_meanwhile_are_named() {
         ("echo x | dd of=big conv=notrunc", Some(r#""./big""#)),
         (": > d/e/file", Some(r#""./d/e/file""#)),
         ("mv d/e/file d", Some(r#""./d/e/""#)),
-        ("rm -r d", Some(r#" (removed or renamed, left out), "./""#)),
+        ("rm d/e/file; rmdir d/e d", Some(r#" (removed or renamed, left out), "./""#)),
         ("mv d old; ln -s old d", Some(r#""./""#)),
         ("cd d; touch $(seq -f %099g 500); : > ../big", Some("zeros)")),
         ("cd d; touch $(seq 500)", Some(", and 401 more")),
