@@ -128,7 +128,11 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(matches) = matches.subcommand_matches("move-node") {
-        node_cluster::move_node(node_cluster::MoveArgs::from_arg_matches(matches)?)?;
+        let mut args = node_cluster::MoveArgs::from_arg_matches(matches)?;
+        if cluster_dir::is_default(matches) {
+            args.data_dir = cluster_dir::of_node();
+        }
+        node_cluster::move_node(args)?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(matches) = matches.subcommand_matches("learn") {

@@ -173,9 +173,10 @@ pub(super) struct MoveArgs {
     /// Id of that cluster: the UID of its namespace kube-system, which the agent's log shows
     #[arg(value_name = "CLUSTER_ID", value_parser = parse_id)]
     id: String,
-    /// Data directory of the node
+    /// Data directory of the node [default: the installed agent's, else /var/lib/skiff]
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
-    data_dir: PathBuf,
+    #[arg(hide_default_value = true)]
+    pub(super) data_dir: PathBuf,
 }
 
 fn parse_id(text: &str) -> Result<String, &'static str> {
