@@ -277,7 +277,11 @@ fn archives_and_backups_bring_data_back() {
 
     step("back up");
     let empty = Volume::new(&lab, "empty", "local");
-    shell(&empty.dir("node-1"), "rm ./*");
+    empty.ctl("move", "--to node-2").ok();
+    // This pod runs throughout the restore.
+    empty.add_pod(None);
+    empty.wait_for_pod("logs", "kept");
+    shell(&empty.dir("node-2"), "rm ./*");
     lost.add_pod(None);
     lost.wait_for_pod("logs", "kept");
     let (master, file) = (lab.path().join("master-1"), lost.scratch.path().join("backup"));
@@ -331,5 +335,5 @@ fn archives_and_backups_bring_data_back() {
     moved.ctl("move", "--to node-2 --adopt").ok();
     lab.wait("the report", LIMIT, &describe, |said| said.contains("VolumeKept"));
     assert_eq!(shell(&moved.dir("node-2"), "cat file"), "newer");
-    lab.kubectl_line("delete pod lost").ok();
+    lab.kubectl_line("delete pod lost empty").ok();
 }

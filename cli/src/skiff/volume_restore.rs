@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use flate2::read::GzDecoder;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::{Client, Resource, ResourceExt};
 use skiff_api::volume_transfer::Transfer;
@@ -143,12 +144,14 @@ impl Sender {
     async fn send(&self, volume: &PersistentVolume, archive: &Path) -> anyhow::Result<bool> {
         let nodes = volumes::nodes(&self.objects).await?;
         let agent = Agent::new(&self.tunnels, home_among(volume, &nodes)?, volume)?;
-        let archive = tokio::fs::File::open(archive).await?;
-        let archive = match archive.metadata().await?.len() {
-            0 => Either::Left(EMPTY_TAR),
-            _ => Either::Right(archive),
-        };
-        let is_taken = agent.import(&Transfer::Restore, false, archive, &|_| {}).await?.is_some();
+        let file = tokio::fs::File::open(archive).await?;
+        let length = file.metadata().await?.len();
+        let is_empty = length == 0 || lacks_files(archive)?;
+        let content = if length == 0 { Either::Left(EMPTY_TAR) } else { Either::Right(file) };
+        // A volume that is still empty needs no import, which would wait for the end of its pods.
+        // A lost or moved one has no usage.
+        let is_taken = (is_empty && agent.usage().await.is_ok_and(|bytes| bytes == 0))
+            || agent.import(&Transfer::Restore, false, content, &|_| {}).await?.is_some();
         // The node may have registered another data directory than that of the backup.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
@@ -159,4 +162,11 @@ impl Sender {
         update(&self.objects, &volume.name_any(), release).await?;
         Ok(is_taken)
     }
+}
+
+/// Whether an archive has no member besides the volume's own directory.
+fn lacks_files(archive: &Path) -> std::io::Result<bool> {
+    let mut tar = tar::Archive::new(GzDecoder::new(std::fs::File::open(archive)?));
+    let mut members = tar.entries()?;
+    Ok(members.all(|member| member.is_ok_and(|member| matches!(&*member.path_bytes(), b"./"))))
 }
