@@ -60,6 +60,7 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
     let (file, dir) = (path("backup"), path("master-1"));
     lab.exec("master-1", &[&program, "backup", &file, "--data-dir", &dir]).ok();
+    lab.kubectl_line("create configmap later").ok();
     order(&lab, "stop master-1");
     move_away(&lab, "master-1/store");
     run(skiff(&["restore", &file, "--data-dir", &dir]), None).ok();
@@ -70,16 +71,36 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
         let found = |master| in_log(&lab, master, "store is outdated");
         found("master-2").or_else(|_| found("master-3"))
     });
+    let old = ["master-2", "master-3"];
+    let mark = |master: &str| root.join(master).join("store/REPLACED");
+    assert!(old.into_iter().any(|master| mark(master).exists()));
 
-    step("its masters do not start again, and their advice works");
+    step("its masters do not start again, even while the restored one is down");
     order(&lab, "stop master-2 master-3");
-    for master in ["master-2", "master-3"] {
+    let refuses = |master: &str| {
         let said = lab.exec(master, &[&program, "server", "--data-dir", &path(master)]).refused();
         assert!(said.contains("another group") && said.contains("master.json away"), "{said}");
+        assert!(said.contains("store/REPLACED"), "{said}");
+    };
+    old.into_iter().for_each(refuses);
+    order(&lab, "stop master-1");
+    old.into_iter().for_each(refuses);
+
+    step("the advice for a mistaken restore brings the old group back");
+    for master in old {
+        std::fs::remove_file(mark(master)).unwrap();
+    }
+    order(&lab, "start master-2 master-3");
+    wait_at(&lab, "master-2", "label configmap later back=yes --overwrite", |_| true);
+
+    step("the advice to join works");
+    order(&lab, "stop master-2 master-3");
+    for master in old {
         move_away(&lab, &format!("{master}/store"));
         move_away(&lab, &format!("{master}/master.json"));
     }
     lab.begin(3, 0);
+    assert!(at(&lab, "master-2", "get configmap later").refused().contains("NotFound"));
 }
 
 #[test]

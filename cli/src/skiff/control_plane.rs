@@ -98,6 +98,7 @@ impl ControlPlane {
         let hint = RecoveryHint { dir: store_dir(data_dir), joined_as: identity.joined_as };
         let backend = if cluster.store.store.is_some() { Backend::Etcd } else { Backend::BuiltIn };
         let marker = store_marker::check(data_dir, backend, &hint)?;
+        stale_store::check_saved(&hint)?;
         let encryption_key = skiff_apiserver::pki::encryption_key(data_dir)
             .context("cannot read the key that encrypts secrets")?;
         let other_keys = skiff_apiserver::pki::read_key_history(&skiff_apiserver::pki::dir(

@@ -2,14 +2,16 @@
 //!
 //! Two such masters of three are a majority of the old group, and would take writes beside the
 //! restored cluster. So a master asks its peers and those of `--join` before it serves, and a
-//! leader's health checks find a successor that starts later.
+//! leader's health checks find a successor that starts later. The finding is saved, because a
+//! service keeps starting the master, also while the successor is down.
 //!
 //! A master that is down or founded anew stops nobody: the real cluster must outlive it.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use futures::future::join_all;
 use kube::Client;
 use kube::client::Body;
@@ -20,6 +22,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::recovery_hint::RecoveryHint;
+use super::store_marker::write_durably;
+
+/// File with the successor's address. It lies in the store's directory, and so leaves with it.
+const REPLACED: &str = "REPLACED";
 
 /// Time by which a silent master delays the start.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +36,16 @@ pub(super) struct JoinFlags {
     pub(super) token: String,
     /// Whether the master joined with another token, so that the flags are no leftover.
     pub(super) is_new: bool,
+}
+
+/// Refuses a store whose successor an earlier run has found. The store need not be open.
+pub(super) fn check_saved(hint: &RecoveryHint) -> anyhow::Result<()> {
+    let file = hint.dir.join(REPLACED);
+    match std::fs::read_to_string(&file) {
+        Ok(master) => Err(outdated(master.trim(), hint)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
+    }
 }
 
 /// Refuses a store that another has replaced, or that is in the way of a new join.
@@ -55,7 +71,7 @@ pub(super) async fn check(
     let (peers, named) = tokio::join!(join_all(peers), join_all(named));
     for (master, other, wants_to_join) in peers.into_iter().chain(named).flatten() {
         if other.replaces(&own) {
-            return Err(replaced(&master, hint));
+            return Err(mark_replaced(&master, hint));
         }
         if other.shares_store_with(&own) {
             continue;
@@ -81,15 +97,26 @@ pub(super) async fn watch_successor(
 ) -> anyhow::Result<()> {
     let found = async { *successor_rx.wait_for(Option::is_some).await.ok()? };
     let found = cancel.run_until_cancelled(found).await.flatten();
-    found.map_or(Ok(()), |master| Err(replaced(&master.to_string(), &hint)))
+    found.map_or(Ok(()), |master| Err(mark_replaced(&master.to_string(), &hint)))
 }
 
-fn replaced(master: &str, hint: &RecoveryHint) -> anyhow::Error {
+/// Saves the successor for later starts, and returns the error that ends this run.
+fn mark_replaced(master: &str, hint: &RecoveryHint) -> anyhow::Error {
+    let file = hint.dir.join(REPLACED);
+    if let Err(error) = write_durably(&file, master.as_bytes()) {
+        tracing::error!(%error, "cannot write {}; disable this master's service", file.display());
+    }
+    outdated(master, hint)
+}
+
+fn outdated(master: &str, hint: &RecoveryHint) -> anyhow::Error {
     anyhow!(
-        "{} is outdated: the master at {master} serves this cluster in another group, after a \
-         restore or --force-new-group. To join it: {}. If that group is a mistake, stop its masters",
+        "{} is outdated: the master at {master} has continued this cluster in another group, \
+         after a restore or --force-new-group. To join it: {}. If that group is a mistake or is \
+         lost: keep its masters stopped, and remove {} on each master of the old group",
         hint.dir.display(),
-        hint.join_there()
+        hint.join_there(),
+        hint.dir.join(REPLACED).display()
     )
 }
 

@@ -28,7 +28,8 @@ network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-f
 agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
 agent/kubelet agent/log agent/devices.json agent/shared
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
-store/FORMAT store/MEMBER store/FORCED store/RESTORING store/volumes store.restoring pki.restoring
+store/FORMAT store/MEMBER store/FORCED store/REPLACED store/RESTORING store/volumes
+store.restoring pki.restoring
 pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
 pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
