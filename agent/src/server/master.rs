@@ -4,13 +4,19 @@
 //! keys, and knows the nodes' addresses.
 
 use std::io::{self, ErrorKind};
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
 use skiff_api::shared_volume::SENDER;
 use skiff_api::volume::{SIZE_ENFORCED, is_home, size_limit};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::{Api, chain};
+
+/// Time for a running controller to name itself in the Node again.
+const RENEWAL: Duration = Duration::from_secs(10);
 
 /// The API as this node reads it. A server that [`super::serve`] runs follows none.
 #[derive(Clone)]
@@ -50,9 +56,28 @@ impl Master {
     }
 
     /// Confirms the controller that has sent an assignment of shared volumes.
-    pub(super) async fn confirm_sender(&self, sender: &str) -> io::Result<()> {
-        let is_named = self.node().await?.annotations().get(SENDER).is_some_and(|id| id == sender);
-        self.ensure(is_named, "this assignment of shared volumes")
+    ///
+    /// One of an earlier release has no id, and leaves its predecessor's in the Node. So the node
+    /// removes that id, which comes back only if its controller still leads.
+    pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
+        if sender.is_none() && self.sender().await?.is_some() {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: null}}}));
+            let nodes: Api<Node> = Api::all(self.client.clone());
+            let removed = nodes.patch(&self.node, &PatchParams::default(), &patch).await;
+            removed.map_err(|error| {
+                io::Error::other(format!(
+                    "cannot remove the annotation {SENDER}: {}",
+                    chain(&error)
+                ))
+            })?;
+            tokio::time::sleep(RENEWAL).await;
+        }
+        let named = self.sender().await?;
+        self.ensure(named.as_deref() == sender, "this assignment of shared volumes")
+    }
+
+    async fn sender(&self) -> io::Result<Option<String>> {
+        Ok(self.node().await?.annotations().get(SENDER).cloned())
     }
 
     async fn is_claimed(&self, mut volume: PersistentVolume, bytes: u64) -> io::Result<bool> {
@@ -100,7 +125,6 @@ impl Master {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
     use skiff_api::volume_transfer::TRANSFER;
 
@@ -160,9 +184,22 @@ mod tests {
     #[tokio::test]
     async fn only_the_controller_in_the_node_assigns() {
         let (api, master) = start();
-        master.confirm_sender("1").await.unwrap();
-        assert!(master.confirm_sender("2").await.is_err());
+        master.confirm_sender(Some("1")).await.unwrap();
+        assert!(master.confirm_sender(Some("2")).await.is_err());
         api.set_down(true);
-        assert!(master.confirm_sender("1").await.is_err());
+        assert!(master.confirm_sender(Some("1")).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_earlier_release_assigns_only_when_the_named_controller_is_gone() {
+        let ((api, master), path) = (start(), "/api/v1/nodes/n");
+        let named = api.get(path).unwrap();
+        let controller = async {
+            tokio::time::sleep(RENEWAL / 2).await;
+            api.put(path, named);
+        };
+        let (confirmed, ()) = tokio::join!(master.confirm_sender(None), controller);
+        assert_eq!(confirmed.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        master.confirm_sender(None).await.unwrap();
     }
 }

@@ -28,8 +28,8 @@ pub(super) async fn assign(
     Json(desired): Json<Assignment>,
 ) -> Result<Json<Report>, Failure> {
     let shared = node.shared_volumes().ok_or((StatusCode::NOT_FOUND, String::new()))?;
-    if let Some((master, sender)) = master.zip(origin.sender) {
-        master.confirm_sender(&sender).await.map_err(refused)?;
+    if let Some(master) = master {
+        master.confirm_sender(origin.sender.as_deref()).await.map_err(refused)?;
     }
     let report = shared.assign(desired).await;
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))

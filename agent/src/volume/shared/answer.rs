@@ -3,21 +3,27 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 use skiff_api::shared_volume::{Access, Used};
 
 use super::state::{LOOPBACK, State};
+use crate::volume::mounts::ensure_bind;
 use crate::volume::persistent::volumes_dir;
 
 /// The answers for the pods of `node`. An export has to be on the home, and have the volume's name.
+/// Only the node's own may have another, as the target of a link.
 pub(super) fn checked(state: &State, node: &str) -> BTreeMap<String, Used> {
     let mut all = state.used.clone();
     for (name, Used { home, access }) in &mut all {
         let expected =
             if home == node { Some(&LOOPBACK) } else { state.servers.get(home.as_str()) };
+        let own = state.exports.get(name).filter(|_| home == node).map(|export| &export.path);
         if let Access::Nfs(server, path) = &*access
-            && !(Some(server) == expected && Path::new(path).ends_with(name))
+            && !(Some(server) == expected && (Path::new(path).ends_with(name) || own == Some(path)))
         {
             *access = Access::Refused(refusal(home, name, &format!("{server}:{path}")));
         }
@@ -26,7 +32,7 @@ pub(super) fn checked(state: &State, node: &str) -> BTreeMap<String, Used> {
 }
 
 /// Fails unless `path` is the volume in the data directory of its home. That is this node's own,
-/// or one beside it as in a lab. Blocks.
+/// the one above `path`, or one beside its own as in a lab. Blocks.
 pub(super) fn check_directory(
     data_dir: &Path,
     home: &str,
@@ -40,15 +46,27 @@ pub(super) fn check_directory(
         return Ok(());
     }
     let beside = fs::read_dir(data_dir.join(".."))?.flatten().map(|entry| entry.path());
-    if beside.filter(is_home).any(|dir| holds(&dir)) {
+    let above = path.ancestors().nth(2).map(Path::to_path_buf);
+    if above.into_iter().chain(beside).filter(is_home).any(|dir| holds(&dir)) {
         return Ok(());
     }
     Err(io::Error::other(refusal(home, name, &path.to_string_lossy())))
 }
 
+/// Mounts a checked directory, unless a link has got into its path since the check. Blocks.
+pub(super) fn bind_directory(path: &Path, target: &Path) -> io::Result<()> {
+    let held = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    let source = PathBuf::from(format!("/proc/thread-self/fd/{}", held.as_raw_fd()));
+    if fs::read_link(&source)? != path {
+        return Err(io::Error::other("its path leads through a link; check that node"));
+    }
+    ensure_bind(&source, target)
+}
+
 fn refusal(home: &str, name: &str, source: &str) -> String {
     format!(
-        "{source} is not the place of volume {name} on node {home}; check that node and its disk"
+        "{source} is not the place of volume {name} on node {home}; check that node and its \
+         disk, and replace a link to the volume's files by a bind mount"
     )
 }
 
@@ -67,9 +85,12 @@ mod tests {
             ("client", "192.0.2.2", "/volumes/v", false),
             ("client", "127.0.0.1", "/volumes/v", false),
             ("home", "127.0.0.1", "/volumes/v", true),
+            ("home", "127.0.0.1", "/linked", true),
+            ("client", "192.0.2.1", "/linked", false),
         ] {
             let state: State = typed(json!({
                 "servers": {"home": "192.0.2.1", "other": "192.0.2.2"},
+                "exports": {"v": {"path": "/linked", "is_file_system": false, "clients": {}}},
                 "used": {"v": {"home": "home", "access": {"Nfs": [server, path]}}},
             }));
             assert_eq!(checked(&state, node) == state.used, is_kept, "{node} {server}:{path}");
@@ -80,7 +101,7 @@ mod tests {
     fn a_directory_is_the_volume_on_this_disk() {
         let dir = tempfile::tempdir().unwrap();
         let lab = dir.path().canonicalize().unwrap();
-        for node in ["a", "b"] {
+        for node in ["a", "b", "deep/c"] {
             fs::create_dir_all(lab.join(node).join("volumes/v/v")).unwrap();
             crate::name::keep(&lab.join(node), node).unwrap();
         }
@@ -89,11 +110,14 @@ mod tests {
             ("a", "a/volumes/v", true),
             ("b", "b/volumes/v", true),
             ("b", "b/volumes/v/v", false),
+            ("deep/c", "deep/c/volumes/v", true),
             ("b", "v", false),
             ("far", "b/volumes/v", false),
         ] {
             let checked = check_directory(&lab.join("a"), home, "v", &lab.join(path));
             assert_eq!(checked.is_ok(), is_accepted, "{home} {path}");
         }
+        let refused = bind_directory(&lab.join("v"), &lab.join("pod")).unwrap_err();
+        assert!(refused.to_string().contains("through a link"), "{refused}");
     }
 }

@@ -62,11 +62,20 @@ impl Driver for InlineNfs {
         if found.into_iter().flatten().any(|server| closed.covers(Some(server.ip()), path)) {
             return Err(refusal);
         }
+        // A mount from before the namespace's level stays with its running pod.
+        let is_new = !mounts::is_mounted(&request.place.dir).await.unwrap_or_default();
         let mounted = Nfs.set_up(request).await?;
         let made = mounts::may_hang(&mounted.path, mounts::ANSWER, nfs_below).await;
-        let made = made.map_err(|error| error.to_string())?;
+        let mut made = made.map_err(|error| error.to_string())?;
+        // NFS 3 hides the target of a link, but reaches only an export that exists by now.
+        let state = super::keeper::load(request.data_dir);
+        if state.servers.is_empty() && state.retired.is_empty() && state.exports.is_empty() {
+            made.retain(|mount| mount.path.is_some());
+        }
         if made.iter().any(|mount| closed.covers(mount.server, mount.path.as_deref())) {
-            mounts::detach_tree(&mounted.path).await.map_err(|error| error.to_string())?;
+            if is_new {
+                mounts::detach_tree(&mounted.path).await.map_err(|error| error.to_string())?;
+            }
             return Err(refusal);
         }
         Ok(mounted)

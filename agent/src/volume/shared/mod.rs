@@ -107,7 +107,7 @@ impl Driver for Shared {
                             "its file system is not mounted; see the node's log",
                         ));
                     }
-                    mounts::ensure_bind(&source, target)
+                    answer::bind_directory(&source, target)
                 };
                 let bound = mounts::may_hang(target, mounts::ANSWER, bind).await;
                 bound.map_err(|error| format!("cannot mount {path} of node {home}: {error}"))?;

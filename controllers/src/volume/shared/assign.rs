@@ -7,7 +7,8 @@
 //! An export has to outlast the mount. Without it a client cannot return its locks and
 //! delegations, and the server keeps other nodes from those files.
 //!
-//! Before its first request to a node, the controller names itself in the Node ([`SENDER`]).
+//! Before its first request to a node, the controller names itself in the Node ([`SENDER`]). It
+//! does so again when the agent removes the name to learn whether this controller still runs.
 //!
 //! Answers are kept in memory only. Agents store their part, so mounts and exports do not
 //! depend on the control plane.
@@ -109,7 +110,10 @@ impl SharedVolumes {
             old.into_iter().chain(new).any(|volume| is_shared(volume)).then_some(Task::All)
         });
         queue.watches(&caches.nodes, |old, new| {
-            (old.map(facts) != new.map(facts)).then_some(Task::All)
+            let is_named = |node: &Arc<Node>| meta::annotation(&node.metadata, SENDER).is_some();
+            let asking = new.filter(|node| old.is_some_and(is_named) && !is_named(node));
+            let own = asking.map(|node| Task::Node(meta::name(&node.metadata).to_owned()));
+            (old.map(facts) != new.map(facts)).then_some(Task::All).or(own)
         });
         queue.watches(&caches.claims, |_, new| {
             let unbound = new.filter(|claim| volume_name(claim).is_none());
