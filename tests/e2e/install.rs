@@ -198,6 +198,11 @@ fn a_service_outlasts_a_bad_flag_and_the_removal_of_other_copies() {
     assert!(machine.built("uninstall --prefix /usr/local/other").ok().contains("stays"));
     assert_eq!(machine.built(&install).ok(), "skiff: nothing to change");
 
+    step("a failed upgrade brings the former program back");
+    machine.run("touch --no-create --date @1 /usr/local/bin/skiff").ok();
+    assert!(machine.built(&bad).refused().contains("is as it was"));
+    assert_eq!(machine.run("stat --format %Y /usr/local/bin/skiff").ok(), "1");
+
     step("a package takes over");
     machine.built("install --root /").ok();
     let warning = machine.run("/usr/bin/skiff install server").stderr;

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{ErrorKind, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -147,6 +148,46 @@ pub(super) fn ensure_files(
     Ok(changed.iter().map(|file| dir.join(&file.path)).collect())
 }
 
+/// The files below a prefix before an installation, for the way back.
+pub(super) struct Former {
+    prefix: PathBuf,
+    files: Vec<InstalledFile>,
+    /// An open program outlasts its replacement, and leaves no copy after an interruption.
+    programs: Vec<fs::File>,
+}
+
+impl Former {
+    /// Remembers the files that `planned` will replace.
+    pub(super) fn read(planned: &[InstalledFile], prefix: &Path) -> anyhow::Result<Self> {
+        let mut former =
+            Self { prefix: prefix.to_owned(), files: Vec::new(), programs: Vec::new() };
+        for file in planned.iter().filter(|file| prefix.join(&file.path).exists()) {
+            let path = prefix.join(&file.path);
+            let failed = || format!("cannot read {}", path.display());
+            let content = match file.content {
+                Content::Link(to) => Content::Link(to),
+                Content::Data(_) => Content::Data(fs::read(&path).with_context(failed)?),
+                Content::Program(_) => {
+                    let program = fs::File::open(&path).with_context(failed)?;
+                    let held = format!("/proc/self/fd/{}", program.as_raw_fd());
+                    former.programs.push(program);
+                    Content::Program(held.into())
+                }
+            };
+            former.files.push(InstalledFile { path: file.path.clone(), content });
+        }
+        Ok(former)
+    }
+
+    /// Puts them back. If there were none, the new ones go: their units would hide a package's.
+    pub(super) fn restore(&self) -> anyhow::Result<()> {
+        match self.files.is_empty() {
+            true => remove_files(&self.prefix).map(drop),
+            false => ensure_files(&self.files, &self.prefix, false).map(drop),
+        }
+    }
+}
+
 /// Adds the files, and the directories that do not exist, to the list.
 fn write_record(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
     let record = dir.join(RECORD);
@@ -208,6 +249,7 @@ pub(super) fn put(path: &Path, text: Option<&str>, access: Access) -> anyhow::Re
     let changed = match text {
         Some(text) => fs::create_dir_all(dir)
             .and_then(|()| skiff_files::ensure(path, text.as_bytes(), access)),
+        None if !path.exists() => Ok(()),
         None => fs::remove_file(path).and_then(|()| skiff_files::data_dir::remove_if_empty(dir)),
     };
     changed.with_context(|| format!("cannot change {}", path.display()))
@@ -257,6 +299,23 @@ mod tests {
         assert_eq!(remove_files(prefix).unwrap(), files.len() + 1);
         assert_eq!(tree(prefix), before);
         assert_eq!(remove_files(prefix).unwrap(), 0, "a repetition");
+    }
+
+    #[test]
+    fn an_upgrade_and_a_first_installation_can_be_undone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (program, prefix) = (dir.path().join("skiff"), dir.path().join("prefix"));
+        let files = plan_files(&prefix, &program).unwrap();
+        let [first, upgrade] = ["old", "newer"].map(|version| {
+            fs::write(&program, version).unwrap();
+            let former = Former::read(&files, &prefix).unwrap();
+            ensure_files(&files, &prefix, true).unwrap();
+            former
+        });
+        upgrade.restore().unwrap();
+        assert_eq!(fs::read_to_string(prefix.join("bin/skiff")).unwrap(), "old");
+        first.restore().unwrap();
+        assert!(!prefix.exists());
     }
 
     #[test]

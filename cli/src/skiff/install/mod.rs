@@ -6,7 +6,7 @@
 //! it, and what the services made.
 //!
 //! Both commands can be repeated, also after an interruption, and print each
-//! change. A service that does not start gets its former settings and state back.
+//! change. If a service does not start, the former program, settings and states come back.
 
 mod files;
 mod mounts;
@@ -49,35 +49,17 @@ pub(super) async fn install(args: InstallArgs) -> anyhow::Result<()> {
         check(command).await?;
     }
     let prefix = prefix(args.prefix, &program);
-    let changed = match &prefix {
-        Some(prefix) => {
-            let files = files::plan_files(prefix, &program)?;
-            files::ensure_files(&files, prefix, true)?
-        }
-        None => Vec::new(),
-    };
-    tell_files(&changed);
-    let (new_files, mut acted) = (!changed.is_empty(), false);
-    if systemd::is_running() {
-        if new_files {
-            systemd::reload().await?;
-        }
-        let (own, mut failures) = (prefix.as_deref().unwrap_or(Path::new(PACKAGED)), Vec::new());
-        for service in Service::ALL {
-            let is_wanted = wanted == Some(service);
-            if is_wanted || service.settings().exists() {
-                warn_of_other_copy(service, own).await;
-            }
-            let ensured = match is_wanted {
-                true => ensure_wanted(service, new_files).await,
-                false if new_files => ensure_running(service, false, true).await,
-                false => Ok(false),
-            };
-            acted |= ensured.map_err(|error| failures.push(format!("{error:#}"))).unwrap_or(true);
-        }
-        anyhow::ensure!(failures.is_empty(), "{}", failures.join("; "));
+    let mut replaced = None;
+    if let Some(prefix) = &prefix {
+        let files = files::plan_files(prefix, &program)?;
+        let former = files::Former::read(&files, prefix)?;
+        let changed = files::ensure_files(&files, prefix, true)?;
+        tell_files(&changed);
+        replaced = (!changed.is_empty()).then_some(former);
     }
-    if !new_files && !acted {
+    let own = prefix.as_deref().unwrap_or(Path::new(PACKAGED));
+    let acted = systemd::is_running() && ensure_services(wanted, own, replaced.as_ref()).await?;
+    if replaced.is_none() && !acted {
         println!("skiff: nothing to change");
     }
     if wanted.is_none() {
@@ -198,33 +180,78 @@ fn has_spent_token(text: &str) -> bool {
     }
 }
 
-/// Starts a service with the flags of the command line, or leaves it as it was. Returns whether
-/// there was anything to do.
-async fn ensure_wanted(service: Service, new_files: bool) -> anyhow::Result<bool> {
-    let unit = service.unit();
-    if systemd::unit_path(service).await?.is_empty() {
-        bail!("systemd does not find {unit}; run `skiff install --prefix {LOCAL}` first");
+/// A service before this installation.
+struct FormerService {
+    service: Service,
+    settings: Option<String>,
+    state: systemd::State,
+}
+
+/// Starts the wanted service, and restarts those whose files were replaced; if one fails, all
+/// stay as they were. Returns whether there was anything to do.
+async fn ensure_services(
+    wanted: Option<Service>,
+    own: &Path,
+    replaced: Option<&files::Former>,
+) -> anyhow::Result<bool> {
+    let new_files = replaced.is_some();
+    if new_files {
+        systemd::reload().await?;
     }
-    let (former, state) = (read_settings(service)?, systemd::state(service).await?);
-    let new_flags = ensure_settings(service)?;
-    let error = match ensure_running(service, true, new_files || new_flags).await {
-        // The join makes the token needless. The restart takes it out of the environment.
-        Ok(true) if service == Service::Agent && ensure_settings(service)? => {
-            return ensure_running(service, true, true).await;
+    let had_service = Service::ALL.iter().any(|service| service.settings().exists());
+    let (mut acted, mut touched) = (false, Vec::new());
+    for service in Service::ALL {
+        let (is_wanted, unit) = (wanted == Some(service), service.unit());
+        if is_wanted || service.settings().exists() {
+            warn_of_other_copy(service, own).await;
         }
-        Ok(acted) => return Ok(acted),
-        Err(error) => error,
-    };
-    let undo = async {
-        files::put(&service.settings(), former.as_deref(), Access::Private)?;
-        ensure_mounts(service).await?;
-        systemd::restore(service, state).await
-    };
-    match undo.await {
-        Ok(()) if former.is_none() => bail!("{error:#}; the service is not installed"),
-        Ok(()) => bail!("{error:#}; the service is as it was, with its former settings"),
-        Err(again) => bail!("{error:#}; the return to the former settings fails too: {again:#}"),
+        if !is_wanted && !new_files {
+            continue;
+        }
+        if is_wanted && systemd::unit_path(service).await?.is_empty() {
+            bail!("systemd does not find {unit}; run `skiff install --prefix {LOCAL}` first");
+        }
+        let (settings, state) = (read_settings(service)?, systemd::state(service).await?);
+        let is_first = settings.is_none() && !state.active;
+        let attempt = async {
+            let new_flags = is_wanted && ensure_settings(service)?;
+            if is_wanted || state.active {
+                touched.push(FormerService { service, settings, state });
+            }
+            let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
+            // The join makes the token needless. The restart takes it out of the environment.
+            if started && is_wanted && service == Service::Agent && ensure_settings(service)? {
+                ensure_running(service, true, true).await?;
+            }
+            acted |= started;
+            anyhow::Ok(())
+        };
+        let Err(error) = attempt.await else { continue };
+        // A machine without services keeps the program, for `skiff check`.
+        match undo(&touched, replaced.filter(|_| had_service || !is_first)).await {
+            Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
+            Ok(()) => bail!("{error:#}; the service is as it was"),
+            Err(again) => bail!("{error:#}; the return to its former state fails too: {again:#}"),
+        }
     }
+    Ok(acted)
+}
+
+/// Puts files and services back. A step that fails does not keep the others from being tried.
+async fn undo(services: &[FormerService], replaced: Option<&files::Former>) -> anyhow::Result<()> {
+    let mut outcome = Ok(());
+    if let Some(former) = replaced {
+        println!("skiff: going back to the former program");
+        outcome = former.restore();
+        outcome = outcome.and(systemd::reload().await);
+    }
+    for FormerService { service, settings, state } in services {
+        outcome =
+            outcome.and(files::put(&service.settings(), settings.as_deref(), Access::Private));
+        outcome = outcome.and(ensure_mounts(*service).await);
+        outcome = outcome.and(systemd::restore(*service, *state).await);
+    }
+    outcome
 }
 
 /// Starts the wanted service, or restarts one that runs with an old program or old flags.
