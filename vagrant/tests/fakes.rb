@@ -5,6 +5,13 @@
 require "vagrant/util/downloader"
 
 module Fakes
+  KUBECONFIG = <<~YAML
+    clusters: [{name: skiff, cluster: {server: "https://127.0.0.1:6443"}}]
+    users: [{name: skiff-admin, user: {token: fresh}}]
+    contexts: [{name: skiff, context: {cluster: skiff, user: skiff-admin}}]
+    current-context: skiff
+  YAML
+
   # Serves https://HOST/PATH from VAGRANT_HOME/served/HOST/PATH.
   module LocalDownloads
     def initialize(source, *rest)
@@ -60,6 +67,7 @@ module Fakes
       case script
       when /print-architecture/ then yield :stdout, "amd64\n"
       when /echo stranger/ then yield :stdout, "stranger\n" unless @member.exist?
+      when /skiff kubeconfig/ then yield :stdout, KUBECONFIG
       when /member list/ then yield :stdout, @group.read
       when /member remove \d+/ then puts "#{@name} runs: #{$&}"
       when /provision (server|agent) .*/

@@ -73,7 +73,7 @@ class VagrantfileTest < Minitest::Test
     vagrant("destroy --force master-1")
     said = vagrant("up")
     assert_match "master-2 runs: member remove 1", said
-    assert_match "master-1 runs: provision server --join https://192.168.56.12:6443,https://192.168.56.13:6443 ", said
+    assert_match "master-1 runs: provision server --join https://192.168.56.12:6443 ", said
     vagrant("destroy --force master-3")
     assert_match "master-1 runs: member remove 3", vagrant("up")
   end
@@ -88,6 +88,20 @@ class VagrantfileTest < Minitest::Test
     assert_match "no second cluster beside that of master-2, node-1, node-2.", refused("up", NODES: "1")
     vagrant("destroy --force")
     assert_match "master-1 runs: provision server --node-ip", vagrant("up")
+  end
+
+  def test_the_users_entries_in_the_kubeconfig_stay
+    add_box("skiff")
+    file = write("vagrant/kubeconfig", <<~YAML)
+      users: [{name: work, user: {token: mine}}, {name: skiff-admin, user: {token: stale}}]
+      contexts: [{name: skiff, context: {namespace: shop}}]
+      current-context: work
+    YAML
+    vagrant("up master-1")
+    assert_match(/token: mine.*token: fresh.*namespace: shop.*current-context: work.*192.168.56.11/m, File.read(file))
+    File.write(file, "users: [")
+    assert_match "is no kubeconfig", vagrant("up master-1")
+    assert_equal "users: [", File.read(file)
   end
 
   def run
