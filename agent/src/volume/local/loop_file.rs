@@ -23,9 +23,8 @@ use crate::volume::mounts::ensure_dir;
 /// Large blocks even for a small volume, which may grow, and none kept for root. Discarding
 /// and lazy initialization would give reserved space back.
 const FORMAT: &str = "mkfs.ext4 -q -F -T default -i 8192 -m 0 -E nodiscard,lazy_itable_init=0";
-/// Exit codes of `e2fsck`.
+/// Exit code of `e2fsck`.
 const REPAIRED: i32 = 1;
-const UNREPAIRED: i32 = 4;
 
 /// The file and its mount point.
 pub(super) struct LoopFile {
@@ -148,21 +147,15 @@ impl LoopFile {
 
     /// Replays the journal, and repairs a file system that is marked as faulty.
     fn check(&self, target: &Path) -> io::Result<()> {
-        let output = self.output("e2fsck -p", &[target])?;
+        let mut output = self.output("e2fsck -p", &[target])?;
+        // A full volume stops `-p` at this question, after files and directories have passed.
+        if String::from_utf8_lossy(&output.stdout).contains("allocate space for /lost+found") {
+            output = self.output("e2fsck -y", &[target])?;
+        }
         match output.status.code() {
             Some(0 | REPAIRED) => Ok(()),
-            Some(UNREPAIRED) if self.lacks_only_lost_and_found(target)? => Ok(()),
             _ => Err(self.failure("e2fsck", &output)),
         }
-    }
-
-    /// Whether a whole check finds no other fault. A full volume has no room for that directory.
-    fn lacks_only_lost_and_found(&self, target: &Path) -> io::Result<bool> {
-        let output = self.output("e2fsck -f -n", &[target])?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        let questions = said.lines().filter(|line| line.ends_with("? no"));
-        let faults: Vec<_> = questions.filter(|line| !line.ends_with("Optimize? no")).collect();
-        Ok(said.contains("Pass 5") && faults == ["/lost+found not found.  Create? no"])
     }
 
     /// Whether the host has a second mount of the file system.
