@@ -151,9 +151,6 @@ impl State {
             // Authenticate: find the user, or answer 401.
             let user = self.authenticate(&mut parts, &info, audit.as_mut()).await?;
 
-            // A node names its cluster. Another one with the same keys answers 503.
-            cluster_id::check(&parts.headers, &self.registry.store)?;
-
             // Authorize: check the user's right to this verb and resource, or answer 403.
             // The gateway asks for all Secrets, and is judged on those that routes name.
             gateway::narrow(&user, &mut info, parts.uri.query().unwrap_or_default());
@@ -226,6 +223,8 @@ impl State {
             let acting = user.as_ref().unwrap_or(&sender).clone();
             audit.received(sender, &acting, is_long_running(info));
         }
+        // A node names its cluster. Another one with the same keys answers 503.
+        cluster_id::check(&parts.headers, &self.registry.store)?;
         user
     }
 
