@@ -57,8 +57,7 @@ impl Registry {
         mut object: Value,
         applied: Option<Managers>,
     ) -> Result<Bytes, ApiError> {
-        let behaviour = call.stored.behaviour;
-        let kind = custom_kind(call)?;
+        let (behaviour, kind) = (call.stored.behaviour, custom_kind(call)?);
         let seen = self.store.revision();
 
         // Default: fill in what the client left out, and note the fields that it manages.
