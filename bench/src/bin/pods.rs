@@ -74,11 +74,11 @@ fn side_by_side(pods: Pods<'_>, swarm: &Swarm, count: usize, rounds: usize) -> a
         bare.push(started, pairs.remove()?);
 
         let started = pods.start(&Pods::plain(&names))?;
+        let deleted = pods.delete(count)?;
         let begin = Instant::now();
-        pods.delete(count)?;
         // The containers must be gone, too, not just the objects.
         docker::wait_until_none(&format!("skiff.pod.namespace={}", pods.namespace))?;
-        ours.push(started, begin.elapsed());
+        ours.push(started, deleted + begin.elapsed());
 
         let started = swarm.start(count)?;
         theirs.push(started, swarm.remove()?);
@@ -94,7 +94,7 @@ fn side_by_side(pods: Pods<'_>, swarm: &Swarm, count: usize, rounds: usize) -> a
     row(
         &format!("{count} pods, create to Running"),
         &figures(ours.0, bare.0, theirs.0),
-        "1.2 × bare, 0.7 × Swarm",
+        "1.15 × bare, 0.7 × Swarm",
     );
     row(&format!("{count} pods, delete to gone"), &figures(ours.1, bare.1, theirs.1), "1.3 × bare");
     Ok(())
