@@ -8,6 +8,7 @@ import argparse
 import http.client
 import json
 import os
+import random
 import re
 import shutil
 import signal
@@ -21,6 +22,7 @@ from time import monotonic, sleep
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/compare"))
 
 import real_nodes
+import services
 from cluster import Cluster, pod_spec
 from control_planes import SKIFF, ControlPlane, Skiff, Upstream, output, until
 
@@ -35,7 +37,7 @@ def scaled(size: int) -> int:
     return max(1, round(size * float(os.environ.get("SCALE", "1"))))
 
 
-NODES, PODS, REPLICAS, REAL_PODS = map(scaled, (200, 10_000, 2_000, 20))
+NODES, PODS, REPLICAS, REAL_PODS, SINGLE_PODS = map(scaled, (200, 10_000, 2_000, 20, 7))
 SETTLE_SECONDS, IDLE_SECONDS, LOAD_SECONDS = map(scaled, (8, 30, 8))
 
 
@@ -138,7 +140,33 @@ def running(cluster: Cluster) -> Figures:
         cluster.await_empty(f"/api/v1/namespaces/{namespace}/pods")
 
 
-PARTS = {part.__name__: part for part in (idle, pods, deploy, running)}
+def service(cluster: Cluster) -> Figures:
+    """The Service exists before its pod. The client runs on the node and asks for the cluster IP."""
+    cluster.plane.start_api()
+    cluster.plane.start_controllers()
+    cluster.await_nodes(1)
+    node = services.prepare_node(cluster.plane)
+    probes = [("no probe", None), ("readiness probe", {"tcpSocket": {"port": 80}, "periodSeconds": 1})]
+    for turn, (title, probe) in enumerate(probes[:1] + probes * SINGLE_PODS):
+        cluster.create_namespace(f"turn{turn}")
+        path, labels = f"/api/v1/namespaces/turn{turn}", {"app": "web"}
+        metadata, spec = {"name": "web", "labels": labels}, pod_spec(terminationGracePeriodSeconds=1)
+        spec["containers"][0] |= {"command": ["httpd", "-f", "-h", "/etc"], "readinessProbe": probe}
+        body = {"metadata": metadata, "spec": {"selector": labels, "ports": [{"port": 80}]}}
+        address = json.loads(cluster.raw("POST", f"{path}/services", body))["spec"]["clusterIP"]
+        # kube-proxy loads rules at most once a second, and a kubelet lists containers once a second.
+        sleep(2 + random.random())
+        began = monotonic()
+        cluster.raw("POST", f"{path}/pods", {"metadata": metadata, "spec": spec})
+        services.await_answer(node, address, "/hostname", b"web")
+        if turn:  # The first turn only warms up.
+            yield f"one pod, create to an answer through its Service, {title}, s", monotonic() - began
+        cluster.raw("DELETE", f"{path}/pods/web")
+        cluster.await_empty(f"{path}/pods")
+
+
+PARTS = {part.__name__: part for part in (idle, pods, deploy, running, service)}
+WITH_NODE = {"running": real_nodes.PROGRAMS, "service": [*real_nodes.PROGRAMS, "kube-proxy", "nft"]}
 
 
 def measure(part: str, side: type[ControlPlane]) -> Figures:
@@ -166,7 +194,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=list(PARTS))
     parts = parser.parse_args().parts
-    for part, programs in ("idle", ["h2load"]), ("running", real_nodes.PROGRAMS):
+    for part, programs in ("idle", ["h2load"]), *WITH_NODE.items():
         if part in parts and (missing := [program for program in programs if not shutil.which(program)]):
             parser.error(f"the part {part} needs {', '.join(missing)}; install that, or choose other parts")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -175,7 +203,7 @@ def main() -> int:
     rows: dict[str, dict[str, list[float]]] = {}
     failures = []
     for turn, part in enumerate(parts):
-        sides = (real_nodes.SkiffLab, real_nodes.UpstreamWithKubelet) if part == "running" else (Skiff, Upstream)
+        sides = (real_nodes.SkiffLab, real_nodes.UpstreamWithKubelet) if part in WITH_NODE else (Skiff, Upstream)
         for side in sides[::-1] if turn % 2 else sides:
             try:
                 for title, value in measure(part, side):

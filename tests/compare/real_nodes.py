@@ -14,6 +14,9 @@ IMAGE = "skiff-example/busybox:latest"
 CNI = os.environ.get("CNI_BIN", "/usr/lib/cni")
 PROGRAMS = ["kubelet", "containerd", "ctr", "runc", "docker", f"{CNI}/ptp"]
 CGROUPS = Path("/sys/fs/cgroup")
+# The zeros keep kube-proxy from changing the machine's kernel settings.
+PROXY_FLAGS = ["--proxy-mode=nftables", "--hostname-override=real", "--oom-score-adj=0", "--conntrack-max-per-core=0",
+               "--conntrack-tcp-timeout-established=0", "--conntrack-tcp-timeout-close-wait=0"]
 
 
 class SkiffLab(Skiff):

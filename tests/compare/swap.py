@@ -14,7 +14,7 @@ import yaml
 from answers import Difference
 from client import Client
 from control_planes import SKIFF, output, until
-from real_nodes import IMAGE, SkiffLab, WithKubelet
+from real_nodes import IMAGE, PROXY_FLAGS, SkiffLab, WithKubelet
 from session import Session
 from values import HERE
 
@@ -116,10 +116,7 @@ def join(lab: Lab) -> None:
     (lab.data / "join").write_text(lab.tool("kubeadm token create --print-join-command"))
     lab.start_kubelet("10.244.1.0/24", masquerades=True)
     lab.expect("kubeadm joins", "kubectl get node real", " Ready")
-    # The flags keep it from changing the machine's kernel settings.
-    lab.start_as_itself("kube-proxy", "--proxy-mode=nftables", "--hostname-override=real", "--oom-score-adj=0",
-                        "--conntrack-max-per-core=0", "--conntrack-tcp-timeout-established=0",
-                        "--conntrack-tcp-timeout-close-wait=0")
+    lab.start_as_itself("kube-proxy", *PROXY_FLAGS)
 
 
 def node(lab: Lab) -> None:
