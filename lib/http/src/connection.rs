@@ -1,6 +1,7 @@
 //! HTTP on an open stream, or on a pool of them. A task drives each connection until nothing uses it.
 
 use std::error::Error;
+use std::pin::Pin;
 use std::time::Duration;
 
 use hyper::body::{Body, Incoming};
@@ -15,6 +16,7 @@ use skiff_panics::{Work, subtask};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
+use crate::body::AnyBody;
 use crate::executor::Executor;
 
 const EXECUTOR: Executor = Executor(Work::Connection);
@@ -36,15 +38,26 @@ pub async fn send_once<B>(
 where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Queued first, so that the caller gets the error of a connection that fails at once.
-    let response = sender.send_request(request);
-    EXECUTOR.execute(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "HTTP connection ended");
-        }
-    });
-    response.await
+    send_boxed(Box::new(stream), request.map(|body| AnyBody(Box::pin(body)))).await
+}
+
+/// Compiles hyper's client once. The body of an `async fn` is compiled in each caller's crate.
+#[inline(never)]
+fn send_boxed(
+    stream: Box<dyn Stream>,
+    request: Request<AnyBody>,
+) -> Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>> {
+    Box::pin(async move {
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        // Queued first, so that the caller gets the error of a connection that fails at once.
+        let response = sender.send_request(request);
+        EXECUTOR.execute(async move {
+            if let Err(error) = connection.with_upgrades().await {
+                tracing::debug!(%error, "HTTP connection ended");
+            }
+        });
+        response.await
+    })
 }
 
 /// A client that opens streams with `connector`, and keeps them for further requests.

@@ -10,6 +10,7 @@
 mod tls;
 mod trust;
 
+mod body;
 mod clients;
 mod connection;
 mod executor;

@@ -184,12 +184,12 @@ impl Channel {
         let stream = TcpStream::connect(endpoint).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
         match &self.tls {
-            None => handshake(stream).await,
+            None => handshake(Box::new(stream)).await,
             Some(tls) => {
                 let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
                 let name = skiff_http::server_name(host).map_err(failed)?;
-                handshake(skiff_http::connect_tls(tls.clone(), name, stream).await.map_err(failed)?)
-                    .await
+                let stream = skiff_http::connect_tls(tls.clone(), name, stream).await;
+                handshake(Box::new(stream.map_err(failed)?)).await
             }
         }
     }
@@ -229,7 +229,7 @@ impl Channel {
     }
 }
 
-async fn handshake(stream: impl Stream) -> Result<Http2Sender<Outgoing>, CallError> {
+async fn handshake(stream: Box<dyn Stream>) -> Result<Http2Sender<Outgoing>, CallError> {
     let connecting = skiff_http::connect_http2(stream, |settings| {
         settings.timer(TokioTimer::new()).adaptive_window(true).keep_alive_while_idle(true);
         settings.keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
