@@ -105,6 +105,11 @@ impl History {
         }
     }
 
+    /// The revision up to which the window is complete.
+    pub(crate) fn newest(&self) -> Revision {
+        self.newest
+    }
+
     /// Oldest revision from which a watch can resume.
     pub(crate) fn floor(&self) -> Revision {
         self.floor

@@ -12,9 +12,9 @@
 //! writes), `core` (all decisions, without a clock, a disk or a network),
 //! `raft_node` (Raft), `members` (membership), `log` (durable), `peers`
 //! (connections to other members), `state_machine` (applied), `view` and
-//! `history` (published), `watch` (followed). Behind them, `checkpointer` saves
-//! the applied state to `state` and `snapshot_file`, and `disk` loads
-//! everything at the next start.
+//! `history` (published), `sleepers` (woken), `watch` (followed). Behind them,
+//! `checkpointer` saves the applied state to `state` and `snapshot_file`, and
+//! `disk` loads everything at the next start.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -33,6 +33,7 @@ mod peers;
 mod raft_node;
 
 mod history;
+mod sleepers;
 mod state_machine;
 mod stats;
 mod view;

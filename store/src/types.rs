@@ -32,7 +32,7 @@ impl std::fmt::Display for Revision {
 pub type Key = Arc<str>;
 
 /// A half-open range of keys, `start <= key < end`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     /// First key of the range.
     pub start: Key,
@@ -56,12 +56,12 @@ impl KeyRange {
         // The first key after the range is the prefix with its last character
         // raised by one. A character that cannot be raised is dropped and the
         // one before it raised instead.
-        let mut chars: Vec<char> = prefix.chars().collect();
+        let mut chars = prefix.to_owned();
         let mut end = None;
         while let Some(last) = chars.pop() {
             if let Some(next) = next_char(last) {
                 chars.push(next);
-                end = Some(Key::from(chars.into_iter().collect::<String>()));
+                end = Some(Key::from(chars));
                 break;
             }
         }

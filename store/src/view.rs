@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::history::History;
 use crate::log::Position;
 use crate::members::Members;
+use crate::sleepers::Sleepers;
 use crate::state_machine::{self, Entries};
 use crate::stats::Counters;
 use crate::types::{Entry, KeyRange, Leadership, Revision, StoreError};
@@ -91,7 +92,9 @@ pub(crate) struct View {
 pub(crate) struct Shared {
     view: RwLock<View>,
     pins: Mutex<VecDeque<(Instant, Snapshot)>>,
-    /// The newest published revision; wakes watches.
+    /// Locked before `view`.
+    sleepers: Mutex<Sleepers>,
+    /// The newest published revision.
     pub(crate) newest_tx: watch::Sender<Revision>,
     pub(crate) leadership_tx: watch::Sender<Leadership>,
     /// Number of changes of the group.
@@ -116,6 +119,7 @@ impl Shared {
     pub(crate) fn new(view: View) -> Self {
         Self {
             newest_tx: watch::Sender::new(view.snapshot.revision),
+            sleepers: Mutex::new(Sleepers::new(&view.history)),
             view: RwLock::new(view),
             pins: Mutex::default(),
             leadership_tx: watch::Sender::new(Leadership::default()),
@@ -139,6 +143,16 @@ impl Shared {
 
     pub(crate) fn followers(&self) -> MutexGuard<'_, Vec<(u64, u64, bool)>> {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn sleepers(&self) -> MutexGuard<'_, Sleepers> {
+        self.sleepers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Wakes those who wait for the view, which has reached `revision`.
+    pub(crate) fn announce(&self, revision: Revision) {
+        self.newest_tx.send_if_modified(|newest| std::mem::replace(newest, revision) != revision);
+        self.sleepers().wake(&self.view().history);
     }
 
     fn pins(&self) -> MutexGuard<'_, VecDeque<(Instant, Snapshot)>> {

@@ -20,6 +20,8 @@ pub struct Watch {
     shared: Arc<Shared>,
     range: KeyRange,
     seen: Revision,
+    /// Moves the position on while the watch sleeps; see `sleepers`.
+    quiet_rx: Option<watch::Receiver<Revision>>,
     newest_rx: watch::Receiver<Revision>,
     ended_rx: watch::Receiver<Option<StoreError>>,
 }
@@ -42,7 +44,7 @@ impl Watch {
         shared.view().history.check(after)?;
         let newest_rx = shared.newest_tx.subscribe();
         let ended_rx = shared.ended_tx.subscribe();
-        Ok(Self { shared, range, seen: after, newest_rx, ended_rx })
+        Ok(Self { shared, range, seen: after, quiet_rx: None, newest_rx, ended_rx })
     }
 
     /// Waits for the next events: at least one, whole revisions, in order.
@@ -51,9 +53,16 @@ impl Watch {
     /// where the last finished one ended.
     pub async fn next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         loop {
-            let events = self.advance().await?;
+            let events = self.try_next()?;
             if !events.is_empty() {
                 return Ok(events);
+            }
+            self.quiet_rx = self.shared.sleepers().join(&self.range, self.seen);
+            let Some(quiet_rx) = &mut self.quiet_rx else { continue };
+            tokio::select! {
+                biased;
+                _ = quiet_rx.changed() => {}
+                error = ended(&mut self.ended_rx) => return Err(error),
             }
         }
     }
@@ -73,15 +82,15 @@ impl Watch {
             tokio::select! {
                 biased;
                 changed = self.newest_rx.changed() => changed.map_err(|_| StoreError::Closed)?,
-                ended = self.ended_rx.wait_for(Option::is_some) => {
-                    return Err(ended.ok().and_then(|ended| ended.clone()).unwrap_or(StoreError::Closed));
-                }
+                error = ended(&mut self.ended_rx) => return Err(error),
             }
         }
     }
 
     /// The next events if there are any yet, without waiting.
     pub fn try_next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
+        self.seen = self.revision();
+        self.quiet_rx = None;
         loop {
             let page = self.shared.view().history.page(&self.range, self.seen, PAGE)?;
             let progressed = page.seen > self.seen;
@@ -95,6 +104,12 @@ impl Watch {
     /// Revision up to which all events were returned or lie outside the range.
     /// Bookmarks report it.
     pub fn revision(&self) -> Revision {
-        self.seen
+        self.quiet_rx.as_ref().map_or(self.seen, |quiet_rx| self.seen.max(*quiet_rx.borrow()))
     }
+}
+
+/// Waits until the store has stopped, and returns the reason.
+async fn ended(ended_rx: &mut watch::Receiver<Option<StoreError>>) -> StoreError {
+    let ended = ended_rx.wait_for(Option::is_some).await;
+    ended.ok().and_then(|ended| ended.clone()).unwrap_or(StoreError::Closed)
 }

@@ -406,9 +406,7 @@ impl<L: LogStore> Core<L> {
             view.bytes = self.machine.bytes();
             view.applied = self.applied.clone();
         }
-        self.shared
-            .newest_tx
-            .send_if_modified(|newest| std::mem::replace(newest, revision) != revision);
+        self.shared.announce(revision);
         if changed {
             self.shared.members_tx.send_modify(|count| *count += 1);
         }

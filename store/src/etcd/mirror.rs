@@ -258,9 +258,7 @@ impl Mirror {
             view.digest = self.machine.digest();
             view.bytes = self.machine.bytes();
         }
-        self.shared
-            .newest_tx
-            .send_if_modified(|newest| std::mem::replace(newest, revision) != revision);
+        self.shared.announce(revision);
     }
 
     /// Compacts etcd's history beyond the window, on the leader.
