@@ -3,9 +3,11 @@
 //! Translations get other objects only from a `Reader`, which records each read, also
 //! that of a missing object. So no list of dependencies has to be maintained.
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::marker::PhantomData;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -100,18 +102,21 @@ impl Reader<'_> {
 }
 
 /// The translations of the objects of some kinds.
-pub(crate) struct Memos<T>(BTreeMap<Key, Memo<T>>);
+pub(crate) struct Memos<T>(BTreeMap<Key, Memo>, PhantomData<T>);
 
-struct Memo<T> {
+/// A `T` of [`Memos`]. Without its type, the map and its update are compiled once.
+type AnyPlan = Box<dyn Any + Send + Sync>;
+
+struct Memo {
     created: i64,
     reads: Box<[u64]>,
     /// `None` for an object of another controller.
-    plan: Option<T>,
+    plan: Option<AnyPlan>,
 }
 
 impl<T> Default for Memos<T> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(BTreeMap::new(), PhantomData)
     }
 }
 
@@ -124,7 +129,7 @@ pub(crate) struct Pass<'a> {
     pub(crate) missing: &'a mut Missing,
 }
 
-impl<T> Memos<T> {
+impl<T: Any + Send + Sync> Memos<T> {
     /// Translates the objects that were edited or have a dirty read. They become dirty in turn.
     pub(crate) fn update(
         &mut self,
@@ -132,34 +137,13 @@ impl<T> Memos<T> {
         kinds: &[Kind],
         translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<T>,
     ) {
-        let all = pass.edited.contains(&Settings::key());
-        let stale = self
-            .0
-            .iter()
-            .filter(|(_, memo)| all || memo.reads.iter().any(|read| pass.dirty.0.contains(read)));
-        let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
-        for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
-            pass.missing.remove(&key);
-            if let Some(object) = pass.objects.get(&key) {
-                let (reads, missing) = Default::default();
-                let reader = Reader { subject: &key, objects: pass.objects, reads, missing };
-                let plan = translate(&reader, &key, &object.value());
-                let missing = reader.missing.into_inner();
-                if !missing.is_empty() {
-                    pass.missing.insert(key.clone(), missing);
-                }
-                let reads = reader.reads.into_inner().into_iter().collect();
-                self.0.insert(key.clone(), Memo { created: object.created, reads, plan });
-            } else {
-                self.0.remove(&key);
-            }
-            pass.dirty.add(&key);
-            pass.translated.push(key);
-        }
+        update(&mut self.0, pass, kinds, &|reader, key, object| {
+            translate(reader, key, object).map(|plan| Box::new(plan) as AnyPlan)
+        });
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<&T> {
-        self.0.get(key)?.plan.as_ref()
+        self.0.get(key)?.plan.as_ref()?.downcast_ref()
     }
 
     /// As `get`, for another translation.
@@ -186,7 +170,43 @@ impl<T> Memos<T> {
     }
 }
 
-fn by_age<'a, T>(mut memos: Vec<(&'a Key, &'a Memo<T>)>) -> Vec<(&'a Key, &'a T)> {
-    memos.sort_by_key(|(_, memo)| memo.created);
-    memos.into_iter().filter_map(|(key, memo)| Some((key, memo.plan.as_ref()?))).collect()
+fn update(
+    memos: &mut BTreeMap<Key, Memo>,
+    pass: &mut Pass<'_>,
+    kinds: &[Kind],
+    translate: &dyn Fn(&Reader<'_>, &Key, &Value) -> Option<AnyPlan>,
+) {
+    let all = pass.edited.contains(&Settings::key());
+    let stale = memos
+        .iter()
+        .filter(|(_, memo)| all || memo.reads.iter().any(|read| pass.dirty.0.contains(read)));
+    let edited = pass.edited.iter().filter(|key| kinds.contains(&key.kind));
+    for key in BTreeSet::from_iter(stale.map(|(key, _)| key).chain(edited).cloned()) {
+        pass.missing.remove(&key);
+        if let Some(object) = pass.objects.get(&key) {
+            let (reads, missing) = Default::default();
+            let reader = Reader { subject: &key, objects: pass.objects, reads, missing };
+            let plan = translate(&reader, &key, &object.value());
+            let missing = reader.missing.into_inner();
+            if !missing.is_empty() {
+                pass.missing.insert(key.clone(), missing);
+            }
+            let reads = reader.reads.into_inner().into_iter().collect();
+            memos.insert(key.clone(), Memo { created: object.created, reads, plan });
+        } else {
+            memos.remove(&key);
+        }
+        pass.dirty.add(&key);
+        pass.translated.push(key);
+    }
+}
+
+fn by_age<'a, T: Any>(mut memos: Vec<(&'a Key, &'a Memo)>) -> Vec<(&'a Key, &'a T)> {
+    // A closure would be a type of its own for each `T`, with a copy of the sort.
+    fn created((_, memo): &(&Key, &Memo)) -> i64 {
+        memo.created
+    }
+    memos.sort_by_key(created);
+    let memos = memos.into_iter();
+    memos.filter_map(|(key, memo)| Some((key, memo.plan.as_ref()?.downcast_ref()?))).collect()
 }

@@ -158,7 +158,7 @@ impl IstioGuards {
     }
 }
 
-impl<T> Memos<Plan<T>> {
+impl<T: Send + Sync + 'static> Memos<Plan<T>> {
     fn translate(&mut self, pass: &mut Pass<'_>, kind: Kind, translate: Translate<'_, T>) {
         self.update(pass, &[kind], &|reader, key, object| {
             let mut report = Report::new(key, object);
