@@ -72,6 +72,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use futures::future::LocalBoxFuture;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -228,6 +229,11 @@ fn wait_for<T>(log: &str, command: impl Future<Output = anyhow::Result<T>>) -> a
 /// Runs a command on a runtime with two threads: Skiff's target machines have
 /// few cores, and every thread takes memory.
 fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    block_on_boxed(Box::pin(command))
+}
+
+/// The part of [`block_on`] that is not compiled for each command.
+fn block_on_boxed<T>(command: LocalBoxFuture<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
     skiff_malloc::limit_arenas();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
