@@ -140,7 +140,7 @@ impl Converter {
         objects: Vec<Value>,
     ) -> Result<Vec<Value>, ApiError> {
         let conversion = kind.definition().conversion();
-        conversion_webhook::convert(&self.services, conversion, version, objects).await
+        Box::pin(conversion_webhook::convert(&self.services, conversion, version, objects)).await
     }
 
     fn encode(&self, object: &Value) -> Result<Bytes, ApiError> {

@@ -211,7 +211,7 @@ impl Registry {
         Ok(committed)
     }
 
-    /// Serves a request on a resource.
+    /// Serves a request on a resource. Verbs are boxed, so that none pays for the size of another.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         call: Call,
@@ -219,7 +219,7 @@ impl Registry {
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         if !call.info.subresource.is_empty() {
-            return self.serve_subresource(call, parts, body).await;
+            return Box::pin(self.serve_subresource(call, parts, body)).await;
         }
         let on_one = matches!(call.info.verb, "get" | "update" | "patch" | "delete");
         if !call.resource.verbs.contains(&call.info.verb) || (on_one && call.info.name.is_empty()) {
@@ -227,27 +227,27 @@ impl Registry {
         }
         call.options.check(call.info.verb, managed::is_apply(&call))?;
         if !call.resource.is_stored() {
-            return self.review(&call, body).await;
+            return Box::pin(self.review(&call, body)).await;
         }
         self.hide_stand_in(&call).await?;
         match call.info.verb {
             "get" => self.get(&call).await,
-            "list" => self.list(&call).await,
-            "watch" => self.watch(&call).await,
+            "list" => Box::pin(self.list(&call)).await,
+            "watch" => Box::pin(self.watch(&call)).await,
             "create" => {
-                let reply = self.create(&call, body).await?;
+                let reply = Box::pin(self.create(&call, body)).await?;
                 view::reply(&call, reply).await
             }
             "update" => {
-                let reply = self.update(&call, body).await?;
+                let reply = Box::pin(self.update(&call, body)).await?;
                 view::reply(&call, reply).await
             }
             "patch" => {
-                let reply = self.patch(&call, body).await?;
+                let reply = Box::pin(self.patch(&call, body)).await?;
                 view::reply(&call, reply).await
             }
-            "delete" => self.delete(&call, body).await,
-            "deletecollection" => self.delete_collection(&call, body).await,
+            "delete" => Box::pin(self.delete(&call, body)).await,
+            "deletecollection" => Box::pin(self.delete_collection(&call, body)).await,
             _ => Err(ApiError::method_not_allowed()),
         }
     }

@@ -32,10 +32,10 @@ impl Registry {
             call.options.check(call.info.verb, managed::is_apply(&call))?;
         }
         match (name, call.info.verb) {
-            _ if is_stream => self.stream(call, parts, body).await,
+            _ if is_stream => Box::pin(self.stream(call, parts, body)).await,
             ("scale", _) => self.scale(&call, body).await,
             ("binding", _) => self.bind(&call, body).await,
-            ("eviction", _) => self.evict(&call, body).await,
+            ("eviction", _) => Box::pin(self.evict(&call, body)).await,
             ("token", _) => self.token(&call, body).await,
             (_, "get") => self.get(&call).await,
             (_, "update") => {

@@ -50,7 +50,8 @@ impl State {
         })
     }
 
-    /// Finds the part that serves a path. For most resources that is the registry.
+    /// Finds the part that serves a path. For most resources that is the registry. The other
+    /// parts are boxed, because a future is as large as its largest branch.
     async fn route(
         &self,
         mut info: RequestInfo,
@@ -60,7 +61,7 @@ impl State {
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
         if !info.is_resource_request {
-            return self.page(&info, &user, parts, body).await;
+            return Box::pin(self.page(&info, &user, parts, body)).await;
         }
         if info.api_group == resource_metrics::GROUP {
             let original = self.aggregation.find(&info.api_group, &info.api_version);
@@ -69,10 +70,11 @@ impl State {
             }
             let (registry, query) = (&self.registry, parts.uri.query().unwrap_or_default());
             let objects = &registry.admission.objects;
-            return resource_metrics::answer(&registry.streams, objects, &info, query).await;
+            return Box::pin(resource_metrics::answer(&registry.streams, objects, &info, query))
+                .await;
         }
         if Scheduling::serves(&info) {
-            return self.scheduling.answer(&self.registry, &info, &user).await;
+            return Box::pin(self.scheduling.answer(&self.registry, &info, &user)).await;
         }
         if mesh_certificates::serves(&info) {
             mesh_certificates::authorize(&self.authorizer, &user, &info).await?;
@@ -84,7 +86,8 @@ impl State {
             // For pods the request's own selector is enough.
             if info.resource != "pods" {
                 let options = Options::parse(parts.uri.query().unwrap_or_default())?;
-                return registry::gateway::answer(&self.registry, &user, &info, &options).await;
+                return Box::pin(registry::gateway::answer(&self.registry, &user, &info, &options))
+                    .await;
             }
         }
         let identities = pod_identity::redirect(&mut info);
@@ -159,7 +162,7 @@ impl State {
         }
         let query = parts.uri.query().unwrap_or_default();
         if path == key_rotation::PATH {
-            return Box::pin(key_rotation::answer(&parts.method, query, store)).await;
+            return key_rotation::answer(&parts.method, query, store).await;
         }
         if !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(ApiError::method_not_allowed());
@@ -176,11 +179,10 @@ impl State {
             "/openid/v1/jwks" => return Ok(json(&self.authenticator.jwks())),
             _ => {}
         }
-        if let Some(answer) = Box::pin(self.health.page(path, query, &self.registry)).await {
+        if let Some(answer) = self.health.page(path, query, &self.registry).await {
             return Ok(answer);
         }
-        // Boxed, so that the future of every other request stays small.
-        if let Some(answer) = Box::pin(self.observability.answer(user, &info.path, query)).await {
+        if let Some(answer) = self.observability.answer(user, &info.path, query).await {
             return answer;
         }
         // Aggregated APIs have a part in some documents, and documents of their own.
@@ -212,7 +214,7 @@ impl State {
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let request = Request::from_parts(parts, body);
-        self.aggregation.forward(remote, user, &self.registry.streams, request).await
+        Box::pin(self.aggregation.forward(remote, user, &self.registry.streams, request)).await
     }
 }
 

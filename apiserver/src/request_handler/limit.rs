@@ -88,7 +88,7 @@ impl State {
             return work().await;
         }
         let (state, runtime) = (Arc::clone(self), tokio::runtime::Handle::current());
-        let work = work().in_current_span();
+        let work = Box::pin(work()).in_current_span();
         let done = spawn_blocking(Work::Request, "a large body", move || {
             let answer = runtime.block_on(state.with_timeout(work));
             drop(permits);

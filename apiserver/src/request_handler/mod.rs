@@ -9,13 +9,12 @@ mod slow;
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
 use axum::body::Body;
-use futures::FutureExt as _;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use skiff_panics::{Panicked, Work, guard};
@@ -102,9 +101,13 @@ impl tower::Service<Request<Body>> for ApiService {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let state = Arc::clone(&self.0);
         let id = request_id::ensure(request.headers_mut());
-        let handled = guard(Work::Request, describe(&request), state.handle(request, id.clone()));
-        let answer = handled.map(|response| Ok(response.unwrap_or_else(panicked)));
-        Box::pin(request_id::CURRENT.scope(id, answer))
+        Box::pin(async move {
+            let name = describe(&request);
+            // A request's future has kilobytes. Unless it is pinned, each wrapper copies it.
+            let handled = pin!(state.handle(request, id.clone()));
+            let answer = request_id::CURRENT.scope(id, guard(Work::Request, name, handled)).await;
+            Ok(answer.unwrap_or_else(panicked))
+        })
     }
 }
 
@@ -122,7 +125,7 @@ impl State {
         let running = self.metrics.begin(&info);
         let delivery = Delivery::of(&request);
         let wants_stamp = request.headers().contains_key(cluster_id::HEADER);
-        let response = self.answer(info, request).instrument(span.clone()).await;
+        let response = pin!(self.answer(info, request)).instrument(span.clone()).await;
         let mut response = delivery.apply(response);
         let code = response.status();
         span.in_scope(|| tracing::debug!(code = code.as_u16(), "request answered"));
@@ -160,7 +163,7 @@ impl State {
             if is_long_running(&info) || self.is_slow(&user, &info, &parts) {
                 return self.unlimited(info, user, parts, body, audit.as_mut(), &recorder).await;
             }
-            self.with_timeout(async {
+            self.with_timeout(pin!(async {
                 // Limit: read the body and take a place among the requests, or answer 429.
                 let (body, permits) =
                     self.limit(&user, &info, &parts, body, audit.as_mut()).await?;
@@ -170,10 +173,10 @@ impl State {
                 let work =
                     || async move { state.dispatch(info, user, parts, body, &recorder).await };
                 self.run(permits, work).await
-            })
+            }))
             .await
         };
-        let answered = guard(Work::Request, name, steps).await;
+        let answered = guard(Work::Request, name, pin!(steps)).await;
         let response =
             answered.map_or_else(panicked, |r| r.unwrap_or_else(ApiError::into_response));
 
@@ -195,7 +198,7 @@ impl State {
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
         if is_long_running(&info) {
-            return self.dispatch(info, user, parts, body, recorder).await;
+            return Box::pin(self.dispatch(info, user, parts, body, recorder)).await;
         }
         self.slowly(&info, &user, &parts, body, audit, recorder).await
     }

@@ -97,7 +97,7 @@ impl Webhooks {
             let shown = seen.map(|object| review::shown_new(request, version, object));
             let shown = shown.transpose()?;
             let object = object.as_deref_mut();
-            let changed = self.mutate_one(hook, request, version, object, shown).await;
+            let changed = Box::pin(self.mutate_one(hook, request, version, object, shown)).await;
             annotate(request, hook, (round.again, index), changed.as_ref().is_ok_and(|it| it.0));
             if let Ok((true, patch)) = &changed {
                 annotate_patch(request, hook, (round.again, index), patch);
@@ -148,6 +148,9 @@ impl Webhooks {
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
         let configurations = read(&self.validating, request);
+        if configurations.is_empty() {
+            return Ok(());
+        }
         let mut calls = Vec::new();
         let mut turn = Turn::begin();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
