@@ -3,9 +3,10 @@
 //! An entry names a kind, lists its verbs and subresources, and points to the
 //! functions that decode, default, validate and print its objects. The API
 //! server works from these entries and has no handlers for single kinds. The
-//! entries themselves are in `kinds/`.
+//! entries themselves are in `kinds/`. Clients look up an [`Outline`] instead.
 
 mod behaviour;
+mod outline;
 pub(crate) mod prepare;
 mod resource;
 pub(crate) mod shaped;
@@ -23,6 +24,7 @@ use crate::{kinds, versions};
 pub use crate::field::{FieldError, FieldReason};
 pub use crate::table::Column;
 pub use behaviour::{Behaviour, Part};
+pub use outline::Outline;
 pub use prepare::{InitialStatus, Rules};
 pub use resource::{ALL_VERBS, Legacy, Resource, ScalePaths, Subresource};
 pub use strict::{duplicate_field, duplicate_fields, field_problems, unknown_field};

@@ -5,7 +5,7 @@
 //! last in the catalogue, so that clients prefer the current groups.
 
 use super::dropped::{DROPPED, Dropped, Moved};
-use crate::catalogue::{Legacy, Resource, Subresource};
+use crate::catalogue::{Legacy, Outline, Resource, Subresource};
 
 /// Entries for the dropped versions of the kinds in `current`. They are made once
 /// and live as long as the program.
@@ -19,6 +19,19 @@ pub(crate) fn entries(current: &[Resource]) -> Vec<Resource> {
             Some(view(old, kind, now))
         })
         .collect()
+}
+
+/// The outlines of [`entries`].
+pub(crate) fn outlines(current: &[Outline]) -> Vec<Outline> {
+    let all = DROPPED.iter().flat_map(|old| old.kinds.iter().map(move |moved| (old, moved)));
+    Vec::from_iter(all.filter_map(|(old, moved)| {
+        let name = (moved.group, moved.version, moved.plural);
+        let now = current.iter().find(|now| (now.group, now.version, now.plural) == name)?;
+        let (kind, plural, singular) = moved.called.unwrap_or((now.kind, now.plural, now.singular));
+        let (to_current, allows) = (Some(moved.to_current), Some(moved.allows));
+        let view = Outline { group: old.group, version: old.version, categories: &[], ..*now };
+        Some(Outline { kind, plural, singular, to_current, allows, ..view })
+    }))
 }
 
 fn view(old: &Dropped, moved: &Moved, now: &Resource) -> Resource {

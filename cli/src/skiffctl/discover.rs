@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use skiff_api::catalogue;
+use skiff_api::catalogue::Outline;
 use skiff_api::untyped::items;
 
 use super::connect::Session;
@@ -65,7 +65,7 @@ impl Kind {
     /// Kind from the built-in catalogue, for commands that ask no server.
     pub(super) fn built_in(api_version: &str, kind: &str) -> Option<Self> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let found = catalogue::find_kind(group, version, kind)?;
+        let found = Outline::find_kind(group, version, kind)?;
         let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
         Some(Self {
             group: group.into(),
@@ -76,7 +76,7 @@ impl Kind {
             short_names: texts(found.short_names),
             categories: texts(found.categories),
             namespaced: found.namespaced,
-            subresources: found.subresources.iter().map(|sub| sub.name.to_owned()).collect(),
+            subresources: found.subresources().map(str::to_owned).collect(),
             verbs: texts(found.verbs),
             listed: true,
         })

@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
-use skiff_api::catalogue;
+use skiff_api::catalogue::Outline;
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 
 use super::args::{DryRun, WriteArgs};
@@ -107,8 +107,7 @@ pub(super) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
 fn apply(found: &Found, patch: &Value, content_type: &str) -> anyhow::Result<Value> {
     let mut object = found.object.clone();
     let kind = &found.kind;
-    let shape = catalogue::find(&kind.group, &kind.version, &kind.plural)
-        .and_then(|resource| resource.behaviour.shape());
+    let shape = Outline::find(&kind.group, &kind.version, &kind.plural).and_then(Outline::shape);
     match (content_type, shape) {
         (JSON_PATCH, _) => apply_json(&mut object, patch)?,
         (STRATEGIC, Some(shape)) => apply_strategic(&mut object, patch, shape)?,

@@ -226,8 +226,7 @@ pub(super) async fn started(
 fn change(pod: &mut Value, text: &str, form: &str) -> anyhow::Result<()> {
     let documents = skiff_yaml::read_all(text).context("invalid --overrides")?;
     let [patch] = documents.as_slice() else { bail!("--overrides is not one document") };
-    let shape =
-        skiff_api::catalogue::find("", "v1", "pods").and_then(|pods| pods.behaviour.shape());
+    let shape = skiff_api::shape::Struct::named("core.v1.Pod");
     match (form, shape) {
         ("json", _) => apply_json(pod, patch)?,
         ("strategic", Some(shape)) => apply_strategic(pod, patch, shape)?,

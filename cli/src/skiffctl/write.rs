@@ -3,7 +3,7 @@
 use anyhow::bail;
 use http::Method;
 use serde_json::{Value, json};
-use skiff_api::catalogue;
+use skiff_api::catalogue::Outline;
 use skiff_api::patch::three_way;
 use skiff_api::untyped::Place as _;
 
@@ -188,8 +188,7 @@ pub(super) fn merge(
     after: &Value,
     live: &Value,
 ) -> (Value, &'static str) {
-    let shape = catalogue::find(&kind.group, &kind.version, &kind.plural)
-        .and_then(|resource| resource.behaviour.shape());
+    let shape = Outline::find(&kind.group, &kind.version, &kind.plural).and_then(Outline::shape);
     let content_type = if shape.is_some() { STRATEGIC } else { MERGE };
     (three_way(before, after, live, shape), content_type)
 }

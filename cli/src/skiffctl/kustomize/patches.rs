@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use regex::Regex;
 use serde_json::{Value, json};
-use skiff_api::catalogue;
+use skiff_api::catalogue::Outline;
 use skiff_api::patch::apply_json;
 use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::{Place as _, items, text};
@@ -147,8 +147,7 @@ fn apply(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
         patch.put(&["metadata", field], object["metadata"][field].clone());
     }
     let (group, version) = group_and_version(object);
-    let shape = catalogue::find_kind(group, version, text(&object["kind"]))
-        .and_then(|resource| resource.behaviour.shape());
+    let shape = Outline::find_kind(group, version, text(&object["kind"])).and_then(Outline::shape);
     *object = merge(object.take(), &patch, shape)?;
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use serde_json::Value;
-use skiff_api::catalogue;
+use skiff_api::catalogue::Outline;
 use skiff_api::untyped::text;
 
 use super::given;
@@ -38,7 +38,7 @@ impl Id {
     fn of(object: &Value) -> Self {
         let (kind, metadata) = (text(&object["kind"]), &object["metadata"]);
         // All versions of a kind have the same scope.
-        let known = catalogue::find_kind(group_and_version(object).0, "v1", kind);
+        let known = Outline::find_kind(group_and_version(object).0, "v1", kind);
         let namespace = match known {
             Some(known) if !known.namespaced => "",
             _ => given(&metadata["namespace"]).unwrap_or("default"),

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
+use skiff_api::catalogue::Outline;
 use skiff_api::gateway::{CLASS_ANNOTATION, NAMESPACE, NGINX_DEFAULTS};
+use skiff_api::meta;
 use skiff_api::untyped::Place as _;
-use skiff_api::{catalogue, meta};
 use skiff_client::Change;
 use skiff_gateway::table::{Protocol, Routes, Serves};
 
@@ -237,17 +238,16 @@ fn stored(mut object: Value, created: i64) -> Result<(Value, Vec<String>), Strin
     }
     let (group, version) = meta::split_api_version(object["apiVersion"].text());
     let mut mistakes = Vec::new();
-    match catalogue::find_kind(group, version, object["kind"].text()) {
+    match Outline::find_kind(group, version, object["kind"].text()) {
         Some(resource) if object["kind"] == "Ingress" && meta::uid(&object).is_empty() => {
-            let unknown = resource.decode(&mut object)?;
-            let mut errors = resource.stored().validate_derived(&object);
-            resource.excuse(&mut errors);
+            let unknown = resource.decode_for_ingress(&mut object)?;
+            let errors = resource.validate_ingress(&object);
             mistakes.extend(unknown.iter().map(|path| format!("unknown field {path}")));
             mistakes.extend(
                 errors.iter().map(|it| format!("{} ({:?}) {}", it.field, it.reason, it.detail)),
             );
         }
-        Some(resource) => _ = resource.decode(&mut object)?,
+        Some(resource) => _ = resource.decode_for_ingress(&mut object)?,
         None if matches!(object["kind"].text(), "ReferenceGrant" | "TrafficPolicy") => {}
         None => return Err(format!("{} has no kind {}", object["apiVersion"], object["kind"])),
     }

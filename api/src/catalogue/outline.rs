@@ -1,0 +1,167 @@
+//! Names and shapes of the built-in kinds, for clients.
+//!
+//! A [`Resource`] points to all code of its kind, so one lookup in the catalogue links the
+//! validation, tables and schemas of every kind into a program. An [`Outline`] is copied from
+//! the entry at compile time, without those pointers.
+
+use std::sync::LazyLock;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use serde_json::Value;
+
+use super::{Behaviour as _, FieldError, Name, Resource, Subresource, Typed};
+use crate::shape::Struct;
+use crate::{kinds, versions};
+
+/// A built-in kind in one version.
+#[derive(Clone, Copy)]
+#[expect(missing_docs, reason = "the public fields are those of `Resource`")]
+pub struct Outline {
+    pub group: &'static str,
+    pub version: &'static str,
+    pub kind: &'static str,
+    pub plural: &'static str,
+    pub singular: &'static str,
+    pub short_names: &'static [&'static str],
+    pub categories: &'static [&'static str],
+    pub namespaced: bool,
+    pub verbs: &'static [&'static str],
+    pub(crate) subresources: &'static [Subresource],
+    /// Group, version and kind of its type. A dropped version has that of its replacement.
+    pub(crate) type_name: Name,
+    /// The conversion of a dropped version.
+    pub(crate) to_current: Option<fn(&mut Value)>,
+    /// The errors that a dropped version excuses.
+    pub(crate) allows: Option<fn(&FieldError) -> bool>,
+}
+
+impl Outline {
+    /// Finds a resource by group, version and plural name.
+    pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Self> {
+        ALL.iter().find(|it| (it.plural, it.group, it.version) == (plural, group, version))
+    }
+
+    /// Finds a kind by group, version and kind.
+    pub fn find_kind(group: &str, version: &str, kind: &str) -> Option<&'static Self> {
+        ALL.iter().find(|it| (it.kind, it.group, it.version) == (kind, group, version))
+    }
+
+    /// The names of its subresources.
+    pub fn subresources(&self) -> impl Iterator<Item = &'static str> {
+        self.subresources.iter().map(|sub| sub.name)
+    }
+
+    /// The fields of its type, for strategic merge patches.
+    pub fn shape(&self) -> Option<&'static Struct> {
+        let (group, version, kind) = self.type_name;
+        let package = if group.is_empty() { "core" } else { group.split('.').next()? };
+        Struct::named(&format!("{package}.{version}.{kind}"))
+    }
+
+    /// [`Resource::decode`] for an Ingress and the kinds that it refers to. Refuses others.
+    pub fn decode_for_ingress(&self, object: &mut Value) -> Result<Vec<String>, String> {
+        let (group, version, kind) = self.type_name;
+        if let Some(to_current) = self.to_current {
+            to_current(object);
+            if let Value::Object(fields) = object {
+                fields.insert("apiVersion".into(), format!("{group}/{version}").into());
+            }
+        }
+        match kind {
+            "Ingress" => Typed::<Ingress>::PLAIN.normalize(object),
+            "IngressClass" => Typed::<IngressClass>::PLAIN.normalize(object),
+            "Service" => Typed::<Service>::PLAIN.normalize(object),
+            "Secret" => Typed::<Secret>::PLAIN.normalize(object),
+            "ConfigMap" => Typed::<ConfigMap>::PLAIN.normalize(object),
+            _ => Err(format!("an Ingress refers to no {kind}")),
+        }
+    }
+
+    /// Validates a decoded Ingress that was written in this version.
+    pub fn validate_ingress(&self, object: &Value) -> Vec<FieldError> {
+        let mut errors = Typed::<Ingress>::validated().validate_create(object);
+        errors.retain(|error| !self.allows.is_some_and(|allows| allows(error)));
+        errors
+    }
+
+    const fn of(entry: &Resource) -> Self {
+        Self {
+            group: entry.group,
+            version: entry.version,
+            kind: entry.kind,
+            plural: entry.plural,
+            singular: entry.singular,
+            short_names: entry.short_names,
+            categories: entry.categories,
+            namespaced: entry.namespaced,
+            verbs: entry.verbs,
+            subresources: entry.subresources,
+            type_name: (entry.group, entry.version, entry.kind),
+            to_current: None,
+            allows: None,
+        }
+    }
+}
+
+static ALL: LazyLock<Vec<Outline>> = LazyLock::new(|| {
+    static CURRENT: [Option<Outline>; 96] = copy(kinds::ALL);
+    static KEPT: [Option<Outline>; versions::KEPT.len()] = copy(&[versions::KEPT]);
+    let mut all = Vec::from_iter(CURRENT.iter().flatten().copied());
+    all.extend(versions::outlines(&all));
+    all.extend(KEPT.iter().flatten());
+    all
+});
+
+/// Fails to compile if there are more than `N` entries.
+const fn copy<const N: usize>(mut groups: &[&[Resource]]) -> [Option<Outline>; N] {
+    let (mut outlines, mut count) = ([None; N], 0);
+    while let [group, later @ ..] = groups {
+        let mut entries = *group;
+        while let [entry, rest @ ..] = entries {
+            outlines[count] = Some(Outline::of(entry));
+            (entries, count) = (rest, count + 1);
+        }
+        groups = later;
+    }
+    outlines
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::catalogue;
+
+    #[test]
+    fn outlines_agree_with_the_catalogue() {
+        let facts = |it: &Outline| {
+            let names = [it.group, it.version, it.kind, it.plural, it.singular];
+            let lists = [it.short_names, it.categories, it.verbs];
+            (names, lists, it.namespaced, Vec::from_iter(it.subresources()))
+        };
+        assert_eq!(ALL.len(), catalogue::all().count());
+        for (outline, entry) in ALL.iter().zip(catalogue::all()) {
+            assert_eq!(facts(outline), facts(&Outline::of(entry)));
+            let shape = entry.behaviour.shape();
+            assert_eq!(outline.shape().map(|it| it.name), shape.map(|it| it.name));
+        }
+    }
+
+    #[test]
+    fn an_ingress_is_read_as_the_catalogue_reads_it() {
+        for entry in catalogue::all().filter(|entry| entry.kind == "Ingress") {
+            let outline = Outline::find(entry.group, entry.version, entry.plural).unwrap();
+            let spec = json!({"backend": {"serviceName": "a", "servicePort": 80}, "bogus": 1});
+            let mut ours =
+                json!({"apiVersion": entry.api_version(), "kind": "Ingress", "spec": spec});
+            let mut theirs = ours.clone();
+            assert_eq!(outline.decode_for_ingress(&mut ours), entry.decode(&mut theirs));
+            assert_eq!(ours, theirs);
+            let mut errors = entry.stored().validate_derived(&theirs);
+            entry.excuse(&mut errors);
+            assert_eq!(outline.validate_ingress(&ours), errors);
+        }
+    }
+}
