@@ -6,7 +6,6 @@ use skiff_store::{Compare, Key, Snapshot};
 
 use super::{Attributes, Operation, Plugin};
 use crate::error::{ApiError, Cause};
-use crate::stored::object;
 
 /// Namespaces that cannot be deleted.
 const PROTECTED: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -44,7 +43,9 @@ pub(crate) fn still_active(
     key: &Key,
 ) -> Result<Compare, ApiError> {
     let Some(entry) = state.get(key) else { return Ok(Compare::Present(key.clone())) };
-    if is_terminating(&object::decode_entry(&entry)?) {
+    let damaged = || ApiError::internal("a stored object is damaged");
+    let namespace = request.objects.share(&entry).ok_or_else(damaged)?;
+    if is_terminating(&namespace) {
         return Err(terminating(request, &request.info.namespace));
     }
     Ok(Compare::Unchanged(key.clone(), entry.modified))

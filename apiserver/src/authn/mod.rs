@@ -233,7 +233,9 @@ fn move_protocol_token(headers: &mut HeaderMap) -> Option<()> {
 /// that is not text is an error.
 fn bearer(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let Some(value) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
-    let text = value.to_str().map_err(|_| ApiError::unauthorized())?;
+    // `HeaderValue::to_str` checks the same, but byte by byte, and tokens are long.
+    let text = str::from_utf8(value.as_bytes()).ok().filter(|text| text.is_ascii());
+    let text = text.ok_or_else(ApiError::unauthorized)?;
     let Some((scheme, token)) = text.trim().split_once(' ') else { return Ok(None) };
     let token = token.trim();
     Ok((scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token))

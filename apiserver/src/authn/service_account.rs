@@ -10,9 +10,9 @@ use std::{
 };
 
 use jiff::{SignedDuration, Timestamp};
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use skiff_api::meta;
 
 use super::{Authenticator, secret_token};
@@ -100,7 +100,7 @@ impl Authenticator {
     }
 
     pub(super) fn claims(&self, token: &str) -> Option<Arc<Token>> {
-        let digest: [u8; 32] = Sha256::digest(token).into();
+        let digest: [u8; 32] = digest(&SHA256, token.as_bytes()).as_ref().try_into().ok()?;
         let known = |tokens: &VerifiedTokens| {
             tokens.0.lock().unwrap_or_else(PoisonError::into_inner).get(&digest).cloned()
         };
@@ -143,7 +143,7 @@ fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Op
         return None;
     }
     let exists = |resource: &str, namespace: &str, wanted: &Ref| {
-        let object = objects.get("", resource, namespace, &wanted.name)?;
+        let object = objects.get_shared("", resource, namespace, &wanted.name)?;
         let is_deleted = meta::parse_time(meta::text(&object, "deletionTimestamp"))
             .is_some_and(|at| now.duration_since(at) > DELETION_LEEWAY);
         (meta::uid(&object) == wanted.uid && !is_deleted).then_some(())

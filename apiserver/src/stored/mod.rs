@@ -83,7 +83,8 @@ impl Objects {
         snapshot.range(&range).filter_map(|entry| self.share(entry)).collect()
     }
 
-    fn share(&self, entry: &Arc<Entry>) -> Option<Arc<Value>> {
+    /// The parsed object of an entry that many requests read; `None` if it is damaged.
+    pub(crate) fn share(&self, entry: &Arc<Entry>) -> Option<Arc<Value>> {
         if entry.value.len() > SHARED_BYTES {
             return decode(entry).map(Arc::new);
         }
