@@ -1,58 +1,57 @@
 //! Typed API calls for the objects of one kind.
 
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
-use kube::core::{ApiResource, DynamicObject, DynamicResourceScope, ObjectMeta, Request, request};
+use kube::core::{ApiResource, DynamicObject, ObjectMeta, Request};
 use kube::{Client, Error, Resource, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skiff_codec::{decode, encode};
 
+use crate::target::{Built, Names, Target};
+
 /// The objects of one kind, in one namespace or in all.
 pub struct Api<K> {
-    client: Client,
-    resource: ApiResource,
-    namespace: Option<String>,
+    pub(crate) target: Arc<Target>,
     of: PhantomData<fn() -> K>,
 }
 
 impl<K> Clone for Api<K> {
     fn clone(&self) -> Self {
-        Self {
-            client: self.client.clone(),
-            resource: self.resource.clone(),
-            namespace: self.namespace.clone(),
-            of: PhantomData,
-        }
+        Self::at(Arc::clone(&self.target))
     }
 }
 
 impl<K: Resource<DynamicType = ()>> Api<K> {
     /// The objects of all namespaces, or of a cluster-scoped kind.
     pub fn all(client: Client) -> Self {
-        let resource = ApiResource::erase::<K>(&());
-        Self { client, resource, namespace: None, of: PhantomData }
+        Self::of_type(client, None)
     }
 
     /// The objects of one namespace.
     pub fn namespaced(client: Client, namespace: &str) -> Self {
-        let resource = ApiResource::erase::<K>(&());
-        Self { client, resource, namespace: Some(namespace.to_owned()), of: PhantomData }
+        Self::of_type(client, Some(namespace))
     }
 
     /// The objects of one namespace, or of all if `namespace` is empty.
     pub fn within(client: Client, namespace: &str) -> Self {
         if namespace.is_empty() { Self::all(client) } else { Self::namespaced(client, namespace) }
     }
+
+    fn of_type(client: Client, namespace: Option<&str>) -> Self {
+        let names: Names = [K::group, K::version, K::api_version, K::kind, K::plural];
+        Self::at(Target::of_type(client, names, namespace))
+    }
 }
 
 impl Api<Value> {
     /// The objects of all namespaces as JSON, for callers that keep only a few fields.
     pub fn json(client: Client, resource: ApiResource) -> Self {
-        Self { client, resource, namespace: None, of: PhantomData }
+        Self::at(Target::new(client, resource, None))
     }
 }
 
@@ -68,32 +67,33 @@ impl<K> Api<K> {
     ) -> Self {
         let kind = kube::core::GroupVersionKind::gvk(group, version, "");
         let resource = ApiResource::from_gvk_with_plural(&kind, plural);
-        let namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
-        Self { client, resource, namespace, of: PhantomData }
+        Self::at(Target::new(client, resource, (!namespace.is_empty()).then_some(namespace)))
     }
 
     /// Converts to `kube`'s API for untyped objects.
     pub fn into_untyped(self) -> kube::Api<DynamicObject> {
-        self.of_kube()
+        self.target.of_kube()
     }
 
-    /// Converts to `kube`'s API with objects as `T`.
-    pub(crate) fn of_kube<T>(self) -> kube::Api<T>
+    fn at(target: Arc<Target>) -> Self {
+        Self { target, of: PhantomData }
+    }
+
+    fn request(&self) -> &Request {
+        &self.target.path
+    }
+
+    fn send(&self, request: Built) -> BoxFuture<'_, Result<Value>> {
+        self.target.send(request)
+    }
+
+    /// Creates an object and returns only its metadata, for callers that have the rest.
+    pub async fn create_for_metadata(&self, params: &PostParams, object: &K) -> Result<ObjectMeta>
     where
-        T: Resource<DynamicType = ApiResource, Scope = DynamicResourceScope>,
+        K: Serialize,
     {
-        match &self.namespace {
-            Some(namespace) => kube::Api::namespaced_with(self.client, namespace, &self.resource),
-            None => kube::Api::all_with(self.client, &self.resource),
-        }
-    }
-
-    fn request(&self) -> Request {
-        Request::new(DynamicObject::url_path(&self.resource, self.namespace.as_deref()))
-    }
-
-    async fn send(&self, request: Result<http::Request<Vec<u8>>, request::Error>) -> Result<Value> {
-        send(self.client.clone(), request).await
+        let request = self.request().create(params, body(object)?);
+        self.target.send_for_metadata(request).await
     }
 
     /// Patches the status and returns only the object's metadata, for callers that
@@ -105,10 +105,7 @@ impl<K> Api<K> {
         patch: &Patch<impl Serialize>,
     ) -> Result<ObjectMeta> {
         let request = self.request().patch_subresource("status", name, params, patch);
-        let mut written = self.send(request).await?;
-        let mut metadata = written.get_mut("metadata").map(Value::take).unwrap_or_default();
-        drop_managed_fields(&mut metadata);
-        decode(&metadata).map_err(Error::SerdeError)
+        self.target.send_for_metadata(request).await
     }
 
     /// Requests the deletion of an object.
@@ -144,7 +141,8 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        read(self.send(self.request().create(params, body(object)?)).await?)
+        let object = body(object)?;
+        read(self.send(self.request().create(params, object)).await?)
     }
 
     /// Replaces an object.
@@ -152,7 +150,8 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        read(self.send(self.request().replace(name, params, body(object)?)).await?)
+        let object = body(object)?;
+        read(self.send(self.request().replace(name, params, object)).await?)
     }
 
     /// Replaces the status.
@@ -215,28 +214,21 @@ impl<K: DeserializeOwned> Api<K> {
     }
 }
 
-/// Sends a request and reads the response. Boxed and not generic, so it is compiled once.
-fn send(
-    client: Client,
-    request: Result<http::Request<Vec<u8>>, request::Error>,
-) -> BoxFuture<'static, Result<Value>> {
-    Box::pin(async move { client.request(request.map_err(Error::BuildRequest)?).await })
-}
-
 fn read<T: DeserializeOwned>(mut value: Value) -> Result<T> {
-    if let Some(metadata) = value.get_mut("metadata") {
-        drop_managed_fields(metadata);
-    }
+    drop_managed_fields(&mut value);
     decode(&value).map_err(Error::SerdeError)
 }
 
-fn drop_managed_fields(metadata: &mut Value) {
-    if let Some(metadata) = metadata.as_object_mut() {
+fn drop_managed_fields(object: &mut Value) {
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
         metadata.remove("managedFields");
     }
 }
 
 fn body(object: &impl Serialize) -> Result<Vec<u8>> {
-    let value = encode(object).map_err(Error::SerdeError)?;
-    serde_json::to_vec(&value).map_err(Error::SerdeError)
+    text(encode(object))
+}
+
+fn text(encoded: serde_json::Result<Value>) -> Result<Vec<u8>> {
+    encoded.and_then(|value| serde_json::to_vec(&value)).map_err(Error::SerdeError)
 }

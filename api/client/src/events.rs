@@ -15,6 +15,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
+use futures::FutureExt;
 use k8s_openapi::api::core::v1::{self as core, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -96,7 +97,8 @@ impl Recorder {
                 writer.take(&event, at).await;
             }
         };
-        (Self(events_tx), write)
+        // Boxed, or each crate that runs it would compile it again.
+        (Self(events_tx), write.boxed())
     }
 
     /// A recorder that drops its events; for tests.
@@ -183,7 +185,8 @@ impl Writer {
         let (client, namespace) = (self.client.clone(), event.namespace());
         if event.action.is_some() {
             let api = Api::of_resource(client, "events.k8s.io", "v1", "events", namespace);
-            return api.create(&PostParams::default(), &event.with_action(at)).await.map(drop);
+            let event = event.with_action(at);
+            return api.create_for_metadata(&PostParams::default(), &event).await.map(drop);
         }
         let api: Api<core::Event> = Api::namespaced(client, namespace);
         let is_open = |series: &Series| series.last.elapsed() < SERIES;
@@ -199,7 +202,7 @@ impl Writer {
         }
         let name = event.name(&stamp(at));
         let first = event.counted(name.clone(), at, &self.options.host);
-        api.create(&PostParams::default(), &first).await?;
+        api.create_for_metadata(&PostParams::default(), &first).await?;
         make_room(&mut self.series, is_open);
         self.series.insert(key, Series { name, count: 1, last: Instant::now() });
         Ok(())

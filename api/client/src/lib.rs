@@ -35,6 +35,7 @@ mod pod;
 mod quorum;
 mod reflector;
 mod remote;
+mod target;
 mod tunnel;
 mod watch;
 

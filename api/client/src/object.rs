@@ -24,8 +24,8 @@ impl Object {
         self.meta.name.clone()
     }
 
-    pub(crate) fn into_value(self) -> Value {
-        self.value
+    pub(crate) fn value(&self) -> &Value {
+        &self.value
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(object.meta().resource_version.as_deref(), Some("7"));
         let mut rest = whole;
         rest["metadata"].as_object_mut().unwrap().remove("managedFields");
-        assert_eq!(object.into_value(), rest);
+        assert_eq!(*object.value(), rest);
     }
 
     #[test]

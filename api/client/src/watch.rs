@@ -2,10 +2,11 @@
 
 use std::any::Any;
 use std::fmt::Debug;
+use std::task::Poll;
 
+use futures::StreamExt;
 use futures::future::ready;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::utils::Backoff;
@@ -16,6 +17,7 @@ use tracing::error;
 use crate::Api;
 use crate::object::Object;
 use crate::pod::WatchedPod;
+use crate::target::Target;
 
 /// Time between attempts to watch a kind that is not served.
 const MISSING_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
@@ -45,12 +47,10 @@ where
 {
     // Callers such as the controllers' caches are generic, so the choice is made here.
     if (&api as &dyn Any).is::<Api<Pod>>() {
-        let events: Box<dyn Any> = Box::new(pods(api.of_kube(), config, Box::new(backoff)));
+        let events: Box<dyn Any> = Box::new(pods(&api.target, config, Box::new(backoff)));
         return *events.downcast().expect("the kind is Pod");
     }
-    events(api.of_kube(), config, Box::new(backoff))
-        .try_filter_map(|event| ready(Ok(typed(event, read))))
-        .boxed()
+    all_typed(events(&api.target, config, Box::new(backoff)), read)
 }
 
 /// [`watch_with`] for a custom kind: while its definition is missing, it has no objects.
@@ -118,8 +118,8 @@ fn no_objects<K: Send + 'static>() -> Events<K> {
 }
 
 /// Runs a watch over untyped objects. Not generic, so it is compiled once.
-fn events(api: kube::Api<Object>, config: Config, backoff: Box<dyn Backoff>) -> Events<Object> {
-    watch_untyped(api, config, backoff)
+fn events(target: &Target, config: Config, backoff: Box<dyn Backoff>) -> Events<Object> {
+    watch_untyped(target.of_kube(), config, backoff)
 }
 
 /// [`watch_with`] for an API of `kube`, such as one of a kind that is known only at run time.
@@ -163,7 +163,7 @@ fn needs_list(error: &Error) -> bool {
         || causes.any(|cause| cause.reason == "ResourceVersionTooLarge")
 }
 
-fn pods(api: kube::Api<WatchedPod>, config: Config, backoff: Box<dyn Backoff>) -> Events<Pod> {
+fn pods(target: &Target, config: Config, backoff: Box<dyn Backoff>) -> Events<Pod> {
     let read = |pod| match pod {
         WatchedPod::Valid(pod) => Some(*pod),
         WatchedPod::Invalid(object) => {
@@ -171,8 +171,19 @@ fn pods(api: kube::Api<WatchedPod>, config: Config, backoff: Box<dyn Backoff>) -
             None
         }
     };
-    let events = watch_untyped(api, config, backoff);
-    events.try_filter_map(move |event| ready(Ok(typed(event, read)))).boxed()
+    all_typed(watch_untyped(target.of_kube(), config, backoff), read)
+}
+
+/// Converts the events of a watch. `filter_map` would compile a future for each kind.
+fn all_typed<T: 'static, K: 'static>(mut events: Events<T>, read: fn(T) -> Option<K>) -> Events<K> {
+    Box::pin(futures::stream::poll_fn(move |context| {
+        while let Some(event) = std::task::ready!(events.poll_next_unpin(context)?) {
+            if let Some(event) = typed(event, read) {
+                return Poll::Ready(Some(Ok(event)));
+            }
+        }
+        Poll::Ready(None)
+    }))
 }
 
 /// Converts the object of an event to its type; `None` if it does not
@@ -188,9 +199,11 @@ fn typed<T, K>(event: Event<T>, read: impl Fn(T) -> Option<K>) -> Option<Event<K
 }
 
 fn read<K: DeserializeOwned>(object: Object) -> Option<K> {
-    let name = object.name();
-    let read = skiff_codec::decode(&object.into_value());
-    read.inspect_err(|error| error!(?name, %error, "an object is not of its type")).ok()
+    skiff_codec::decode(object.value()).map_err(|error| log_invalid(&object, &error)).ok()
+}
+
+fn log_invalid(object: &Object, error: &serde_json::Error) {
+    error!(name = ?object.name(), %error, "an object is not of its type");
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ mod pod;
 pub mod schemas;
 mod types;
 
-pub use pod::parse_pod;
+pub use pod::{parse_metadata, parse_pod};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Result, Value};

@@ -1,4 +1,4 @@
-//! Parses the JSON of a pod in one pass.
+//! Parses the JSON of a pod, or the metadata of any object, in one pass.
 
 use std::fmt;
 
@@ -12,6 +12,17 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 pub fn parse_pod(text: &str) -> serde_json::Result<Pod> {
     let Parts { metadata, spec, status } = serde_json::from_str(text)?;
     Ok(Pod { metadata, spec, status })
+}
+
+/// Parses the metadata of an object without the managed fields, and skips the rest.
+pub fn parse_metadata(text: &str) -> serde_json::Result<ObjectMeta> {
+    serde_json::from_str(text).map(|Head { metadata }| metadata)
+}
+
+#[derive(Deserialize)]
+struct Head {
+    #[serde(default, deserialize_with = "metadata")]
+    metadata: ObjectMeta,
 }
 
 #[derive(Deserialize)]
@@ -85,5 +96,6 @@ mod tests {
         let mut expected = Pod::deserialize(&whole).unwrap();
         assert!(expected.metadata.managed_fields.take().is_some());
         assert_eq!(parse_pod(&whole.to_string()).unwrap(), expected);
+        assert_eq!(parse_metadata(&whole.to_string()).unwrap(), expected.metadata);
     }
 }

@@ -1,0 +1,61 @@
+//! Target of API calls: the part of an [`Api`](crate::Api) that is compiled once for all kinds.
+//!
+//! Futures are boxed, because the body of an `async fn` is copied into each crate that awaits it.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use kube::core::{ApiResource, DynamicObject, DynamicResourceScope, ObjectMeta, Request, request};
+use kube::{Client, Error, Resource, Result};
+use serde_json::Value;
+
+/// A request as `kube` builds it.
+pub(crate) type Built = Result<http::Request<Vec<u8>>, request::Error>;
+/// The functions of a [`Resource`] for its group, version, API version, kind and plural.
+pub(crate) type Names = [fn(&()) -> Cow<'_, str>; 5];
+
+/// A resource of a server, in one namespace or in all.
+pub(crate) struct Target {
+    client: Client,
+    resource: ApiResource,
+    namespace: Option<String>,
+    pub(crate) path: Request,
+}
+
+impl Target {
+    pub(crate) fn new(client: Client, resource: ApiResource, namespace: Option<&str>) -> Arc<Self> {
+        let path = Request::new(DynamicObject::url_path(&resource, namespace));
+        Arc::new(Self { client, resource, namespace: namespace.map(str::to_owned), path })
+    }
+
+    pub(crate) fn of_type(client: Client, names: Names, namespace: Option<&str>) -> Arc<Self> {
+        let [group, version, api_version, kind, plural] = names.map(|name| name(&()).into_owned());
+        Self::new(client, ApiResource { group, version, api_version, kind, plural }, namespace)
+    }
+
+    /// Converts to `kube`'s API with objects as `T`.
+    pub(crate) fn of_kube<T>(&self) -> kube::Api<T>
+    where
+        T: Resource<DynamicType = ApiResource, Scope = DynamicResourceScope>,
+    {
+        let client = self.client.clone();
+        match &self.namespace {
+            Some(namespace) => kube::Api::namespaced_with(client, namespace, &self.resource),
+            None => kube::Api::all_with(client, &self.resource),
+        }
+    }
+
+    /// Sends a request and reads the response.
+    pub(crate) fn send(&self, request: Built) -> BoxFuture<'_, Result<Value>> {
+        Box::pin(async move { self.client.request(request.map_err(Error::BuildRequest)?).await })
+    }
+
+    /// Sends a request and reads only the metadata of the response.
+    pub(crate) fn send_for_metadata(&self, request: Built) -> BoxFuture<'_, Result<ObjectMeta>> {
+        Box::pin(async move {
+            let text = self.client.request_text(request.map_err(Error::BuildRequest)?).await?;
+            skiff_codec::parse_metadata(&text).map_err(Error::SerdeError)
+        })
+    }
+}
