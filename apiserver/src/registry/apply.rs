@@ -197,7 +197,7 @@ fn read(call: &Call, bytes: &Bytes, warnings: &mut Vec<String>) -> Result<Value,
     let refuse = |why: &str| ApiError::bad_request(format!("error decoding YAML: {why}"));
     // A text that begins like JSON may still be YAML in flow style.
     let (value, source) = match is_json.then(|| body::parse_json(bytes)) {
-        Some(Ok(value)) => (value, Source::Json(bytes)),
+        Some(Ok(value)) => (value, Source::Json { text: bytes, may_repeat_keys: true }),
         _ => {
             let document = body::parse_yaml(bytes).map_err(|error| refuse(&error.message))?;
             (document.value, Source::Yaml(document.duplicates))

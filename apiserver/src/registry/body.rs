@@ -105,7 +105,7 @@ pub(crate) struct Parsed<'a> {
 /// Source of a body's field problems.
 pub(crate) enum Source<'a> {
     /// The text of the body.
-    Json(&'a [u8]),
+    Json { text: &'a [u8], may_repeat_keys: bool },
     /// Messages about duplicate keys.
     Yaml(Vec<String>),
     /// Has no problems, because fields are numbered.
@@ -117,7 +117,8 @@ impl Source<'_> {
     pub(crate) fn problems(&self, unknown: &[String]) -> Problems {
         let unknown_fields = unknown.iter().map(|path| unknown_field(path));
         let (of_yaml, of_fields) = match self {
-            Self::Json(bytes) => (Vec::new(), field_problems(bytes, unknown)),
+            Self::Json { may_repeat_keys: false, .. } if unknown.is_empty() => Default::default(),
+            Self::Json { text, .. } => (Vec::new(), field_problems(text, unknown)),
             Self::Yaml(duplicates) => (duplicates.clone(), unknown_fields.collect()),
             Self::Protobuf => (Vec::new(), unknown_fields.collect()),
         };
@@ -141,7 +142,9 @@ pub(super) fn parse_with<'a>(
 ) -> Result<Parsed<'a>, ApiError> {
     match media_type(headers).as_str() {
         "" | "application/json" | "*/*" => {
-            Ok(Parsed { value: parse_json_with(bytes, reader)?, source: Source::Json(bytes) })
+            let value = parse_json_with(bytes, reader)?;
+            let may_repeat_keys = most_keys(bytes) > count_keys(&value);
+            Ok(Parsed { value, source: Source::Json { text: bytes, may_repeat_keys } })
         }
         "application/yaml" | "application/x-yaml" | "text/yaml" => {
             let Document { value, duplicates } = parse_yaml(bytes)?;
@@ -152,6 +155,21 @@ pub(super) fn parse_with<'a>(
             Err(error) => Err(ApiError::bad_request(error.to_string())),
         },
         _ => Err(ApiError::unsupported_media_type(ACCEPTED)),
+    }
+}
+
+/// An upper bound for the keys in a JSON text: each ends in a quote before a colon. If the parsed
+/// value has as many, none is repeated, and the text needs no second reading.
+fn most_keys(json: &[u8]) -> usize {
+    let follows_quote = |colon: &usize| json[..*colon].trim_ascii_end().last() == Some(&b'"');
+    memchr::memchr_iter(b':', json).filter(follows_quote).count()
+}
+
+fn count_keys(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(count_keys).sum(),
+        Value::Object(map) => map.len() + map.values().map(count_keys).sum::<usize>(),
+        _ => 0,
     }
 }
 
@@ -190,6 +208,19 @@ pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Document, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_keys_are_found_in_any_spelling() {
+        for (text, repeated) in [
+            (r#"{"a": ":", "b": "\":"}"#, 0),
+            ("{\"a\" : 1, \"a\"\r\n\t: 1}", 1),
+            (r#"{"a": {"b": 1}, "\u0061": {"c": 1}}"#, 1),
+            (r#"[{"a\\": 1, "a\\": 2}]"#, 1),
+        ] {
+            let parsed = parse(&HeaderMap::new(), text.as_bytes()).unwrap();
+            assert_eq!(parsed.source.problems(&[]).of_fields.len(), repeated, "{text}");
+        }
+    }
     use serde_json::json;
 
     fn with_type(media: &str) -> HeaderMap {
