@@ -177,13 +177,13 @@ impl OwnedPods<'_> {
 
     pub(crate) async fn create_one(&self, pod: impl Borrow<Pod>) -> Result<Made, Error> {
         let pod = pod.borrow();
-        match self.api.create(&PostParams::default(), pod).await {
+        match self.api.create_for_metadata(&PostParams::default(), pod).await {
             Ok(created) => {
-                self.control.expectations.wrote(self.key, &created.metadata);
+                self.control.expectations.wrote(self.key, &created);
                 if let Some(attempts) = self.control.attempts().get_mut(self.key) {
                     attempts.note(Instant::now());
                 }
-                self.record(Action::Create, meta::name(&created.metadata), None);
+                self.record(Action::Create, meta::name(&created), None);
                 Ok(Made::Object)
             }
             Err(err) if is_namespace_terminating(&err) => Ok(Made::Nothing),
