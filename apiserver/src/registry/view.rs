@@ -1,7 +1,7 @@
 //! Converts stored objects to the version and format that the client requests.
 //!
 //! In the common case the stored bytes are the response. Objects are only parsed for an
-//! old version of the kind, a Table, partial metadata, YAML or `pretty`.
+//! old version of the kind, a Table, YAML or `pretty`.
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
@@ -69,8 +69,8 @@ impl View {
         self.resource.legacy.is_none() && self.form == Form::Object
     }
 
-    fn needs_no_encoding(&self) -> bool {
-        self.is_stored_form() && self.encoding == Encoding::Json && !self.pretty
+    fn is_compact_json(&self) -> bool {
+        self.encoding == Encoding::Json && !self.pretty
     }
 
     /// One object in this view, as JSON bytes.
@@ -78,14 +78,16 @@ impl View {
         if self.is_stored_form() {
             return Ok(bytes.clone());
         }
-        let stored = match self.form {
-            Form::Partial(_) => object::decode_parts(bytes, &|part| match part {
-                "metadata" => object::Wanted::Everything,
-                _ => object::Wanted::Nothing,
-            })?,
-            _ => object::decode(bytes)?,
-        };
-        let value = self.object_value(stored, true);
+        // The garbage collector watches the metadata of all objects, so every write comes here.
+        if let Form::Partial(version) = self.form
+            && let Some(metadata) = object::metadata_text(bytes)
+        {
+            let head = format!(
+                r#"{{"apiVersion":"meta.k8s.io/{version}","kind":"PartialObjectMetadata","metadata":"#
+            );
+            return Ok([head.as_bytes(), metadata, b"}"].concat().into());
+        }
+        let value = self.object_value(object::decode(bytes)?, true);
         Ok(Bytes::from(value.to_string()))
     }
 
@@ -133,10 +135,18 @@ impl View {
         items: Vec<Bytes>,
         meta: &ListMeta,
     ) -> Result<Response<Body>, ApiError> {
-        if self.needs_no_encoding() {
-            return Ok(concatenate(self.resource, items, meta));
+        if self.is_stored_form() && self.is_compact_json() {
+            let (kind, api_version) = (self.resource.list_kind(), self.resource.api_version());
+            return Ok(concatenate(&kind, &api_version, items, meta));
         }
         // An unreadable object is omitted, so that it cannot block access to all others.
+        if let Form::Partial(version) = self.form
+            && self.is_compact_json()
+        {
+            let items = items.iter().filter_map(|bytes| self.object(bytes).ok()).collect();
+            let api_version = format!("meta.k8s.io/{version}");
+            return Ok(concatenate("PartialObjectMetadataList", &api_version, items, meta));
+        }
         let values: Vec<Value> =
             items.iter().filter_map(|bytes| object::decode(bytes).ok()).collect();
         let metadata = meta.to_value();
@@ -173,8 +183,8 @@ impl View {
         code: StatusCode,
         bytes: &Bytes,
     ) -> Result<Response<Body>, ApiError> {
-        if self.needs_no_encoding() {
-            return Ok(json_response(code, Body::from(bytes.clone())));
+        if self.is_compact_json() {
+            return Ok(json_response(code, Body::from(self.object(bytes)?)));
         }
         let value = self.object_value(object::decode(bytes)?, true);
         render(code, &value, self.encoding, self.pretty)
@@ -282,13 +292,16 @@ pub(crate) fn render(
 /// Approximate size of the chunks of a list's body.
 const CHUNK: usize = 64 * 1024;
 
-/// A list of stored bytes. It is sent in chunks, so that a long list is not in memory
+/// A list of encoded objects. It is sent in chunks, so that a long list is not in memory
 /// twice.
-fn concatenate(resource: &Resource, items: Vec<Bytes>, meta: &ListMeta) -> Response<Body> {
+fn concatenate(
+    kind: &str,
+    api_version: &str,
+    items: Vec<Bytes>,
+    meta: &ListMeta,
+) -> Response<Body> {
     let head = format!(
-        r#"{{"kind":"{}","apiVersion":"{}","metadata":{},"items":["#,
-        resource.list_kind(),
-        resource.api_version(),
+        r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{},"items":["#,
         meta.to_value(),
     );
     let total = head.len()
@@ -352,7 +365,8 @@ mod tests {
         let item = Bytes::from(format!(r#"{{"a":"{}"}}"#, "x".repeat(1000)));
         for count in [0, 1, 2, 60, 65, 66, 500] {
             let meta = ListMeta { revision: 9, continue_token: "t".into(), remaining: Some(3) };
-            let response = concatenate(pods, vec![item.clone(); count], &meta);
+            let response =
+                concatenate(&pods.list_kind(), pods.version, vec![item.clone(); count], &meta);
             let length = response
                 .headers()
                 .get(header::CONTENT_LENGTH)

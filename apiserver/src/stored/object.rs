@@ -10,6 +10,7 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use jiff::Timestamp;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::custom::{MAX_OBJECT_BYTES, least_bytes};
@@ -128,6 +129,16 @@ pub(crate) fn stored_type(bytes: &[u8]) -> Option<(&str, &str)> {
     let head = std::str::from_utf8(&bytes[..revision_digits(bytes)?.start]).ok()?;
     let (kind, rest) = head.strip_prefix(r#"{"kind":""#)?.split_once(r#"","apiVersion":""#)?;
     Some((kind, rest.split_once('"')?.0))
+}
+
+/// The JSON text of `metadata` in stored bytes. `None` if any part of the object is damaged.
+pub(crate) fn metadata_text(bytes: &[u8]) -> Option<&[u8]> {
+    super::parts::read(bytes, &|_| Wanted::Nothing).ok()?;
+    let head = bytes[..revision_digits(bytes)?.start].strip_suffix(REVISION_FIELD)?;
+    let rest = head.ends_with(br#""metadata":{"#).then(|| &bytes[head.len() - 1..])?;
+    let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    rest.get(..values.byte_offset())
 }
 
 /// The range of the revision's digits in stored bytes.
@@ -249,6 +260,14 @@ pub(crate) fn view(resource: &'static Resource, mut object: Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn metadata_is_cut_out_of_whole_objects() {
+        let metadata = r#"{"resourceVersion":"7","labels":{"a":"}"}}"#;
+        let cut = format!(r#"{{"kind":"Pod","apiVersion":"v1","metadata":{metadata},"spec":"#);
+        assert_eq!(metadata_text(cut.as_bytes()), None);
+        assert_eq!(metadata_text((cut + "{}}").as_bytes()), Some(metadata.as_bytes()));
+    }
 
     #[test]
     fn too_deep_objects_are_not_encoded() {
