@@ -11,6 +11,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use skiff_panics::{Work, guard};
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -53,28 +54,43 @@ pub(crate) trait Controller: Send + Sync + 'static {
 
 /// Runs passes for the keys of `queue` until cancelled. Cancelling drops the
 /// running passes between two writes: a lost leadership must not write on.
-pub(crate) async fn run<C: Controller>(
+pub(crate) fn run<C: Controller>(
     controller: Arc<C>,
     queue: Queue<C::Key>,
     cancel: CancellationToken,
+) -> BoxFuture<'static, anyhow::Result<()>> {
+    let pass: Pass<C::Key> = Box::new(move |key| {
+        let controller = Arc::clone(&controller);
+        Box::pin(async move { controller.pass(&key).await })
+    });
+    Box::pin(run_passes(C::NAME, pass, queue, cancel))
+}
+
+/// Makes the pass for a key. Boxed, so that controllers share the compiled loop.
+type Pass<K> = Box<dyn Fn(K) -> BoxFuture<'static, Result<Next, Error>> + Send + Sync>;
+
+async fn run_passes<K: Clone + Eq + Hash + Debug + Send + Sync + 'static>(
+    controller: &'static str,
+    pass: Pass<K>,
+    queue: Queue<K>,
+    cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let metrics = QueueMetrics::of(C::NAME)?;
+    let metrics = QueueMetrics::of(controller)?;
     queue.measure(metrics.clone());
-    let mut passes: JoinSet<(C::Key, Result<Next, Error>)> = JoinSet::new();
+    let mut passes: JoinSet<(K, Result<Next, Error>)> = JoinSet::new();
     loop {
         tokio::select! {
             () = cancel.cancelled() => {
                 passes.shutdown().await;
                 return Ok(());
             }
-            Some(ended) = passes.join_next_with_id() => settle::<C>(&queue, ended)?,
+            Some(ended) = passes.join_next_with_id() => settle(controller, &queue, ended)?,
             key = queue.next(), if passes.len() < CONCURRENT_PASSES => {
-                let controller = Arc::clone(&controller);
-                let span = debug_span!("pass", controller = C::NAME, key = ?key);
+                let pass = named(controller, Box::new(key.clone()), pass(key.clone()));
+                let span = debug_span!("pass", controller, key = ?key);
                 let timer = metrics.worked.start_timer();
                 passes.spawn(async move {
-                    let name = || format!("{} {key:?}", C::NAME);
-                    let pass = named(C::NAME, Box::new(key.clone()), controller.pass(&key));
+                    let name = || format!("{controller} {key:?}");
                     let next = guard(Work::Controller, name, pass).await;
                     let next = next.unwrap_or_else(|bug| Err(Error::Unfinished(bug.to_string())));
                     timer.observe_duration();
@@ -99,7 +115,11 @@ pub(crate) async fn discard<K: Clone + Eq + Hash>(
 type Ended<K> = Result<(Id, (K, Result<Next, Error>)), tokio::task::JoinError>;
 
 /// Queues the key of an ended pass again if necessary.
-fn settle<C: Controller>(queue: &Queue<C::Key>, ended: Ended<C::Key>) -> anyhow::Result<()> {
+fn settle<K: Clone + Eq + Hash + Debug>(
+    controller: &str,
+    queue: &Queue<K>,
+    ended: Ended<K>,
+) -> anyhow::Result<()> {
     let (_, (key, next)) = ended?;
     match next {
         Ok(next) => {
@@ -111,16 +131,16 @@ fn settle<C: Controller>(queue: &Queue<C::Key>, ended: Ended<C::Key>) -> anyhow:
         Err(err) => {
             let retry = queue.failed(&key);
             if err.is_expected() {
-                debug!(controller = C::NAME, ?key, ?retry, error = chain(&err), "pass incomplete");
+                debug!(controller, ?key, ?retry, error = chain(&err), "pass incomplete");
             } else {
-                warn!(controller = C::NAME, ?key, ?retry, error = chain(&err), "pass failed");
+                warn!(controller, ?key, ?retry, error = chain(&err), "pass failed");
             }
         }
     }
     if queue.is_restless(&key) {
         // Another client undoes what the passes write, or their own writes queue
         // the next pass.
-        warn!(controller = C::NAME, ?key, "passes repeat without end, slowing them down");
+        warn!(controller, ?key, "passes repeat without end, slowing them down");
     }
     queue.done(&key);
     Ok(())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::bail;
 use skiff_panics::{Backoff, Work, guard, subtask};
 
+use futures::future::BoxFuture;
 use kube::Client;
 use skiff_client::{Recorder, RecorderOptions};
 use tokio::task::JoinSet;
@@ -130,14 +131,19 @@ async fn run_once(
         Some(Err(err)) = tasks.join_next() => std::panic::resume_unwind(err.try_into_panic()?),
         () = context.caches.synced() => {
             info!(controllers = controllers.len(), "caches are filled, controllers start");
-            controllers.into_iter().for_each(|start| start(&mut tasks));
+            for Start { name, work } in controllers {
+                tasks.spawn(subtask(Work::Controller, move || name.into(), work));
+            }
         }
     }
     supervise(tasks, cancel).await
 }
 
-/// Starts the passes of one controller.
-type Start = Box<dyn FnOnce(&mut JoinSet<anyhow::Result<()>>) + Send>;
+/// The task of one controller, not yet started.
+struct Start {
+    name: &'static str,
+    work: BoxFuture<'static, anyhow::Result<()>>,
+}
 
 /// Makes the [`Start`] of each controller.
 struct Starter<'a> {
@@ -163,9 +169,7 @@ fn task(
     name: &'static str,
     work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
 ) -> Start {
-    Box::new(move |tasks| {
-        tasks.spawn(subtask(Work::Controller, move || name.into(), work));
-    })
+    Start { name, work: Box::pin(work) }
 }
 
 /// All controllers, with their triggers set. A new one is one line here.
