@@ -18,6 +18,9 @@ use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object::Wanted;
 
+/// The fields by which nodes and the scheduler watch pods. The first watch reads both.
+const POD_FIELDS: &[&str] = &[pod_nodes::FIELD, "status.phase"];
+
 /// The selectors of one request.
 pub(crate) struct Filter {
     stored: &'static Resource,
@@ -145,8 +148,13 @@ impl Filter {
     /// Whether the object's fields match the field selector.
     fn fields_match(&self, entry: &Entry) -> bool {
         let wanted: Vec<&str> = self.fields.requirements.iter().map(|one| &*one.field).collect();
+        let for_all = || {
+            let is_pod = self.stored.group.is_empty() && self.stored.plural == "pods";
+            let others = POD_FIELDS.iter().filter(|field| is_pod && !wanted.contains(field));
+            self.values(entry, &Vec::from_iter(wanted.iter().chain(others).copied()))
+        };
         let found = match &self.cache {
-            Some(cache) => cache.get_or_read(entry, &wanted, || self.values(entry, &wanted)),
+            Some(cache) => cache.get_or_read(entry, &wanted, for_all),
             None => self.values(entry, &wanted),
         };
         let Ok(found) = found else { return false };

@@ -28,6 +28,9 @@ const ATTEMPTS: usize = 30;
 /// The part of a pod that the scheduler writes.
 pub(super) const BINDING: Part = Part::Other("binding");
 
+/// Computes the new object from the stored one.
+type Make<'a> = dyn FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send + 'a;
+
 impl Registry {
     /// PUT of an object, or of a subresource with the same type, such as `status`.
     pub(super) async fn update(&self, call: &Call, body: Body) -> Result<Reply, ApiError> {
@@ -75,16 +78,24 @@ impl Registry {
     /// Changes one object, and returns the stored bytes. `make` computes the new object
     /// from the stored one. It runs again after a concurrent write, unless the new object
     /// has a resourceVersion.
-    pub(super) async fn replace<F>(
+    pub(super) async fn replace(
         &self,
         call: &Call,
         name: &str,
         part: Part,
-        mut make: F,
-    ) -> Result<Bytes, ApiError>
-    where
-        F: FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send,
-    {
+        mut make: impl FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send,
+    ) -> Result<Bytes, ApiError> {
+        self.replace_with(call, name, part, &mut make).await
+    }
+
+    /// The part of [`Self::replace`] that is compiled once, not for each caller.
+    async fn replace_with(
+        &self,
+        call: &Call,
+        name: &str,
+        part: Part,
+        make: &mut Make<'_>,
+    ) -> Result<Bytes, ApiError> {
         let key: Key = Arc::from(call.key(name));
         let (mut attempts, mut version) = (0, None);
         while attempts < ATTEMPTS {
@@ -95,7 +106,7 @@ impl Registry {
             let found = snapshot.get(&key).map(|entry| entry.modified);
             attempts = if found == version { attempts + 1 } else { 1 };
             version = found;
-            match self.try_replace(call, &key, part, &snapshot, &mut make).await {
+            match self.try_replace(call, &key, part, &snapshot, make).await {
                 Ok(Replaced::Written(bytes)) => return Ok(bytes),
                 Ok(Replaced::Unchanged(bytes)) if newest => return Ok(bytes),
                 Err(refused) if newest => return Err(refused),
@@ -123,7 +134,7 @@ impl Registry {
         key: &Key,
         part: Part,
         snapshot: &Snapshot,
-        make: &mut impl FnMut(&Value, &Entry) -> Result<Value, ApiError>,
+        make: &mut Make<'_>,
     ) -> Result<Replaced, ApiError> {
         // Read the stored object, and compute the new one from it.
         let entry = snapshot.get(key).ok_or_else(|| call.not_found(&call.info.name))?;
@@ -181,12 +192,10 @@ impl Registry {
         if part == Part::Main && Allocator::serves(call.stored) {
             carry_over(new, old);
         }
-        if part == BINDING {
-            // It adds nothing that has defaults, and a burst of pods has many.
-            object::canonicalize(call.stored, new);
-        } else if let Some(kind) = behaviour.custom().filter(|_| managed::is_apply(call)) {
+        if let Some(kind) = behaviour.custom().filter(|_| managed::is_apply(call)) {
             kind.default_applied(new);
-        } else {
+        } else if part != BINDING {
+            // A binding adds nothing that is empty or has defaults, and a burst of pods has many.
             behaviour.default(new);
         }
         behaviour.prepare_update(new, old, part);
@@ -310,7 +319,7 @@ fn make_new(
     part: Part,
     entry: &Entry,
     old: &mut Value,
-    make: &mut impl FnMut(&Value, &Entry) -> Result<Value, ApiError>,
+    make: &mut Make<'_>,
 ) -> Result<(Value, Lists), ApiError> {
     let name = call.info.name.as_str();
     // A binding would only copy the list.
