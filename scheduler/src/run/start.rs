@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::quarantine::Quarantine;
+use super::writes::Task;
 use super::{EVENT_QUEUE, Questions, Rebuild, Scheduler, Update};
 use crate::volumes::csi::CsiChange;
 
@@ -94,17 +95,25 @@ async fn forward_csi(client: Client, needed: CancellationToken, tx: mpsc::Sender
 }
 
 /// Passes the changes of one kind to the main loop.
-async fn forward<K>(
+fn forward<K>(
     client: Client,
     config: watcher::Config,
     wrap: fn(Box<Change<K>>) -> Update,
     updates_tx: mpsc::Sender<Update>,
-) where
+) -> Task
+where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
 {
     let mut reflector = Reflector::new(Api::all(client), config);
-    let watch =
-        async { while updates_tx.send(wrap(Box::new(reflector.next().await))).await.is_ok() {} };
-    // The end of this task restarts the scheduler.
-    let _ = guard(Work::Scheduling, || format!("watch of {}", K::plural(&())), watch).await;
+    let watch = async move {
+        while updates_tx.send(wrap(Box::new(reflector.next().await))).await.is_ok() {}
+    };
+    guarded(K::plural(&()).into_owned(), Box::pin(watch))
+}
+
+/// Ends after a panic of the watch, which restarts the scheduler.
+fn guarded(plural: String, watch: Task) -> Task {
+    Box::pin(async move {
+        let _ = guard(Work::Scheduling, || format!("watch of {plural}"), watch).await;
+    })
 }

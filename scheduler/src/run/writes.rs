@@ -5,6 +5,7 @@
 //! no queue of them holds up the binding.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use skiff_panics::{Work, subtask};
@@ -20,6 +21,9 @@ use crate::pod_info::PodInfo;
 const WRITES_AT_ONCE: usize = 128;
 /// Maximum number of concurrent preemptions.
 const PREEMPTIONS_AT_ONCE: usize = 8;
+
+/// Background work. Boxed, so that the code that runs it is compiled once.
+pub(super) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Queue of writes with its own concurrency limit.
 #[derive(Clone, Copy)]
@@ -85,14 +89,16 @@ impl Writes {
         pod: Arc<PodInfo>,
         write: impl FnOnce(Binder, Arc<PodInfo>) -> W,
     ) {
+        self.spawn(lane, pod.uid.clone(), Box::pin(write(self.binder.clone(), pod)));
+    }
+
+    fn spawn(&mut self, lane: Lane, uid: String, write: Task) {
         let permits = match lane {
             Lane::Usual => self.usual.clone(),
             Lane::Urgent => self.urgent.clone(),
         };
-        let (uid, binder, updates_tx) =
-            (pod.uid.clone(), self.binder.clone(), self.updates_tx.clone());
+        let (binder, updates_tx) = (self.binder.clone(), self.updates_tx.clone());
         let shared = self.pods.entry(uid.clone()).or_default().clone();
-        let write = write(binder.clone(), pod);
         self.tasks.spawn(subtask(Work::Scheduling, || "a write".into(), async move {
             let _permit = permits.acquire().await;
             let _turn = shared.turn.lock().await;
