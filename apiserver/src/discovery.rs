@@ -41,7 +41,8 @@ pub(crate) struct Discovery {
 
 /// An aggregated document with its ETag.
 struct Aggregated {
-    value: Value,
+    /// JSON without `apiVersion`. As a value it would take many times the memory.
+    text: String,
     etag: String,
 }
 
@@ -269,9 +270,10 @@ impl Aggregated {
             })
             .collect();
         let value = json!({"kind": "APIGroupDiscoveryList", "metadata": {}, "items": items});
-        let digest = Sha256::digest(value.to_string());
+        let text = value.to_string();
+        let digest = Sha256::digest(&text);
         let etag = digest.iter().map(|byte| format!("{byte:02X}")).collect();
-        Self { value, etag }
+        Self { text, etag }
     }
 
     fn respond(&self, version: &'static str, headers: &HeaderMap) -> Response<Body> {
@@ -282,9 +284,8 @@ impl Aggregated {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             response
         } else {
-            let mut value = self.value.clone();
-            value.put(&["apiVersion"], json!(format!("apidiscovery.k8s.io/{version}")));
-            json_response(StatusCode::OK, Body::from(value.to_string()))
+            let head = format!(r#"{{"apiVersion":"apidiscovery.k8s.io/{version}","#);
+            json_response(StatusCode::OK, Body::from(self.text.replacen('{', &head, 1)))
         };
         let media =
             format!("application/json;g=apidiscovery.k8s.io;v={version};as=APIGroupDiscoveryList");

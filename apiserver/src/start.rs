@@ -57,6 +57,9 @@ const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the start waits for the admission of the StorageClass `local`.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time for the controllers' first lists. After them, about half of the heap is free.
+const SETTLING: Duration = Duration::from_secs(2);
+
 /// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -309,6 +312,10 @@ impl ApiServer {
         self.service.0.health.set_bootstrapped();
         self.tasks.spawn(self.keep_masters());
         self.keep_cluster_info();
+        self.spawn(async {
+            tokio::time::sleep(SETTLING).await;
+            skiff_malloc::trim();
+        });
         Ok(())
     }
 
