@@ -95,17 +95,21 @@ macro_rules! caches {
                 tasks: &mut JoinSet<anyhow::Result<()>>,
                 cancel: &CancellationToken,
             ) {
-                $({
+                let feeds = [$({
                     let config = watcher::Config::default()$(.fields($fields))?;
-                    let run = self.$cache.clone().run(client.clone(), config, cancel.clone());
-                    let name = || concat!("cache of ", stringify!($cache)).to_owned();
-                    tasks.spawn(subtask(Work::Controller, name, async { run.await; Ok(()) }));
-                })+
+                    (stringify!($cache), self.$cache.run(client, config, cancel))
+                }),+];
+                for (cache, feed) in feeds {
+                    let name = move || format!("cache of {cache}");
+                    tasks.spawn(subtask(Work::Controller, name, async { feed.await; Ok(()) }));
+                }
             }
 
             /// Waits until all caches hold their first list.
             pub(crate) async fn synced(&self) {
-                $(self.$cache.synced().await;)+
+                for cache in [$(&self.$cache.untyped),+] {
+                    cache.synced().await;
+                }
             }
         }
     };

@@ -104,8 +104,8 @@ impl Graph {
     pub(crate) fn put(&mut self, uid: Uid, object: Object) -> Vec<Uid> {
         self.deleted.remove(&uid);
         let old = self.objects.insert(Arc::clone(&uid), object.clone());
-        let old_owners = old.as_ref().map(|old| old.owners.clone()).unwrap_or_default();
-        for owner in &old_owners {
+        let old_owners = old.as_ref().map(|old| old.owners.as_slice()).unwrap_or_default();
+        for owner in old_owners {
             if !object.owners.iter().any(|known| known.uid == owner.uid) {
                 self.unlink(&owner.uid, &uid);
             }
@@ -208,6 +208,14 @@ impl Graph {
         let known =
             self.objects.get(owner.uid.as_str()).filter(|known| known.can_own(object, owner))?;
         Some(if known.awaits_dependents() { Verdict::Awaiting } else { Verdict::Solid })
+    }
+
+    /// Whether an object and all its owners stay, so that its pass would do nothing.
+    pub(crate) fn stays(&self, uid: &str) -> bool {
+        self.get(uid).is_some_and(|object| {
+            let is_solid = |owner| self.verdict(object, owner) == Some(Verdict::Solid);
+            !object.deleting && object.owners.iter().all(is_solid)
+        })
     }
 
     /// The action for an object, given the state of each of its owners.

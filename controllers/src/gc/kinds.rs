@@ -27,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::graph::{Graph, Kind, Object, Uid};
-use crate::cache::{Cache, RECONNECT, Shape};
+use crate::cache::{Cache, RECONNECT, Shape, Untyped};
 use crate::context::Context;
 use crate::discovery::{Discovered, Served, discover};
 use crate::error::{Error, chain};
@@ -223,7 +223,7 @@ impl Kinds {
             return None;
         }
         let cache = Cache::new(Shape { strip: strip_metadata, ..Shape::default() });
-        self.subscribe(kind.clone(), served.resource.plural.clone(), &cache);
+        self.subscribe(kind.clone(), served.resource.plural.clone(), &cache.untyped);
         if served.is("apiextensions.k8s.io", "customresourcedefinitions")
             || served.is("apiregistration.k8s.io", "apiservices")
         {
@@ -262,35 +262,32 @@ impl Kinds {
     ) {
         let kind = Kind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
         self.shared.push(kind.clone());
-        self.subscribe(kind, K::plural(&()).into_owned(), cache);
+        self.subscribe(kind, K::plural(&()).into_owned(), &cache.untyped);
     }
 
-    fn subscribe<K: Resource + Clone + Send + Sync + 'static>(
-        &self,
-        kind: Kind,
-        plural: String,
-        cache: &Cache<K>,
-    ) {
+    fn subscribe(&self, kind: Kind, plural: String, cache: &Untyped) {
         let (graph, kind) = (Arc::clone(&self.graph), Arc::new(kind));
-        let deleted = Arc::clone(&self.deleted);
-        self.queue.watches(cache, move |old, new| {
+        let (deleted, queue) = (Arc::clone(&self.deleted), self.queue.clone());
+        cache.subscribe(Box::new(move |old, new| {
+            let (old, new) = (old.map(|old| old.metadata()), new.map(|new| new.metadata()));
             let mut graph = graph.lock().unwrap_or_else(PoisonError::into_inner);
             let mut look = Vec::new();
             // Another object may have taken the name.
-            let replaced = old.filter(|old| new.is_none_or(|new| new.meta().uid != old.meta().uid));
+            let replaced = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
             if let Some(old) = replaced {
-                look.extend(graph.remove(meta::uid(old.meta())));
+                look.extend(graph.remove(meta::uid(old)));
             }
             if let Some(new) = new {
-                let uid = Uid::from(meta::uid(new.meta()));
-                look.extend(graph.put(uid, Object::of(&kind, new.meta())));
+                let uid = Uid::from(meta::uid(new));
+                look.extend(graph.put(uid, Object::of(&kind, new)));
             }
+            look.retain(|uid| !graph.stays(uid));
             drop(graph);
             if let Some(replaced) = replaced {
-                deleted(&kind.group, &plural, meta::namespace(replaced.meta()));
+                deleted(&kind.group, &plural, meta::namespace(replaced));
             }
-            look
-        });
+            look.into_iter().for_each(|uid| queue.add(uid));
+        }));
     }
 }
 

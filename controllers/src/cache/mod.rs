@@ -8,48 +8,42 @@
 //!
 //! The client's `Reflector` lists, watches and reconnects. This projection adds indexes,
 //! and the object before a change: a pod with a new owner concerns the old owner too.
+//! `untyped` does that work; this file converts the objects to and from their type.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt::Debug;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+mod untyped;
+
+use std::any::Any;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use kube::runtime::watcher::{self, Event};
 use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
-use skiff_client::{Api, Change, Delays, Reflector, warnings, watch_with};
-use tokio::sync::watch;
+use skiff_client::{Api, Delays, Reflector, warnings, watch_with};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
 
-use crate::meta::{self, Key};
+pub(crate) use self::untyped::Untyped;
+use self::untyped::{Object, Subscriber};
+use crate::meta::Key;
 
 /// Delays between attempts to reconnect: the server is in the same process or one hop away.
 pub(crate) const RECONNECT: Delays = Delays::new(Duration::from_millis(50), Duration::from_secs(5));
 
-type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
+type Events<K> = BoxStream<'static, watcher::Result<Event<K>>>;
 
 /// The objects of one kind. Clones share them.
-pub(crate) struct Cache<K>(Arc<Inner<K>>);
+pub(crate) struct Cache<K> {
+    pub(crate) untyped: Arc<Untyped>,
+    strip: fn(&mut K),
+}
 
 impl<K> Clone for Cache<K> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self { untyped: Arc::clone(&self.untyped), strip: self.strip }
     }
-}
-
-struct Inner<K> {
-    state: RwLock<State<K>>,
-    subscribers: RwLock<Vec<Subscriber<K>>>,
-    shape: Shape<K>,
-    synced: watch::Sender<bool>,
-}
-
-struct State<K> {
-    objects: BTreeMap<Key, Arc<K>>,
-    index: HashMap<String, BTreeSet<Key>>,
-    revision: u64,
 }
 
 /// The parts of objects that a cache keeps, and the terms that find them.
@@ -69,14 +63,11 @@ impl<K> Default for Shape<K> {
 
 impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     /// An empty cache. It fills when `run` is polled.
-    pub(crate) fn new(shape: Shape<K>) -> Self {
-        let state = State { objects: BTreeMap::new(), index: HashMap::new(), revision: 0 };
-        Self(Arc::new(Inner {
-            state: RwLock::new(state),
-            subscribers: RwLock::default(),
-            shape,
-            synced: watch::Sender::new(false),
-        }))
+    pub(crate) fn new(Shape { strip, index }: Shape<K>) -> Self {
+        Self {
+            untyped: Untyped::new(Box::new(move |object| index(&typed::<K>(Arc::clone(object))))),
+            strip,
+        }
     }
 
     /// Calls `subscriber` with the old and the new object of every change. It
@@ -85,27 +76,26 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         &self,
         subscriber: impl Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync + 'static,
     ) {
-        self.0
-            .subscribers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(Box::new(subscriber));
+        self.subscribe_boxed(Box::new(subscriber));
+    }
+
+    fn subscribe_boxed(&self, subscriber: Subscriber<K>) {
+        self.untyped.subscribe(Box::new(move |old, new| {
+            subscriber(old.cloned().map(typed).as_ref(), new.cloned().map(typed).as_ref());
+        }));
     }
 
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<K>> {
-        self.read().objects.get(key).cloned()
+        self.untyped.get(key).map(typed)
     }
 
     /// Every object, in the order of their keys.
     pub(crate) fn all(&self) -> Vec<Arc<K>> {
-        self.read().objects.values().cloned().collect()
+        all_typed(self.untyped.all())
     }
 
     pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        let state = self.read();
-        let start = Key::new(namespace, "");
-        let range = state.objects.range(start..).take_while(|(key, _)| key.namespace == namespace);
-        range.map(|(_, object)| Arc::clone(object)).collect()
+        all_typed(self.untyped.in_namespace(namespace))
     }
 
     /// The objects indexed under `term`.
@@ -115,157 +105,82 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
 
     /// The objects under each term at one moment, so that none moves between them unseen.
     pub(crate) fn indexed_each(&self, terms: &[&str]) -> Vec<Arc<K>> {
-        let state = self.read();
-        let keys = terms.iter().filter_map(|term| state.index.get(*term)).flatten();
-        keys.filter_map(|key| state.objects.get(key).cloned()).collect()
+        all_typed(self.untyped.indexed_each(terms))
     }
 
     /// The newest revision seen. Every change up to it is in the cache.
     pub(crate) fn revision(&self) -> u64 {
-        self.read().revision
+        self.untyped.revision()
     }
 
     /// Whether the first list is in.
     pub(crate) fn is_synced(&self) -> bool {
-        *self.0.synced.borrow()
+        self.untyped.is_synced()
     }
 
     /// Waits until the first list is in.
     pub(crate) async fn synced(&self) {
-        // The sender lives in `self`, so the wait cannot fail.
-        let _ = self.0.synced.subscribe().wait_for(|synced| *synced).await;
+        self.untyped.synced().await;
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, State<K>> {
-        self.0.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State<K>> {
-        self.0.state.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn notify(&self, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
-        for subscriber in self.0.subscribers.read().unwrap_or_else(PoisonError::into_inner).iter() {
-            subscriber(old, new);
-        }
-    }
-
-    /// Stores a changed object and notifies the subscribers.
-    pub(crate) fn apply(&self, object: K) {
-        let object = self.stripped(object);
-        let key = Key::of(object.meta());
-        let old = self.write().put(key, Arc::clone(&object), self.0.shape.index);
-        self.notify(old.as_ref(), Some(&object));
-    }
-
-    /// Drops a deleted object and notifies the subscribers.
-    pub(crate) fn remove(&self, object: &K) {
-        let key = Key::of(object.meta());
-        let old = {
-            let mut state = self.write();
-            state.revision = state.revision.max(meta::revision(object.meta()));
-            state.take(&key, self.0.shape.index)
-        };
-        if let Some(old) = old {
-            self.notify(Some(&old), None);
-        }
-    }
-
-    /// Stores a complete list in one step, then notifies the subscribers of the differences.
-    /// Passes run meanwhile and trust `revision`, which a part of the list would raise.
-    fn replace(&self, listed: Vec<Arc<K>>, keys: &BTreeSet<Key>) {
-        let (mut state, index, mut changes) = (self.write(), self.0.shape.index, Vec::new());
-        for object in listed {
-            let (key, version) = (Key::of(object.meta()), &object.meta().resource_version);
-            if state.objects.get(&key).is_none_or(|old| old.meta().resource_version != *version) {
-                changes.push((state.put(key, Arc::clone(&object), index), Some(object)));
-            }
-        }
-        let gone: Vec<_> =
-            state.objects.keys().filter(|key| !keys.contains(key)).cloned().collect();
-        changes.extend(gone.iter().map(|key| (state.take(key, index), None)));
-        drop(state);
-        changes.iter().for_each(|(old, new)| self.notify(old.as_ref(), new.as_ref()));
-    }
-
-    fn stripped(&self, mut object: K) -> Arc<K> {
-        object.meta_mut().managed_fields = None;
-        (self.0.shape.strip)(&mut object);
-        Arc::new(object)
-    }
-}
-
-impl<K: Resource> State<K> {
-    fn put(&mut self, key: Key, object: Arc<K>, index: fn(&K) -> Vec<String>) -> Option<Arc<K>> {
-        let terms = index(&object);
-        self.revision = self.revision.max(meta::revision(object.meta()));
-        if let Some(known) = self.objects.get_mut(&key).filter(|known| index(known) == terms) {
-            return Some(std::mem::replace(known, object));
-        }
-        let old = self.take(&key, index);
-        for term in terms {
-            self.index.entry(term).or_default().insert(key.clone());
-        }
-        self.objects.insert(key, object);
-        old
-    }
-
-    fn take(&mut self, key: &Key, index: fn(&K) -> Vec<String>) -> Option<Arc<K>> {
-        let old = self.objects.remove(key)?;
-        for term in index(&old) {
-            if let Some(keys) = self.index.get_mut(&term) {
-                keys.remove(key);
-                if keys.is_empty() {
-                    self.index.remove(&term);
-                }
-            }
-        }
-        Some(old)
-    }
-}
-
-impl<K> Cache<K>
-where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
-{
     /// Feeds the cache with the objects of all namespaces until cancelled.
-    pub(crate) async fn run(
-        self,
-        client: Client,
+    pub(crate) fn run(
+        &self,
+        client: &Client,
         config: watcher::Config,
-        cancel: CancellationToken,
-    ) {
-        let events = watch_with(Api::<K>::all(client), config, RECONNECT);
-        self.feed(&K::plural(&()), events, cancel).await;
+        cancel: &CancellationToken,
+    ) -> BoxFuture<'static, ()>
+    where
+        K: Resource<DynamicType = ()> + DeserializeOwned,
+    {
+        let events = watch_with(Api::<K>::all(client.clone()), config, RECONNECT);
+        self.clone().feed(&K::plural(&()), events, cancel.clone())
     }
-}
 
-impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     /// Feeds the cache from a watch until cancelled. Lost connections are made
     /// again with back-off; meanwhile the cache keeps what it knows.
-    pub(crate) async fn feed(
+    pub(crate) fn feed(
         self,
         kind: &str,
-        events: BoxStream<'static, watcher::Result<Event<K>>>,
+        events: Events<K>,
         cancel: CancellationToken,
-    ) {
-        let mut listed = Vec::new();
-        let reflector = Reflector::over(kind, events).keyed(Key::of_object).whole_lists();
-        let mut reflector = reflector.list_delays(RECONNECT).logging(warnings!());
-        while let Some(change) = cancel.run_until_cancelled(reflector.next()).await {
-            match change {
-                Change::Listing => {}
-                Change::Put(object) if reflector.is_listing() => listed.push(self.stripped(object)),
-                Change::Put(object) => self.apply(object),
-                Change::Delete(object) => self.remove(&object),
-                Change::Listed(keys) => {
-                    self.replace(std::mem::take(&mut listed), &keys);
-                    self.0.synced.send_replace(true);
-                    debug!(kind, objects = keys.len(), "listed");
-                }
-            }
-        }
+    ) -> BoxFuture<'static, ()> {
+        let Self { untyped, strip } = self;
+        let events = events.map_ok(move |event| match event {
+            Event::Apply(object) => Event::Apply(stripped(object, strip)),
+            Event::Delete(object) => Event::Delete(stripped(object, strip)),
+            Event::InitApply(object) => Event::InitApply(stripped(object, strip)),
+            Event::Init => Event::Init,
+            Event::InitDone => Event::InitDone,
+        });
+        feed(untyped, kind, events.boxed(), cancel)
     }
+}
+
+fn feed(
+    cache: Arc<Untyped>,
+    kind: &str,
+    events: Events<Object>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    let reflector = Reflector::over(kind, events).list_delays(RECONNECT).logging(warnings!());
+    let kind = kind.to_owned();
+    Box::pin(async move { cache.follow(&kind, reflector, cancel).await })
+}
+
+fn stripped<K: Resource + Send + Sync + 'static>(mut object: K, strip: fn(&mut K)) -> Object {
+    object.meta_mut().managed_fields = None;
+    strip(&mut object);
+    Arc::new(object)
+}
+
+fn typed<K: Any + Send + Sync>(object: Object) -> Arc<K> {
+    let object: Arc<dyn Any + Send + Sync> = object;
+    object.downcast().expect("a cache holds one kind")
+}
+
+fn all_typed<K: Any + Send + Sync>(objects: Vec<Object>) -> Vec<Arc<K>> {
+    objects.into_iter().map(typed).collect()
 }
 
 #[cfg(test)]
@@ -277,6 +192,18 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
     use super::*;
+    use crate::meta;
+
+    /// Changes without a watch, for the tests of all controllers.
+    impl<K: Resource + Send + Sync + 'static> Cache<K> {
+        pub(crate) fn apply(&self, object: K) {
+            self.untyped.apply(&stripped(object, self.strip));
+        }
+
+        pub(crate) fn remove(&self, object: &K) {
+            self.untyped.remove(object.meta());
+        }
+    }
 
     fn object(namespace: &str, name: &str, version: u64, color: &str) -> ConfigMap {
         ConfigMap {
@@ -322,6 +249,14 @@ mod tests {
         assert!(cache.indexed("blue").is_empty());
         assert_eq!(names(&cache.in_namespace("b")), ["two"]);
         assert_eq!(cache.revision(), 4);
+    }
+
+    #[test]
+    fn index_has_the_newest_version() {
+        let cache = cache();
+        cache.apply(object("a", "one", 1, "red"));
+        cache.apply(object("a", "one", 2, "red"));
+        assert_eq!(cache.indexed("red"), [Arc::new(object("a", "one", 2, "red"))]);
     }
 
     #[test]
