@@ -3,7 +3,6 @@
 //! Callers pass objects as JSON values. Hooks get them as `T`, so that the
 //! compiler checks their fields.
 
-use std::borrow::Cow;
 use std::marker::PhantomData;
 
 use k8s_openapi::Metadata;
@@ -115,18 +114,7 @@ where
     T: k8s_openapi::Resource + Serialize + DeserializeOwned + schemars::JsonSchema,
 {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
-        let shape = self.shape();
-        let mut read = decode::<T>(object);
-        if read.is_err() && shape.is_some_and(|shape| shape::repair(object, Shape::Struct(shape))) {
-            read = decode::<T>(object);
-        }
-        let typed = read.map_err(|error| explain(T::KIND, object, shape, &error))?;
-        let unknown = shape.map_or(Ok(Vec::new()), |shape| shape::check_fields(object, shape))?;
-        *object = encode(&typed).map_err(|error| error.to_string())?;
-        if let Some(shape) = shape {
-            shape::canonicalize(object, shape)?;
-        }
-        Ok(unknown)
+        normalize(T::KIND, self.shape(), object, |object| encode(&decode::<T>(object)?))
     }
 
     fn default(&self, object: &mut Value) {
@@ -174,26 +162,9 @@ where
         // Of a binding, only the annotations come from the client.
         let validate = self.validate_update.filter(|_| part != Part::Other("binding"));
         let Some(validate) = validate else { return update_meta(object, old) };
-        let check = |new: &Value, old: &Value| -> Result<_, FieldError> {
-            let old = match self.shape() {
-                Some(shape) => shape::spelled_like(old, new, Shape::Struct(shape)),
-                None => Cow::Borrowed(old),
-            };
-            Ok(validate(&read::<T>(new)?, &read::<T>(&old)?, part))
-        };
-        if check(object, old).is_ok_and(|errors| errors.is_empty() || object == old) {
-            return Vec::new();
-        }
-        // The stored object may be older than a default or a rule.
-        let [new, old] = [object, old].map(|object| {
-            let mut object = object.clone();
-            self.default(&mut object);
-            object
-        });
-        match check(&new, &old) {
-            Ok(errors) => ratchet::new_errors(errors, || check(&old, &old).unwrap_or_default()),
-            Err(error) => vec![error],
-        }
+        validate_change(self, object, old, &|new, old| {
+            Ok(validate(&read::<T>(new)?, &read::<T>(old)?, part))
+        })
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -214,6 +185,55 @@ where
 
     fn schema(&self) -> Value {
         schemas::root(&T::schema_name())
+    }
+}
+
+/// [`Behaviour::normalize`], compiled once for all kinds. `round_trip` passes the kind's type.
+fn normalize(
+    kind: &str,
+    shape: Option<&'static Struct>,
+    object: &mut Value,
+    round_trip: fn(&Value) -> serde_json::Result<Value>,
+) -> Result<Vec<String>, String> {
+    let mut read = round_trip(object);
+    if read.is_err() && shape.is_some_and(|shape| shape::repair(object, Shape::Struct(shape))) {
+        read = round_trip(object);
+    }
+    let read = read.map_err(|error| explain(kind, object, shape, &error))?;
+    let unknown = shape.map_or(Ok(Vec::new()), |shape| shape::check_fields(object, shape))?;
+    *object = read;
+    if let Some(shape) = shape {
+        shape::canonicalize(object, shape)?;
+    }
+    Ok(unknown)
+}
+
+/// The broken rules, or the reason why an object is not of its type.
+type Checked = Result<Vec<FieldError>, FieldError>;
+
+/// [`Behaviour::validate_update`], compiled once for all kinds. `rules` takes the new object first.
+fn validate_change(
+    kind: &dyn Behaviour,
+    object: &Value,
+    old: &Value,
+    rules: &dyn Fn(&Value, &Value) -> Checked,
+) -> Vec<FieldError> {
+    let check = |new: &Value, old: &Value| match kind.shape() {
+        Some(shape) => rules(new, &shape::spelled_like(old, new, Shape::Struct(shape))),
+        None => rules(new, old),
+    };
+    if check(object, old).is_ok_and(|errors| errors.is_empty() || object == old) {
+        return Vec::new();
+    }
+    // The stored object may be older than a default or a rule.
+    let [new, old] = [object, old].map(|object| {
+        let mut object = object.clone();
+        kind.default(&mut object);
+        object
+    });
+    match check(&new, &old) {
+        Ok(errors) => ratchet::new_errors(errors, || check(&old, &old).unwrap_or_default()),
+        Err(error) => vec![error],
     }
 }
 

@@ -42,7 +42,7 @@ impl Element {
 impl Serialize for Element {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Field(name) => serializer.collect_str(&format_args!("f:{name}")),
+            Self::Field(name) => serializer.serialize_str(&["f:", &**name].concat()),
             Self::Index(at) => serializer.collect_str(&format_args!("i:{at}")),
             Self::Key(keys) => serializer.collect_str(&format_args!("k:{keys}")),
             Self::Value(value) => serializer.collect_str(&format_args!("v:{value}")),

@@ -259,11 +259,7 @@ impl Managers {
     fn finish(&mut self) {
         self.0.retain(|entry| !entry.fields.is_empty());
         self.cap();
-        let order = |entry: &Entry| {
-            let Entry { operation, time, manager, api_version, subresource, .. } = entry.clone();
-            (operation, time, manager, api_version, subresource)
-        };
-        self.0.sort_by_cached_key(order);
+        self.0.sort_by(|a, b| a.order().cmp(&b.order()));
     }
 
     /// Merges the oldest `Update` entries of each version down to the limit.
@@ -361,6 +357,11 @@ impl Entry {
             subresource: text("subresource").to_owned(),
             fields: renamed::to_stored(fields, text("apiVersion")),
         })
+    }
+
+    /// The key by which the list is sorted.
+    fn order(&self) -> (Operation, Option<&str>, &str, &str, &str) {
+        (self.operation, self.time.as_deref(), &self.manager, &self.api_version, &self.subresource)
     }
 
     /// Whether two entries belong to the same manager.

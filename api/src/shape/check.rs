@@ -5,6 +5,8 @@
 //! ignored fields. Adding that would mean to compile the deserializer of every
 //! type three times; walking the shape is a page of code for all types.
 
+use std::fmt::Write as _;
+
 use serde_json::Value;
 
 use super::{Element, Shape, Struct};
@@ -26,21 +28,21 @@ pub struct WrongType {
 /// The paths of the first hundred unknown fields, in order.
 pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
     let mut visit = Visit::default();
-    visit.value(object, Shape::Struct(shape), "");
+    visit.value(object, Shape::Struct(shape));
     visit.unknown
 }
 
 /// As [`unknown_fields`], but refuses the spellings of times that only Rust's types read.
 pub(crate) fn check_fields(object: &Value, shape: &'static Struct) -> Result<Vec<String>, String> {
     let mut visit = Visit::default();
-    visit.value(object, Shape::Struct(shape), "");
+    visit.value(object, Shape::Struct(shape));
     visit.bad_time.map_or(Ok(visit.unknown), Err)
 }
 
 /// The first value of the wrong type.
 pub fn wrong_type(object: &Value, shape: &'static Struct) -> Option<WrongType> {
     let mut visit = Visit::default();
-    visit.value(object, Shape::Struct(shape), "");
+    visit.value(object, Shape::Struct(shape));
     visit.wrong
 }
 
@@ -52,23 +54,27 @@ pub(crate) fn clip(path: &str) -> &str {
 
 #[derive(Default)]
 struct Visit {
+    /// Path of the current value.
+    path: String,
     bad_time: Option<String>,
     unknown: Vec<String>,
     wrong: Option<WrongType>,
 }
 
 impl Visit {
-    fn value(&mut self, value: &Value, shape: Shape, path: &str) {
-        let path = clip(path);
+    fn value(&mut self, value: &Value, shape: Shape) {
+        let parent = clip(&self.path).len();
+        self.path.truncate(parent);
         match (shape, value) {
             // Null counts as a missing value, and `Any` allows every value.
             (_, Value::Null) | (Shape::Any, _) => {}
             (Shape::Struct(shape) | Shape::Open(shape), Value::Object(map)) => {
                 for (name, value) in map {
+                    self.enter(parent, name);
                     match shape.field(name) {
-                        Some(field) => self.value(value, field.shape(), &join(path, name)),
+                        Some(field) => self.value(value, field.shape()),
                         None if self.unknown.len() < MAX_REPORTED => {
-                            self.unknown.push(join(path, name))
+                            self.unknown.push(self.path.clone())
                         }
                         None => {}
                     }
@@ -76,17 +82,21 @@ impl Visit {
             }
             (Shape::List(item), Value::Array(items)) => {
                 for (at, value) in items.iter().enumerate() {
-                    self.value(value, item.shape(), &format!("{path}[{at}]"));
+                    self.path.truncate(parent);
+                    let _ = write!(self.path, "[{at}]");
+                    self.value(value, item.shape());
                 }
             }
             (Shape::Map(item), Value::Object(map)) => {
                 for (key, value) in map {
-                    self.value(value, item.shape(), &join(path, key));
+                    self.enter(parent, key);
+                    self.value(value, item.shape());
                 }
             }
             (Shape::Time | Shape::MicroTime, Value::String(text)) => {
                 let fraction = if matches!(shape, Shape::MicroTime) { ".000000" } else { "" };
                 if self.bad_time.is_none() && !is_time(text, fraction) {
+                    let path = &self.path;
                     self.bad_time = Some(format!(
                         "{path}: parsing time {text:?} as \"2006-01-02T15:04:05{fraction}Z07:00\""
                     ));
@@ -95,17 +105,22 @@ impl Visit {
             (shape, value) if fits(shape, value) => {}
             (shape, value) => {
                 self.wrong.get_or_insert_with(|| WrongType {
-                    path: path.to_owned(),
+                    path: self.path.clone(),
                     got: go_value(value),
                     wanted: go_type(shape),
                 });
             }
         }
     }
-}
 
-fn join(path: &str, name: &str) -> String {
-    if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
+    /// Moves to a member of the object whose path has `parent` bytes.
+    fn enter(&mut self, parent: usize, name: &str) {
+        self.path.truncate(parent);
+        if parent > 0 {
+            self.path.push('.');
+        }
+        self.path.push_str(name);
+    }
 }
 
 /// Whether a plain value fits this shape.

@@ -64,12 +64,12 @@ pub enum Shape {
 
 /// The shape of a list's items or a map's values.
 #[derive(Debug, Clone, Copy)]
-pub struct Element(&'static str);
+pub struct Element(&'static Shape);
 
 impl Element {
     /// Its shape.
     pub fn shape(self) -> Shape {
-        parse(self.0)
+        *self.0
     }
 }
 
@@ -247,11 +247,13 @@ fn field(name: &'static str, mut words: std::str::Split<'static, char>) -> Field
 }
 
 fn parse(spec: &'static str) -> Shape {
+    // Each field of `TYPES` is parsed once, and lives as long as the process.
+    let of = |element| Element(Box::leak(Box::new(parse(element))));
     if let Some(element) = spec.strip_prefix("[]") {
-        return Shape::List(Element(element));
+        return Shape::List(of(element));
     }
     if let Some(element) = spec.strip_prefix("{}") {
-        return Shape::Map(Element(element));
+        return Shape::Map(of(element));
     }
     if let Some(name) = spec.strip_prefix('@') {
         return TYPES.get(name).map_or(Shape::Any, Shape::Struct);
