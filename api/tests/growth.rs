@@ -3,8 +3,6 @@
 //! The measure is the thread's CPU time, which other processes hardly change. Quadratic work
 //! shows as a ratio near 100. `--nocapture` prints the ratios.
 
-use std::time::Duration;
-
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{self, Part};
 use skiff_api::custom::rules::{Rules, check_schema};
@@ -13,26 +11,7 @@ use skiff_api::custom::{default, validate};
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_api::managed::{self, Managers, Writer};
 use skiff_api::patch::{apply_strategic, three_way};
-
-fn cpu_time() -> Duration {
-    // The kernel updates the counter when the thread leaves the processor.
-    std::thread::sleep(Duration::from_micros(100));
-    let counters = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
-    Duration::from_nanos(counters.split(' ').next().unwrap().parse().unwrap())
-}
-
-/// Compares the work that `prepare` returns for the `usual` size and for ten times that.
-fn grows_linearly<F: Fn()>(name: &str, usual: usize, prepare: impl Fn(usize) -> F) {
-    let cost = |work: &F, times: u32| {
-        let start = cpu_time();
-        (0..times).for_each(|_| work());
-        (cpu_time() - start).as_secs_f64() / f64::from(times)
-    };
-    let (small, large) = (prepare(usual), prepare(usual * 10));
-    let ratios = (0..5).map(|_| cost(&large, 1) / cost(&small, 10));
-    let mut ratios = ratios.inspect(|ratio| println!("{name}: {ratio:.1}"));
-    assert!(ratios.any(|ratio| ratio < 20.0), "{name}");
-}
+use skiff_test_needs::grows_linearly;
 
 /// A schema with the list `rows`, and rules on it and on its items.
 fn list_schema(list_type: &str, on_list: &str, on_item: &str) -> Value {

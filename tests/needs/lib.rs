@@ -2,12 +2,14 @@
 //! left out only if the user names the requirement, as in `SKIFF_TEST_SKIP=root,docker`.
 
 mod port;
+mod time;
 
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 pub use port::Port;
+pub use time::{bounded, cpu_time, grows_linearly, scaled};
 
 const VARIABLE: &str = "SKIFF_TEST_SKIP";
 
