@@ -8,12 +8,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, Uid};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{eventually, skiffctl};
+use crate::{eventually, scaled, skiffctl};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -56,7 +56,18 @@ impl Background {
     /// The next record of its output.
     #[track_caller]
     pub fn read(&self) -> String {
-        self.records_rx.recv_timeout(LIMIT).expect("the program is installed and prints more")
+        self.records_rx
+            .recv_timeout(scaled(LIMIT))
+            .expect("the program is installed and prints more")
+    }
+
+    /// Sends SIGTERM, and waits for its end.
+    pub fn stop(mut self) {
+        kill(Pid::from_raw(self.pid().cast_signed()), Signal::SIGTERM)
+            .expect("it can be signalled");
+        eventually("its end", LIMIT, || {
+            self.process.try_wait().expect("it is a child").ok_or_else(|| "it runs".to_owned())
+        });
     }
 
     /// Its process id.

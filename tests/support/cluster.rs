@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::read_back::note_started;
-use crate::{Output, eventually, kubectl_in, read_back, run, skiff, words};
+use crate::{Output, eventually, kubectl_in, read_back, run, scaled, scaled_words, skiff, words};
 
 /// Time-out for the start of `skiff up` on a busy machine. `bench/` measures the usual
 /// time.
@@ -80,7 +80,7 @@ impl Cluster {
                 let _ = line_tx.send(line);
             }
         });
-        match line_rx.recv_timeout(START_LIMIT) {
+        match line_rx.recv_timeout(scaled(START_LIMIT)) {
             Ok(line) if line.starts_with("skiff: ready in ") => self.ready_line = line,
             other => panic!("skiff up is not ready: {other:?}\n{}", self.log()),
         }
@@ -260,7 +260,7 @@ impl Lab {
     /// Runs `skiff lab …` for this lab.
     pub fn lab(&self, arguments: &[&str]) -> Output {
         let mut command = skiff(&["lab", "--dir"]);
-        command.arg(self.path()).args(arguments);
+        command.arg(self.path()).args(scaled_words(arguments));
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
         let read = if arguments == ["down"] { read_back(&self.kubeconfig(), None) } else { Ok(()) };
         let output = run(command, None);

@@ -10,8 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skiff_test_needs::{OLD_KUBECTL, skipped};
 
-use crate::patience::{stretched, stretched_flag};
-use crate::repository;
+use crate::{repository, scaled, scaled_words};
 
 /// Longest time for one program. `kubectl delete`, for one, would wait for a week.
 const LIMIT: Duration = Duration::from_secs(360);
@@ -69,6 +68,8 @@ impl Output {
 /// Runs `command` to its end, with `input` on its standard input. Kills one that hangs.
 pub fn run(mut command: Command, input: Option<&str>) -> Output {
     let shown = format!("{command:?}");
+    // `kubectl`, `docker` and `helm` end too soon to gain from frequent garbage collection.
+    command.env("GOGC", "400");
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     let mut child = command
         .stdout(Stdio::piped())
@@ -82,7 +83,7 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
     }
     let (pid, (ended, end)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
     std::thread::spawn(move || ended.send(child.wait_with_output()));
-    let limit = stretched(LIMIT);
+    let limit = scaled(LIMIT);
     let Ok(output) = end.recv_timeout(limit) else {
         let _ = kill(pid, Signal::SIGKILL);
         panic!("{shown} has not ended after {limit:?}");
@@ -133,7 +134,7 @@ pub fn skiff(arguments: &[&str]) -> Command {
 /// `skiffctl` with arguments, from the release build.
 pub fn skiffctl(kubeconfig: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(binary("skiffctl"));
-    command.env("KUBECONFIG", kubeconfig).args(arguments);
+    command.env("KUBECONFIG", kubeconfig).args(scaled_words(arguments));
     command
 }
 
@@ -150,7 +151,7 @@ fn kubectl_at(program: &Path, kubeconfig: &Path, arguments: &[&str]) -> Command 
     let cache = data_dir.unwrap_or(kubeconfig).with_extension("cache");
     let mut command = Command::new(program);
     command.env("KUBECONFIG", kubeconfig).arg("--cache-dir").arg(cache);
-    command.args(arguments.iter().copied().map(stretched_flag));
+    command.args(scaled_words(arguments));
     command
 }
 

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{Lab, Output, SmallDisk, eventually, run, skiff};
+use crate::{Lab, Output, SmallDisk, eventually, run, scaled, skiff};
 
 /// Time-out for the start of a Docker daemon.
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -152,12 +152,12 @@ impl Dockerd {
         command.args(["--containerd-plugins-namespace", &format!("{}-plugins", self.namespace)]);
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("its log")).stderr(log);
         self.process = Some(command.spawn().expect("dockerd starts"));
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + scaled(START_LIMIT);
         while Instant::now() < deadline && self.is_running() {
             if self.docker(&["version"]).code == 0 {
                 return Ok(());
             }
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(200));
         }
         Err(format!("Docker does not answer: {}", self.log()))
     }

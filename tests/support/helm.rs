@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::{Lab, Output, repository, run};
+use crate::{Lab, Output, repository, run, scaled_words};
 
 /// Runs `helm`, its words separated by spaces, and waits for the release's objects.
 /// Paths start at the repository. The first call downloads the program.
@@ -10,6 +10,6 @@ pub fn helm(lab: &Lab, namespace: &str, line: &str) -> Output {
     run(Command::new(repository().join("scripts/fetch-helm")), None).ok();
     let mut helm = Command::new(repository().join("target/helm/helm"));
     helm.current_dir(repository()).env("KUBECONFIG", lab.kubeconfig()).env("HOME", lab.path());
-    helm.args(line.split(' ')).args(["-n", namespace, "--wait", "--timeout=60s"]);
+    helm.args(line.split(' ')).args(scaled_words(&["-n", namespace, "--wait", "--timeout=60s"]));
     run(helm, None)
 }

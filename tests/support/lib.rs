@@ -38,15 +38,19 @@ pub use helm::helm;
 pub use load::{Load, fetch};
 pub use master::Master;
 pub use namespace::Namespace;
+pub use patience::scaled_words;
 pub use read_back::read_back;
 pub use registry::Registry;
 pub use sandbox::Sandbox;
 pub use shared::{InUse, Shared};
+pub use skiff_test_needs::scaled;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use patience::stretched;
+/// Bounds of the pause between two attempts of [`eventually`].
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// The repository's directory.
 pub fn repository() -> PathBuf {
@@ -56,22 +60,27 @@ pub fn repository() -> PathBuf {
         .expect("the repository exists")
 }
 
-/// Repeats `check` until it returns a value. Panics with its last error after `limit`.
+/// Repeats `check` until it returns a value. Panics with its last error after the scaled `limit`.
 #[track_caller]
 pub fn eventually<T>(
     what: &str,
     limit: Duration,
     mut check: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let limit = stretched(limit);
-    let deadline = Instant::now() + limit;
+    let (limit, begun) = (scaled(limit), Instant::now());
     loop {
+        let attempt = Instant::now();
         match check() {
             Ok(value) => return value,
-            Err(complaint) if Instant::now() > deadline => {
+            // An attempt that began in time may have seen an old state, and then stalled.
+            Err(complaint) if attempt > begun + limit => {
                 panic!("{what}: not within {limit:?}: {complaint}")
             }
-            Err(_) => std::thread::sleep(stretched(Duration::from_millis(50))),
+            Err(_) => {
+                // In a long wait, a costly check leaves the processors to the cluster.
+                let pause = (3 * attempt.elapsed()).min(begun.elapsed() / 2);
+                std::thread::sleep(pause.min(MAX_PAUSE).max(scaled(MIN_PAUSE)));
+            }
         }
     }
 }

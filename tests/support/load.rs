@@ -7,8 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Time-out of one request.
+use crate::scaled;
+
+/// Time-out of a single request.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Time-out of a request under load. It outlasts a stall of the machine.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Threads that send requests.
 pub struct Load {
@@ -20,6 +24,11 @@ impl Load {
     /// Starts `clients` threads that fetch `/` from `target`, together `rate` times
     /// a second. A client that falls behind catches up.
     pub fn start(target: SocketAddr, clients: u32, rate: u32) -> Self {
+        Self::start_with(target, clients, rate, PATIENT_TIMEOUT)
+    }
+
+    /// [`Self::start`] with another time-out for each request.
+    pub fn start_with(target: SocketAddr, clients: u32, rate: u32, timeout: Duration) -> Self {
         let period = Duration::from_secs(1) * clients / rate;
         let stop = Arc::new(AtomicBool::new(false));
         let threads = (0..clients)
@@ -29,7 +38,7 @@ impl Load {
                     let (mut good, mut failures) = (0, Vec::new());
                     let mut due = Instant::now();
                     while !stop.load(Ordering::Relaxed) {
-                        match fetch(target, "/") {
+                        match fetch_within(target, "/", timeout) {
                             Ok(_) => good += 1,
                             Err(error) => failures.push(error),
                         }
@@ -59,10 +68,15 @@ impl Load {
 
 /// Fetches a page. Everything but status 200 with a body is an error.
 pub fn fetch(target: SocketAddr, path: &str) -> Result<String, String> {
+    fetch_within(target, path, TIMEOUT)
+}
+
+fn fetch_within(target: SocketAddr, path: &str, timeout: Duration) -> Result<String, String> {
+    let timeout = scaled(timeout);
     let say = |what: &str, error: std::io::Error| format!("{what}: {error}");
     let mut stream =
-        TcpStream::connect_timeout(&target, TIMEOUT).map_err(|error| say("connect", error))?;
-    stream.set_read_timeout(Some(TIMEOUT)).map_err(|error| say("socket", error))?;
+        TcpStream::connect_timeout(&target, timeout).map_err(|error| say("connect", error))?;
+    stream.set_read_timeout(Some(timeout)).map_err(|error| say("socket", error))?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: test\r\n\r\n");
     stream.write_all(request.as_bytes()).map_err(|error| say("send", error))?;
     let mut answer = String::new();

@@ -25,6 +25,11 @@ impl<'a> Namespace<'a> {
         namespace
     }
 
+    /// The namespace `default`, which stays with its objects for the next test.
+    pub fn lasting(lab: &'a Lab) -> Self {
+        Self { lab, name: "default" }
+    }
+
     /// Its name.
     pub fn name(&self) -> &str {
         self.name
@@ -77,7 +82,7 @@ impl<'a> Namespace<'a> {
 impl Drop for Namespace<'_> {
     fn drop(&mut self) {
         // After a failure the whole lab is removed, and shows its objects first.
-        if !std::thread::panicking() {
+        if !std::thread::panicking() && self.name != "default" {
             read_back(&self.lab.kubeconfig(), None).expect("no panics, no damaged objects");
             self.kubectl(&format!(
                 "delete namespace {} --ignore-not-found --wait=false",

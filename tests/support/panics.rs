@@ -10,6 +10,7 @@ use kube::core::Request;
 use kube::{Api, Client, ResourceExt};
 use skiff_api::{gateway, mesh};
 use skiff_panics::{LOG_MESSAGE, METRIC};
+use skiff_test_needs::scaled;
 
 /// Time for the log of a gateway or of the mesh. Its node may be down on purpose.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,7 +36,9 @@ pub(crate) async fn find(
     ));
     for pod in pods.list(&proxies.fields("status.phase=Running")).await? {
         let (name, whole) = (pod.name_any(), LogParams::default());
-        if let Ok(Ok(log)) = tokio::time::timeout(LOG_TIMEOUT, pods.logs(&name, &whole)).await {
+        if let Ok(Ok(log)) =
+            tokio::time::timeout(scaled(LOG_TIMEOUT), pods.logs(&name, &whole)).await
+        {
             logs.push(log);
         }
     }

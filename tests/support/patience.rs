@@ -1,18 +1,19 @@
-//! Longer time-outs for a slow machine, such as an emulated one: `TEST_SLOWDOWN=FACTOR`.
+//! Scales the time-outs in command lines with `TEST_SLOWDOWN`.
 
 use std::time::Duration;
 
-/// A time-out for this machine.
-pub(crate) fn stretched(limit: Duration) -> Duration {
-    let factor = std::env::var("TEST_SLOWDOWN").map_or(Ok(1), |factor| factor.parse());
-    limit * factor.expect("TEST_SLOWDOWN is a whole number")
-}
+use crate::scaled;
 
-/// An argument of `kubectl`, stretched if it is a time-out such as `--timeout=60s`.
-pub(crate) fn stretched_flag(word: &str) -> String {
-    let timeout = word.split_once("-timeout=").and_then(|(flag, value)| {
-        let limit = Duration::from_secs(value.strip_suffix('s')?.parse().ok()?);
-        Some(format!("{flag}-timeout={}s", stretched(limit).as_secs()))
-    });
-    timeout.unwrap_or_else(|| word.to_owned())
+/// Scales the seconds in `--timeout=60s`, `curl --max-time 5` and `timeout 5 PROGRAM`.
+pub fn scaled_words(words: &[&str]) -> Vec<String> {
+    let seconds = |text: &str| Some(scaled(Duration::from_secs(text.parse().ok()?)).as_secs());
+    let scale = |previous: &str, word: &str| {
+        if matches!(previous, "--max-time" | "timeout") {
+            return Some(seconds(word)?.to_string());
+        }
+        let (flag, value) = word.split_once("-timeout=")?;
+        Some(format!("{flag}-timeout={}s", seconds(value.strip_suffix('s')?)?))
+    };
+    let pairs = [""].iter().chain(words).zip(words);
+    pairs.map(|(previous, &word)| scale(previous, word).unwrap_or_else(|| word.into())).collect()
 }

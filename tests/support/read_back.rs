@@ -11,6 +11,7 @@ use kube::core::{ApiResource, DynamicObject, Request};
 use kube::discovery::{Discovery, verbs};
 use kube::{Client, Config, Resource as _};
 use serde_json::Value;
+use skiff_test_needs::scaled;
 use skiff_test_netns::run_in;
 
 /// Time for a cluster to answer after the faults of a test.
@@ -45,7 +46,7 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
             match runtime.block_on(faults(kubeconfig)) {
                 Ok(wrong) if wrong.is_empty() => return Ok(()),
                 Ok(wrong) => return Err(wrong.join("; ")),
-                Err(error) if begun.elapsed() > LIMIT => {
+                Err(error) if begun.elapsed() > scaled(LIMIT) => {
                     return Err(format!("a test must end with masters that answer: {error}"));
                 }
                 Err(_) => std::thread::sleep(Duration::from_millis(200)),
@@ -65,7 +66,7 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
 async fn faults(kubeconfig: &Path) -> Result<Vec<String>, Box<dyn Error>> {
     let file = Kubeconfig::read_from(kubeconfig)?;
     let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
-    config.read_timeout = Some(LIMIT / 4);
+    config.read_timeout = Some(scaled(LIMIT) / 4);
     let client = Client::try_from(config)?;
     let discovery = Discovery::new(client.clone()).run_aggregated().await?;
     let mut wrong = crate::panics::find(&client, kubeconfig).await?;

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -67,7 +67,8 @@ fn pods_return_as_members_after_docker_and_the_machine_restart() {
     let before = world.plain_packets();
     let to = world.service("client", WEB)[0];
     // These requests fail for a while; none may be readable.
-    let calls = world.pod("server").run(|| skiff_tests::Load::start(to, 4, 20));
+    let timeout = Duration::from_secs(5);
+    let calls = world.pod("server").run(|| skiff_tests::Load::start_with(to, 4, 20, timeout));
     step("Docker restarts");
     world.lab.docker(1).stop();
     world.lab.docker(1).start();
