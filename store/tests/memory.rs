@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use skiff_store::{Draft, Key, KeyRange, Store, StoreConfig, Txn, Write};
+use skiff_test_needs::scaled;
 
 const OBJECTS: usize = 20_000;
 const VALUE: usize = 4 << 10;
@@ -44,15 +45,17 @@ async fn a_burst_leaves_little_memory_behind() {
     })
     .await;
     // One large block, like the response to a list.
-    let list: Vec<u8> =
-        store.snapshot().range(&KeyRange::all()).flat_map(|entry| entry.value.to_vec()).collect();
+    let mut list = Vec::<u8>::new();
+    for entry in store.snapshot().range(&KeyRange::all()) {
+        list.extend_from_slice(&entry.value);
+    }
     assert_eq!(list.len(), OBJECTS * VALUE);
     drop(list);
     let most = resident();
     all(&store, Write::Delete).await;
     let began = Instant::now();
     let mut after = resident();
-    while after > before + MAY_STAY && began.elapsed() < Duration::from_secs(40) {
+    while after > before + MAY_STAY && began.elapsed() < scaled(Duration::from_secs(40)) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         after = resident();
     }

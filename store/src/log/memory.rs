@@ -51,10 +51,11 @@ impl LogStore for MemoryLog {
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
         if let Some(first) = entries.first() {
-            let keep = self.place(first.index);
+            let keep = self.place(first.index).min(self.entries.len());
+            self.bytes -= self.entries.range(keep..).map(entry_bytes).sum::<u64>();
             self.entries.truncate(keep);
             self.entries.extend(entries.iter().cloned());
-            self.bytes = self.entries.iter().map(entry_bytes).sum();
+            self.bytes += entries.iter().map(entry_bytes).sum::<u64>();
         }
         self.hard_state = hard_state.clone();
         Ok(())

@@ -290,9 +290,12 @@ impl World {
         self.oracle.applied(id, view.applied.position.index, view.digest)?;
         self.oracle.belong(&view.applied.members);
         let from = process.published.max(view.history.floor().0);
-        let events: Vec<_> = (view.history.after(crate::types::Revision(from)))
-            .map(|event| (**event).clone())
-            .collect();
+        let mut events = Vec::new();
+        // Most turns publish nothing.
+        if view.snapshot.revision().0 > from {
+            let new = view.history.after(crate::types::Revision(from));
+            events.extend(new.map(|event| (**event).clone()));
+        }
         process.published = view.snapshot.revision().0;
         if is_planted(Bug::LoseWatchEvent) && view.history.len() > 5 {
             view.history.lose_oldest();
