@@ -13,7 +13,8 @@ pub(crate) const KEEPER: &str = r#"---
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: keeper}, spec: {terminationGracePeriodSeconds: 1,
  volumes: [{name: data, persistentVolumeClaim: {claimName: keeper}}],
- containers: [{name: a, image: skiff-example/busybox, imagePullPolicy: Never, command: [sleep, "9999"],
+ containers: [{name: a, image: skiff-example/busybox, imagePullPolicy: Never,
+  command: [sh, -c, "trap exit TERM; sleep 86400 & wait"],
   volumeMounts: [{name: data, mountPath: /data}]}]}}
 "#;
 

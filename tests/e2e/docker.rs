@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use skiff_tests::{Dockerd, Dockers, Shared, eventually, run, skiff, skiffctl, step};
+use skiff_tests::{Dockerd, Dockers, Shared, eventually, run, scaled, skiff, skiffctl, step};
 
 const BUSYBOX: &str = "skiff-example/busybox:latest";
 const MIB: u64 = 1 << 20;
@@ -18,7 +18,7 @@ fn pod(name: &str, node: &str, image: &str, policy: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [
-            container("c", image, policy, "trap 'exit 0' TERM; while :; do sleep 0.2; done")]},
+            container("c", image, policy, "trap 'exit 0' TERM; sleep 86400 & wait")]},
     })
 }
 
@@ -27,7 +27,8 @@ fn container(name: &str, image: &str, policy: &str, script: &str) -> Value {
 }
 
 fn get(lab: &Dockers, kind: &str, name: &str) -> Result<Value, String> {
-    let said = lab.kubectl(&["get", kind, name, "-o", "json"]).result()?;
+    let said =
+        run(skiffctl(&lab.kubeconfig(), &["get", kind, name, "-o", "json"]), None).result()?;
     serde_json::from_str(&said).map_err(|error| error.to_string())
 }
 
@@ -179,7 +180,7 @@ fn interrupted_image_transfers_are_repeated() {
     let holder = agent(&lab, "node-1");
     let before = sent(holder);
     lab.apply(&[pod("heavy", "node-2", "heavy:1", "IfNotPresent")]);
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + scaled(LIMIT);
     while sent(holder) < before + 20 * MIB {
         assert!(Instant::now() < deadline, "no image on its way");
         std::thread::sleep(Duration::from_millis(1));
@@ -205,7 +206,7 @@ fn recorded(name: &str, then: &str) -> Value {
     made
 }
 
-const STAYS: &str = "while :; do sleep 0.2; done";
+const STAYS: &str = "sleep 86400 & wait";
 
 /// A web server on a node, with an init container, a sidecar, probes and a service.
 fn web(node: &str) -> [Value; 2] {

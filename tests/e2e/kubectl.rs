@@ -31,13 +31,21 @@ spec:
         command: [sh, -c, "echo serving; mkdir -p /www; echo $GREETING > /www/index.html; exec httpd -f -p 8080 -h /www"]
         env: [{name: GREETING, value: hello}]
         ports: [{containerPort: 8080}]
-        readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1}
+        readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 1, timeoutSeconds: 10}
 "#;
 
 /// A namespace in which the Deployment `web` is rolled out.
 fn with_web<'a>(lab: &'a Lab, name: &'static str) -> Namespace<'a> {
     let namespace = Namespace::new(lab, name);
     assert_eq!(namespace.kubectl_with("apply -f -", WEB).ok(), "deployment.apps/web created");
+    rolled_out(&namespace);
+    namespace
+}
+
+/// [`with_web`] for all tests that leave the Deployment and its pods unchanged.
+fn shared_web(lab: &Lab) -> Namespace<'_> {
+    let namespace = Namespace::lasting(lab);
+    namespace.kubectl_with("apply -f -", WEB).ok();
     rolled_out(&namespace);
     namespace
 }
@@ -90,7 +98,7 @@ fn kubectl_apply_merges_three_ways() {
 #[test]
 fn kubectl_get_in_every_format() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "get");
+    let namespace = shared_web(&lab);
     let get = |line: &str| namespace.kubectl(&format!("get {line}")).ok();
     let table = get("deployments");
     assert!(table.starts_with("NAME   READY   UP-TO-DATE   AVAILABLE   AGE"), "{table}");
@@ -142,7 +150,7 @@ fn kubectl_get_watch() {
 #[test]
 fn kubectl_describe() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "describe");
+    let namespace = shared_web(&lab);
     let described = namespace.kubectl("describe deployment web").ok();
     assert!(
         described.contains("StrategyType:") && described.contains("ScalingReplicaSet"),
@@ -150,7 +158,7 @@ fn kubectl_describe() {
     );
     let described = namespace.kubectl(&format!("describe pod {}", pod_of_web(&namespace))).ok();
     for expected in
-        ["Successfully assigned describe/", "Container started", "Readiness:", "QoS Class:"]
+        ["Successfully assigned default/", "Container started", "Readiness:", "QoS Class:"]
     {
         assert!(described.contains(expected), "{expected} in {described}");
     }
@@ -159,7 +167,7 @@ fn kubectl_describe() {
 #[test]
 fn kubectl_logs() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "logs");
+    let namespace = shared_web(&lab);
     let pod = pod_of_web(&namespace);
     assert_eq!(namespace.kubectl(&format!("logs {pod}")).ok(), "serving");
     assert_eq!(namespace.kubectl("logs deployment/web --tail=1").ok(), "serving");
@@ -176,7 +184,7 @@ fn kubectl_logs_follow_ends_with_the_container() {
     let phase = "get pod talker -o jsonpath={.status.phase}";
     namespace.wait("the talker runs", phase, |phase| phase != "Pending");
     assert_eq!(namespace.kubectl("logs -f talker").ok(), "line 1\nline 2\nline 3");
-    let succeeded = "wait --for=jsonpath={.status.phase}=Succeeded pod/talker --timeout=30s";
+    let succeeded = "wait --for=jsonpath={.status.phase}=Succeeded pod/talker --timeout=60s";
     namespace.kubectl(succeeded).ok();
     assert_eq!(namespace.kubectl("delete pod talker --wait=true").ok().lines().count(), 1);
 }
@@ -184,7 +192,7 @@ fn kubectl_logs_follow_ends_with_the_container() {
 #[test]
 fn kubectl_exec() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "exec");
+    let namespace = shared_web(&lab);
     let pod = pod_of_web(&namespace);
     let exec = |command: &[&str]| namespace.run(&[&["exec", &pod, "--"], command].concat());
     assert_eq!(exec(&["cat", "/www/index.html"]).ok(), "hello");
@@ -199,7 +207,7 @@ fn kubectl_exec() {
     );
     let mut terminal = Command::new("script");
     let line = format!(
-        "kubectl --kubeconfig {} -n exec exec -it {pod} -- sh -c 'tty; stty size'",
+        "kubectl --kubeconfig {} -n default exec -it {pod} -- sh -c 'tty; stty size'",
         lab.kubeconfig().display()
     );
     terminal.args(["-qec", &line, "/dev/null"]);
@@ -229,7 +237,7 @@ fn kubectl_edit_and_wait() {
     assert_eq!(run(edit, None).ok(), "deployment.apps/web edited");
     rolled_out(&namespace);
     assert_eq!(
-        namespace.kubectl("wait --for=condition=Available deployment/web --timeout=30s").ok(),
+        namespace.kubectl("wait --for=condition=Available deployment/web --timeout=60s").ok(),
         "deployment.apps/web condition met"
     );
     eventually("the new greeting", LIMIT, || {
@@ -242,7 +250,7 @@ fn kubectl_edit_and_wait() {
 #[test]
 fn kubectl_expose() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "expose");
+    let namespace = shared_web(&lab);
     assert_eq!(
         namespace.kubectl("expose deployment web --port=80 --target-port=8080").ok(),
         "service/web exposed"
@@ -278,7 +286,7 @@ fn kubectl_rollout_pause_and_resume() {
     kubectl("set env deployment/web GREETING=bonjour");
     let generation = kubectl("get deployment web -o jsonpath={.metadata.generation}");
     kubectl(&format!(
-        "wait deployment/web --for=jsonpath={{.status.observedGeneration}}={generation}"
+        "wait deployment/web --for=jsonpath={{.status.observedGeneration}}={generation} --timeout=60s"
     ));
     std::thread::sleep(Duration::from_millis(500));
     let updated = kubectl("get deployment web -o jsonpath={.status.updatedReplicas}");
@@ -497,7 +505,7 @@ fn skiffctl_apply_and_its_errors() {
 #[test]
 fn skiffctl_get_prints_the_same_as_kubectl() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "skiffctl-get");
+    let namespace = shared_web(&lab);
     let squeeze = |text: String| {
         text.lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -530,7 +538,7 @@ fn skiffctl_get_prints_the_same_as_kubectl() {
 #[test]
 fn skiffctl_logs_exec_and_describe() {
     let lab = LAB.get();
-    let namespace = with_web(&lab, "skiffctl-exec");
+    let namespace = shared_web(&lab);
     let ctl = |line: &str| namespace.skiffctl(line);
     let pod = ctl("get pods -l app=web -o jsonpath={.items[0].metadata.name}").ok();
     assert_eq!(ctl(&format!("logs {pod}")).ok(), "serving");

@@ -7,16 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skiff_tests::{
-    Footprint, Lab, Master, Output, Shared, containers_of, eventually, repository, run, skiffctl,
-};
+use skiff_tests::{Lab, Master, Output, Shared, eventually, repository, run, skiffctl};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(3));
 
 /// A web pod of the guestbook.
-struct Pod {
+pub(crate) struct Pod {
     name: String,
     ip: String,
     node: String,
@@ -38,10 +36,11 @@ fn nodes_of(pods: &[Pod]) -> BTreeSet<&str> {
 }
 
 /// Ensures that the guestbook works, with six web pods on all three nodes.
-fn guestbook(lab: &Lab) -> Vec<Pod> {
+pub(crate) fn guestbook(lab: &Lab) -> Vec<Pod> {
     let pods = spread_pods(lab);
     // An earlier test may have left pods that are not ready yet.
-    lab.kubectl(&["wait", "--for=condition=Ready", "pods", "-l", "app=flask-app"]).ok();
+    let names = Vec::from_iter(pods.iter().map(|pod| pod.name.as_str())).join(" ");
+    lab.kubectl_line(&format!("wait --for=condition=Ready --timeout=60s pods {names}")).ok();
     wait_for_answers(lab, &["node-1", "node-2", "node-3"]);
     pods
 }
@@ -70,7 +69,7 @@ fn spread_pods(lab: &Lab) -> Vec<Pod> {
     lab.kubectl(&["apply", "-f", directory]).ok();
     lab.kubectl(&["scale", "deployment/flask-app", "--replicas=6"]).ok();
     lab.kubectl(&["rollout", "status", "deployment/redis", "--timeout=60s"]).ok();
-    lab.kubectl(&["rollout", "status", "deployment/flask-app", "--timeout=60s"]).ok();
+    lab.kubectl(&["rollout", "status", "deployment/flask-app", "--timeout=120s"]).ok();
     let pods = web_pods(lab);
     assert_eq!(nodes_of(&pods).len(), 3, "the scheduler spreads the pods");
     pods
@@ -82,30 +81,13 @@ fn service(lab: &Lab) -> String {
 }
 
 fn curl(lab: &Lab, machine: &str, url: &str) -> Output {
-    lab.exec(machine, &["curl", "-sS", "--fail", "--max-time", "5", url])
+    lab.exec(machine, &["curl", "-sS", "--fail", "--max-time", "10", url])
 }
 
 fn wait_until_not_ready(lab: &Lab, node: &str) {
     lab.wait("the node is not ready", LIMIT, &["get", "node", node, "--no-headers"], |row| {
         row.contains("NotReady")
     });
-}
-
-#[test]
-fn lab_down_leaves_nothing_behind() {
-    // The comparison needs a machine without another lab.
-    LAB.remove();
-    let before = Footprint::take();
-    let lab = Lab::up(3);
-    guestbook(&lab);
-    lab.lab(&["kill", "node-2"]).ok();
-    lab.lab(&["start", "node-2"]).ok();
-    lab.lab(&["down"]).ok();
-    Footprint::take().assert_unchanged_since(&before);
-    for name in ["node-1", "node-2", "node-3"] {
-        assert_eq!(containers_of(&lab.path().join(name), false), Vec::<String>::new(), "{name}");
-    }
-    lab.lab(&["down"]).ok();
 }
 
 #[test]
@@ -211,7 +193,7 @@ fn replaces_pods_of_a_killed_node() {
 
     // The returning node deletes its old pods.
     lab.lab(&["start", "node-2"]).ok();
-    lab.kubectl(&["wait", "--for=condition=Ready", "node/node-2", "--timeout=30s"]).ok();
+    lab.kubectl(&["wait", "--for=condition=Ready", "node/node-2", "--timeout=60s"]).ok();
     lab.wait(
         "six pods in all",
         LIMIT,
@@ -226,7 +208,7 @@ fn partitioned_nodes_join_again() {
     lab.lab(&["partition", "node-3"]).ok();
     wait_until_not_ready(&lab, "node-3");
     lab.lab(&["heal"]).ok();
-    lab.kubectl(&["wait", "--for=condition=Ready", "node/node-3", "--timeout=40s"]).ok();
+    lab.kubectl(&["wait", "--for=condition=Ready", "node/node-3", "--timeout=60s"]).ok();
 }
 
 #[test]

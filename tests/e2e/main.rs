@@ -27,6 +27,7 @@ mod kubectl_kinds;
 mod kubectl_streams;
 mod lab;
 mod lab_changes;
+mod lab_down;
 mod lessons;
 mod libraries;
 mod manual;

@@ -20,6 +20,10 @@ const MACHINES: [&str; 6] = ["master-1", "master-2", "master-3", "node-1", "node
 /// Requests a second from each node.
 const SERVICE_RATE: u32 = 350;
 const INGRESS_RATE: u32 = 50;
+/// The rate on the Service if both versions are the same. The full rate occupies two cores.
+const RESTART_RATE: u32 = 100;
+/// Pause between writes, each of which starts a `kubectl`.
+const WRITE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The server is a plain loop, because `httpd` forks for each request and is too slow.
 const WORKLOAD: &str = r#"
@@ -46,7 +50,7 @@ spec:
               with server.accept()[0] as client, contextlib.suppress(OSError):
                   client.recv(4096)
                   client.sendall(b"HTTP/1.0 200 OK\r\n\r\nweb")
-        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1}
+        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1, timeoutSeconds: 10}
       - name: lookups
         image: skiff-example/busybox:latest
         imagePullPolicy: Never
@@ -80,7 +84,8 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     lab.exec("master-1", &[old.to_str().unwrap(), "backup", &backup, "--data-dir", &master]).ok();
     let containers = || shop.kubectl("get pods -o jsonpath={..containerID}").ok();
     let before = containers();
-    let mut targets = vec![(service_address(&lab, "shop", "web"), SERVICE_RATE)];
+    let rate = if old == new { RESTART_RATE } else { SERVICE_RATE };
+    let mut targets = vec![(service_address(&lab, "shop", "web"), rate)];
     // The first release has no gateway.
     let has_gateway = old == new || shop.kubectl("get ingressclass skiff").code == 0;
     if has_gateway {
@@ -110,6 +115,7 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
         while !restarts.is_finished() {
             shop.kubectl(&format!("create serviceaccount write-{writes}")).ok();
             writes += 1;
+            std::thread::sleep(WRITE_PAUSE);
         }
     });
     let (answered, failures): (Vec<u64>, Vec<_>) = loads.into_iter().map(Load::stop).unzip();

@@ -87,7 +87,7 @@ impl<'a> Volume<'a> {
                 "nodeName": node, "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
                 "containers": [{
                     "name": "c", "image": "skiff-example/busybox", "imagePullPolicy": "Never",
-                    "command": ["sh", "-c", "cat /data/file && sleep 3600"],
+                    "command": ["sh", "-c", "trap exit TERM; cat /data/file || exit; sleep 3600 & wait"],
                     "volumeMounts": [{"name": "v", "mountPath": "/data"}],
                 }],
                 "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": self.claim}}],

@@ -5,7 +5,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skiff_tests::{Dockers, InUse, Sandbox, Shared, eventually, fetch, run, skiffctl, words};
+use skiff_tests::{
+    Dockers, InUse, Sandbox, Shared, eventually, fetch, run, scaled, skiffctl, words,
+};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 /// The port on which every pod serves its name.
@@ -111,8 +113,16 @@ impl World {
 
     /// A port on both cluster IPs of a Service.
     pub(super) fn service(&self, name: &str, port: u16) -> Vec<SocketAddr> {
-        let said = self.kubectl(&format!("get service {name} -o jsonpath={{.spec.clusterIPs[*]}}"));
-        said.split(' ').map(|ip| SocketAddr::new(ip.parse().unwrap(), port)).collect()
+        let service = self.object("services", name).unwrap();
+        let ips = service["spec"]["clusterIPs"].as_array().unwrap().iter();
+        ips.map(|ip| SocketAddr::new(ip.as_str().unwrap().parse().unwrap(), port)).collect()
+    }
+
+    /// Reads an object with `skiffctl`, which starts faster than `kubectl`.
+    fn object(&self, plural: &str, name: &str) -> Result<Value, String> {
+        let path = format!("/api/v1/namespaces/default/{plural}/{name}");
+        let get = skiffctl(&self.lab.kubeconfig(), &["get", "--raw", &path]);
+        Ok(run(get, None).result()?.parse().unwrap())
     }
 
     /// Listens in `server` behind a new Service, and returns the Service's addresses.
@@ -136,8 +146,7 @@ impl World {
     }
 
     fn try_pod(&self, name: &str) -> Result<Sandbox, String> {
-        let said = self.lab.kubectl_line(&format!("get pod {name} -o json")).result()?;
-        let pod: Value = said.parse().unwrap();
+        let pod = self.object("pods", name)?;
         let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
         let addresses = addresses.map(|entry| entry["ip"].as_str().unwrap().parse().unwrap());
         let path = format!("/proc/{}/ns/net", self.pid(&pod)?);
@@ -200,15 +209,15 @@ pub(super) fn service(name: &str, app: &str, port: u16) -> Value {
 }
 
 pub(super) fn connect(from: &Sandbox, to: SocketAddr) -> io::Result<TcpStream> {
-    let stream = from.run(|| TcpStream::connect_timeout(&to, LIMIT))?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    let stream = from.run(|| TcpStream::connect_timeout(&to, scaled(LIMIT)))?;
+    stream.set_read_timeout(Some(scaled(LIMIT)))?;
     Ok(stream)
 }
 
 #[track_caller]
 pub(super) fn accept(listener: &TcpListener) -> TcpStream {
     // The accepted socket inherits the time-out.
-    socket2::SockRef::from(listener).set_read_timeout(Some(LIMIT)).unwrap();
+    socket2::SockRef::from(listener).set_read_timeout(Some(scaled(LIMIT))).unwrap();
     listener.accept().unwrap().0
 }
 

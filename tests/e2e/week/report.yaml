@@ -11,7 +11,7 @@ spec:
       containers:
       - name: report
         image: skiff-example/busybox:latest
-        command: [sleep, "3600"]
+        command: [sh, -c, "trap exit TERM; sleep 86400 & wait"]
         volumeMounts: [{name: scratch, mountPath: /scratch}]
       volumes:
       - name: scratch

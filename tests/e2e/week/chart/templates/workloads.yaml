@@ -11,7 +11,7 @@ spec:
       containers:
       - name: web
         image: skiff-example/busybox:latest
-        command: [sh, -c, 'mkdir -p /www; echo ${PAGE:-first} > /www/index.html; exec httpd -f -p 8080 -h /www']
+        command: [sh, -c, 'trap exit TERM; mkdir -p /www; echo ${PAGE:-first} > /www/index.html; httpd -f -p 8080 -h /www & wait']
         readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
 ---
 apiVersion: v1
@@ -43,7 +43,7 @@ spec:
       containers:
       - name: db
         image: skiff-example/busybox:latest
-        command: [sleep, "3600"]
+        command: [sh, -c, "trap exit TERM; sleep 86400 & wait"]
         volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:
   - metadata: {name: data}

@@ -1,0 +1,20 @@
+//! Removal of a lab. The comparison of the host needs a machine without another cluster.
+
+use skiff_tests::{Footprint, Lab, containers_of};
+
+use crate::lab::guestbook;
+
+#[test]
+fn lab_down_leaves_nothing_behind() {
+    let before = Footprint::take();
+    let lab = Lab::up(3);
+    guestbook(&lab);
+    lab.lab(&["kill", "node-2"]).ok();
+    lab.lab(&["start", "node-2"]).ok();
+    lab.lab(&["down"]).ok();
+    Footprint::take().assert_unchanged_since(&before);
+    for name in ["node-1", "node-2", "node-3"] {
+        assert_eq!(containers_of(&lab.path().join(name), false), Vec::<String>::new(), "{name}");
+    }
+    lab.lab(&["down"]).ok();
+}
