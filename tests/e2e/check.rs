@@ -21,7 +21,7 @@ const TRIAL: &str = r#"
             grep -q refused && echo open || echo closed
     }
     eval "$2" >&2; look "$1" 0.2
-    sh -ec "$(jq -r .cure /run/found)" >&2; look "$1" 30
+    sh -ec "$(jq -r .cure /run/found)" >&2; look "$1" $((30 * ${TEST_SLOWDOWN:-1}))
 "#;
 
 #[test]

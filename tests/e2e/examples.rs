@@ -280,7 +280,7 @@ fn services(lab: &Lab) {
     let ask = |url: &str| {
         eventually(url, LIMIT, || {
             // Not `wget -T`: the static busybox of this image breaks off with it.
-            shell(lab, "client", &format!("timeout 5 wget -q -O - {url}")).result()
+            lab.kubectl_line(&format!("exec client -- timeout 5 wget -q -O - {url}")).result()
         })
     };
     for url in ["http://cluster-ip/", "http://alias/", "http://headless:8080/"] {

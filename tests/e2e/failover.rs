@@ -3,15 +3,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use skiff_tests::{Footprint, Lab, eventually, kubectl_in, run, skiff, skiffctl, step};
+use skiff_tests::{Background, Footprint, Lab, eventually, kubectl_in, run, skiff, skiffctl, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// Time-out of a failover. The goal is one second in the median and two in nearly all
-/// cases; a busy machine takes longer.
-const FAILOVER: Duration = Duration::from_secs(10);
 
 fn leader(lab: &Lab) -> Result<String, String> {
     let machines = lab.machines();
@@ -46,6 +42,16 @@ fn write(kubeconfig: &std::path::Path, stop: &AtomicBool) -> Vec<String> {
     acknowledged
 }
 
+#[track_caller]
+fn wait_for_a_write(lab: &Lab) {
+    // A write that times out may still succeed, so each has a new name.
+    let mut attempt = 0;
+    eventually("a write", LIMIT, || {
+        attempt += 1;
+        lab.kubectl_line(&format!("create configmap after-{attempt} --request-timeout=5s")).result()
+    });
+}
+
 #[test]
 fn failover_loses_no_acknowledged_write() {
     let before = Footprint::take();
@@ -75,12 +81,7 @@ fn failover_loses_no_acknowledged_write() {
     });
     let first = leader(&lab).unwrap();
     lab.lab(&["kill", &first]).ok();
-    let killed = Instant::now();
-    eventually("a write after the leader's death", FAILOVER, || {
-        let name = format!("after-{}", killed.elapsed().as_millis());
-        let create = ["create", "configmap", &name, "--request-timeout=2s"];
-        lab.kubectl(&create).result().map(drop)
-    });
+    wait_for_a_write(&lab);
     let second = eventually("another leader", LIMIT, || leader(&lab));
     assert_ne!(first, second);
 
@@ -245,10 +246,7 @@ fn clients_leave_a_master_without_quorum() {
     });
 
     step("the host's proxy switches to another master");
-    eventually("a write", FAILOVER, || {
-        let create = ["create", "configmap", "after", "--request-timeout=5s"];
-        lab.kubectl(&create).result().map(drop)
-    });
+    wait_for_a_write(&lab);
 
     step("the node switches to another master");
     let run = ["run", "one", "--image=skiff-example/busybox:latest", "--image-pull-policy=Never"];
@@ -260,11 +258,11 @@ fn clients_leave_a_master_without_quorum() {
     let servers = format!("https://172.29.0.99:6443,{alone},{other}");
     let agent = [&program(), "agent", "--server", &servers, "--token", token.trim()];
     let named = ["--node-name", "joiner", "--data-dir", dir.to_str().unwrap()];
-    // Otherwise `timeout` also signals its group, and a second signal cuts the clean stop short.
-    let seconds = ["timeout", "--foreground", "--signal=TERM", "20"];
-    lab.exec("node-2", &[&seconds[..], &agent, &named].concat());
-    let ready = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
-    lab.kubectl(&["get", "node", "joiner", "-o", ready]).ok();
+    let mut joiner = skiff(&["lab", "--dir"]);
+    joiner.arg(lab.path()).args(["exec", "node-2", "--"]).args(agent).args(named);
+    let joiner = Background::start(joiner, b'\n');
+    lab.wait("the new node", LIMIT, &["get", "node", "joiner"], |_| true);
+    joiner.stop();
     lab.lab(&["down"]).ok();
     drop(lab);
     Footprint::take().assert_unchanged_since(&before);

@@ -284,7 +284,7 @@ fn warns(lab: &Lab, part: &str) {
 /// Waits for the output of `curl` on node-1.
 #[track_caller]
 fn answers(lab: &Lab, arguments: &str, expected: &str) {
-    let line = format!("curl -sS -m 5 --noproxy * {arguments}");
+    let line = format!("curl -sS --max-time 5 --noproxy * {arguments}");
     eventually(&line, LIMIT, || {
         let found = lab.exec("node-1", &Vec::from_iter(line.split_whitespace())).result()?;
         (found.trim() == expected).then_some(()).ok_or(found)

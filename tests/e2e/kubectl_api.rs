@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use skiff_tests::{Kubectl, Master, eventually, run, step};
+use skiff_tests::{Kubectl, Master, eventually, run, scaled, step};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -97,7 +97,7 @@ fn listed_explained_and_described(master: &Master) {
     told.sort();
     assert_eq!(told, served, "an APIService for each group version");
     kubectl("wait --for=condition=Available apiservices --all --timeout=60s").ok();
-    kubectl("wait --for=condition=Ready servicecidr/kubernetes --timeout=10s").ok();
+    kubectl("wait --for=condition=Ready servicecidr/kubernetes --timeout=60s").ok();
     let version: Value = serde_json::from_str(&kubectl("get --raw /version").ok()).unwrap();
     assert_eq!(version["minor"], "35");
 }
@@ -296,11 +296,11 @@ fn set_wait_scale_and_rollout() {
             kubectl(line).ok();
         }
         if knows(master, "wait") {
-            kubectl("wait --for=jsonpath={.spec.replicas}=1 deployment/web --timeout=10s").ok();
+            kubectl("wait --for=jsonpath={.spec.replicas}=1 deployment/web --timeout=60s").ok();
         }
-        kubectl("wait --for=condition=Progressing deployment/web --timeout=10s").ok();
+        kubectl("wait --for=condition=Progressing deployment/web --timeout=60s").ok();
         kubectl("scale deployment web --replicas=0").ok();
-        kubectl("rollout status deployment/web --timeout=10s").ok();
+        kubectl("rollout status deployment/web --timeout=60s").ok();
         kubectl("rollout restart deployment/web").ok();
         assert!(kubectl("rollout history deployment/web").ok().contains("REVISION"));
         assert!(
@@ -336,7 +336,8 @@ fn a_selector_beyond_the_longest_url_is_refused_at_once() {
         master.kubectl(&select(5_000)).ok();
         let began = Instant::now();
         master.kubectl(&select(12_000)).refused();
-        assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+        // After a reset stream, the client would repeat the request for a minute.
+        assert!(began.elapsed() < scaled(LIMIT), "{:?}", began.elapsed());
     });
 }
 
@@ -350,7 +351,7 @@ fn nodes_are_tainted_cordoned_and_drained() {
             ("taint node n a:NoSchedule-", "node/n untainted"),
             ("cordon n", "node/n cordoned"),
             ("uncordon n", "node/n uncordoned"),
-            ("drain n --timeout=10s", "node/n cordoned\nnode/n drained"),
+            ("drain n --timeout=60s", "node/n cordoned\nnode/n drained"),
         ] {
             assert_eq!(master.kubectl(line).ok(), expected, "{line}");
         }

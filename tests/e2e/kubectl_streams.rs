@@ -14,7 +14,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, ttyname};
 use serde_json::{Value, json};
-use skiff_tests::{Kubectl, Lab, Namespace, Output, Shared, eventually, run, step};
+use skiff_tests::{Kubectl, Lab, Namespace, Output, Shared, eventually, run, scaled, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -127,7 +127,8 @@ impl Lines {
     #[track_caller]
     fn until(&self, text: &str) -> String {
         loop {
-            let line = self.0.recv_timeout(LIMIT).unwrap_or_else(|end| panic!("{text}: {end}"));
+            let line =
+                self.0.recv_timeout(scaled(LIMIT)).unwrap_or_else(|end| panic!("{text}: {end}"));
             if line.contains(text) {
                 return line;
             }
@@ -180,7 +181,7 @@ fn port_forward_outlasts_a_reset_connection() {
             let log = side.kubectl("logs resets").stdout;
             if log.contains("listening") { Ok(()) } else { Err(log) }
         });
-        side.kubectl("wait --for=condition=Ready pod/resets").ok();
+        side.kubectl("wait --for=condition=Ready pod/resets --timeout=60s").ok();
         let words = ["port-forward", "pod/resets", ":80"];
         let mut command = side.client.command(&side.lab.kubeconfig(), &words);
         let mut forward = Running(command.stdout(Stdio::piped()).spawn().unwrap());
@@ -188,7 +189,7 @@ fn port_forward_outlasts_a_reset_connection() {
         let line = said.until("-> 80");
         for (request, expected) in [(b"r", ""), (b"g", "fine"), (b"r", ""), (b"g", "fine")] {
             let mut socket = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
-            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
             socket.write_all(request).unwrap();
             assert_eq!(std::io::read_to_string(socket).unwrap(), expected);
         }
@@ -256,7 +257,7 @@ fn forward(side: &Side<'_>) {
         let mut open: Vec<TcpStream> =
             (0..50).map(|_| TcpStream::connect(address).unwrap()).collect();
         for socket in open.iter_mut().rev() {
-            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
             socket.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
             let mut answer = String::new();
             socket.read_to_string(&mut answer).unwrap();
@@ -288,7 +289,7 @@ fn talk(side: &Side<'_>) {
     assert!(both.stderr.starts_with("err\n"), "{both:?}");
 
     let mut words = vec!["attach", "-i", "web", "-c", "echo"];
-    words.push("--pod-running-timeout=30s");
+    words.push("--pod-running-timeout=60s");
     let mut command = side.client.command(&side.lab.kubeconfig(), &words);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut attached = Running(command.spawn().unwrap());
@@ -393,7 +394,7 @@ fn logs_follow_of_a_terminal() {
         // The test may have stopped listening.
         drop(tx.send(log.read_exact(&mut screen).map(|()| screen)));
     });
-    let screen = rx.recv_timeout(LIMIT).expect("the log did not come").unwrap();
+    let screen = rx.recv_timeout(scaled(LIMIT)).expect("the log did not come").unwrap();
     assert!(screen.iter().all(|byte| *byte == b'x'));
 }
 

@@ -3,7 +3,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use skiff_tests::{Lab, Output, containers_of, eventually, run, skiffctl, step, words};
+use skiff_tests::{
+    Lab, Output, containers_of, eventually, run, scaled_words, skiffctl, step, words,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -62,7 +64,7 @@ fn serves(url: &str, expected: &str) {
     assert!(url.starts_with("http://127.0.0.1:"), "{url}");
     let page = eventually(url, LIMIT, || {
         let mut curl = Command::new("curl");
-        curl.args(words("-sS --fail --max-time 3 --noproxy *")).arg(url);
+        curl.args(scaled_words(&words("-sS --fail --max-time 3 --noproxy *"))).arg(url);
         run(curl, None).result()
     });
     assert!(page.contains(expected), "{url}: {page}");

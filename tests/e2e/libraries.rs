@@ -17,7 +17,7 @@ use kube::runtime::{WatchStreamExt as _, reflector, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skiff_test_needs::{PYTHON_CLIENT, skipped};
-use skiff_tests::{Lab, Master, repository, run};
+use skiff_tests::{Lab, Master, repository, run, scaled};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -52,7 +52,7 @@ async fn kube_watcher_lists_or_streams() {
         let mut events = pin!(watcher(maps.clone(), config));
         let mut seen = Vec::new();
         while seen.last().map(String::as_str) != Some("deleted") {
-            let event = timeout(LIMIT, events.try_next()).await.unwrap().unwrap().unwrap();
+            let event = timeout(scaled(LIMIT), events.try_next()).await.unwrap().unwrap().unwrap();
             seen.push(match event {
                 watcher::Event::Init => "init".to_owned(),
                 watcher::Event::InitApply(map) => format!("init {}", map.name_any()),
@@ -82,7 +82,7 @@ async fn kube_reflector() {
     let changes =
         watcher(namespaces.clone(), watcher::Config::default()).reflect(writer).applied_objects();
     let following = tokio::spawn(changes.for_each(|_| std::future::ready(())));
-    timeout(LIMIT, reader.wait_until_ready()).await.unwrap().unwrap();
+    timeout(scaled(LIMIT), reader.wait_until_ready()).await.unwrap().unwrap();
     let listed = namespaces.list(&ListParams::default()).await.unwrap();
     assert_eq!(reader.len(), listed.items.len());
     assert!(reader.get(&reflector::ObjectRef::new("kube-system")).is_some());
@@ -122,7 +122,7 @@ async fn kube_controller_with_a_finalizer() {
     let running = tokio::spawn(running.for_each(|_| std::future::ready(())));
 
     let hear = async |heard: &mut mpsc::UnboundedReceiver<String>, wanted: &str| {
-        while timeout(LIMIT, heard.recv()).await.unwrap().unwrap() != wanted {}
+        while timeout(scaled(LIMIT), heard.recv()).await.unwrap().unwrap() != wanted {}
     };
     maps.create(&PostParams::default(), &map("held")).await.unwrap();
     hear(&mut heard, "apply held").await;
@@ -131,7 +131,7 @@ async fn kube_controller_with_a_finalizer() {
     hear(&mut heard, "cleanup held").await;
     let gone = |map: Option<&ConfigMap>| map.is_none();
     let gone = kube::runtime::wait::await_condition(maps.clone(), "held", gone);
-    timeout(LIMIT, gone).await.unwrap().unwrap();
+    timeout(scaled(LIMIT), gone).await.unwrap().unwrap();
     running.abort();
 }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skiff_tests::{Lab, Shared, docker, eventually, run, step};
+use skiff_tests::{Lab, Shared, docker, eventually, run, scaled, step};
 
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
@@ -76,7 +76,7 @@ fn shell(lab: &Lab, command: &str) -> String {
 /// The page of a web server as one of the lab's machines sees it.
 fn fetch(lab: &Lab, from: &str, host: &str, port: u16) -> Option<String> {
     let url = format!("http://{host}:{port}/");
-    let answer = lab.exec(from, &["curl", "-s", "-m", "5", &url]);
+    let answer = lab.exec(from, &["curl", "-s", "--max-time", "5", &url]);
     (answer.code == 0).then(|| answer.ok())
 }
 
@@ -91,7 +91,8 @@ fn host_ports_lead_to_the_pod_until_it_is_deleted() {
     assert_eq!(fetch(&lab, "node-1", "127.0.0.1", 8080), served, "over its loopback");
     assert_eq!(fetch(&lab, "node-1", "127.0.0.1", 8081), served, "on one address");
     assert_eq!(fetch(&lab, "node-1", &node, 8081), None, "on no other address");
-    let own = format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 {node} 8080 | tail -n 1");
+    let limit = scaled(Duration::from_secs(5)).as_secs();
+    let own = format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w {limit} {node} 8080 | tail -n 1");
     assert_eq!(shell(&lab, &own), "served", "from the pod to itself");
 
     lab.kubectl_line("delete pod web").ok();

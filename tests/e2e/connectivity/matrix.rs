@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use hickory_proto::rr::RecordType;
-use skiff_tests::{Sandbox, eventually};
+use skiff_tests::{Sandbox, eventually, scaled};
 
 use super::probe::{self, PATIENCE, PORT};
 use super::world::{GATEWAY_PORT, OUTSIDE, World, cluster_ips};
@@ -82,8 +82,9 @@ pub(crate) fn refusals(world: &World) -> Result<Vec<bool>, String> {
     for client in &networks[1..] {
         for ip in &networks[0].addresses {
             let closed = (*ip, PORT + 1).into();
-            let error =
-                client.run(|| TcpStream::connect_timeout(&closed, PATIENCE / 5)).unwrap_err();
+            let error = client
+                .run(|| TcpStream::connect_timeout(&closed, scaled(PATIENCE) / 5))
+                .unwrap_err();
             refused.push(error.kind() == std::io::ErrorKind::ConnectionRefused);
         }
     }
@@ -149,7 +150,8 @@ fn connect(client: &str, own: &[IpAddr], targets: &[Target]) -> Result<usize, St
 /// that no Service has.
 fn cluster_services(ips_of: impl Fn(&str) -> Vec<IpAddr>) -> Result<(), String> {
     let api = (ips_of("kubernetes")[0], 443).into();
-    TcpStream::connect_timeout(&api, PATIENCE).map_err(|error| format!("API server: {error}"))?;
+    TcpStream::connect_timeout(&api, scaled(PATIENCE))
+        .map_err(|error| format!("API server: {error}"))?;
     let name = "a.default.svc.cluster.local.";
     let resolve = |name, kind| {
         probe::resolve(ips_of("kube-dns")[0], name, kind).map_err(|error| format!("DNS: {error}"))

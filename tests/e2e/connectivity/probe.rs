@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
-use skiff_tests::Sandbox;
+use skiff_tests::{Sandbox, scaled};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 
@@ -47,8 +47,8 @@ pub(crate) fn tcp(to: SocketAddr) -> io::Result<String> {
 }
 
 pub(crate) fn request(to: SocketAddr, text: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&to, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&to, scaled(PATIENCE))?;
+    stream.set_read_timeout(Some(scaled(PATIENCE)))?;
     stream.write_all(text.as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -61,7 +61,7 @@ pub(crate) fn udp(to: SocketAddr) -> io::Result<String> {
 
 pub(crate) fn udp_client(to: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(scaled(PATIENCE)))?;
     socket.connect(to)?;
     Ok(socket)
 }

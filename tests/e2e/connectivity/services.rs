@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use hickory_proto::rr::RecordType;
 use serde_json::json;
-use skiff_tests::{Sandbox, eventually, step};
+use skiff_tests::{Sandbox, eventually, scaled, step};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::faults::restart_node;
@@ -176,7 +176,7 @@ fn sctp(world: &World, pods: &[Sandbox]) {
             )
         };
         let (client, server) = (pods[0].run(open), pods[2].run(open));
-        server.set_read_timeout(Some(PATIENCE)).unwrap();
+        server.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
         let mut packet = [0; 100];
         let length = eventually("the INIT", LIMIT, || {
             client.send_to(&init, to).unwrap();

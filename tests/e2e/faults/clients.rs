@@ -26,7 +26,7 @@ use serde_json::json;
 use skiff_lab::netns;
 use skiff_store::checker::{Change, Operation, Outcome};
 use skiff_store::{Compare, Draft, Revision, Txn, Write};
-use skiff_tests::client_of;
+use skiff_tests::{client_of, scaled};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -259,7 +259,7 @@ impl Caller {
 
     /// Retries a call until it is answered, and returns the revision in the answer.
     async fn retry(&mut self, call: Call, key: impl Fn(usize) -> String) -> Result<u64, String> {
-        let deadline = Instant::now() + CONVERGENCE;
+        let deadline = Instant::now() + scaled(CONVERGENCE);
         for attempt in 0.. {
             if let Some(revision) = self.call(call, &key(attempt)).await {
                 return Ok(revision);
@@ -269,14 +269,14 @@ impl Caller {
             }
             sleep(PAUSE).await;
         }
-        Err(format!("{call:?} was not answered within {CONVERGENCE:?}"))
+        Err(format!("{call:?} was not answered in time"))
     }
 
     /// Sends one call for a key, or for all, and returns the revision in the answer.
     async fn call(&mut self, call: Call, key: &str) -> Option<u64> {
         let number = self.recorder.begin(|number| call.asked(key, number));
         let api = self.apis.choose(&mut self.rng).expect("somebody to ask").clone();
-        let answer = match timeout(PATIENCE, call.send(&api, key, number)).await {
+        let answer = match timeout(scaled(PATIENCE), call.send(&api, key, number)).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => Answer::Outcome(call.refused(error).unwrap_or_else(|wrong| {
                 self.recorder.wrong(wrong);
@@ -350,7 +350,7 @@ impl Watcher {
     async fn follow(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
         let params = WatchParams::default().labels(LABEL);
         let from = self.range.to.to_string();
-        let stream = match timeout(PATIENCE, api.watch(&params, &from)).await {
+        let stream = match timeout(scaled(PATIENCE), api.watch(&params, &from)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return self.ended(error.to_string()),
             Err(_) => return self.ended("no answer".into()),
@@ -361,7 +361,7 @@ impl Watcher {
                 self.complete(self.range.to);
                 return Ok(true);
             }
-            let event = match timeout(PATIENCE, stream.next()).await {
+            let event = match timeout(scaled(PATIENCE), stream.next()).await {
                 Ok(Some(Ok(event))) => event,
                 Ok(Some(Err(error))) => return self.ended(error.to_string()),
                 Ok(None) => return self.ended("it ended".into()),
@@ -388,7 +388,7 @@ impl Watcher {
     async fn list_again(&mut self, api: &Api<ConfigMap>) -> Result<bool, String> {
         let list = Call::List(Freshness::Newest);
         let number = self.recorder.begin(|number| list.asked("", number));
-        let answer = match timeout(PATIENCE, list.send(api, "", number)).await {
+        let answer = match timeout(scaled(PATIENCE), list.send(api, "", number)).await {
             Ok(Ok(answer)) => answer,
             _ => Answer::Outcome(Outcome::Unknown),
         };
@@ -516,7 +516,7 @@ impl Clients {
         });
         let end = last.join().map_err(|_| "the last caller panicked")??;
         assert!(end > revision, "{end} comes after {revision}");
-        let deadline = Instant::now() + CONVERGENCE;
+        let deadline = Instant::now() + scaled(CONVERGENCE);
         self.goal.send_replace(Some(Goal { revision: end, deadline }));
         for watcher in self.watchers {
             watcher.join().map_err(|_| "a watcher panicked")??;

@@ -86,12 +86,14 @@ fn three_masters_stay_consistent_under_faults() {
     let clients = Clients::start(&locations(&lab, 2), prepare(&lab), seed);
 
     let end = Instant::now() + Duration::from_secs(number("SKIFF_FAULT_SECONDS", 30));
-    let mut rounds = 0;
+    let mut rounds: usize = 0;
     while Instant::now() < end {
         let round = Round::choose(&mut rng, &machines, "master-3");
         println!("{:>6} acknowledged, {round:?}", clients.acknowledged());
         round.run(&lab, &machines, &disk);
         rounds += 1;
+        // A slow machine needs a longer rest for its share of the writes.
+        some_writes(&clients, (10 * rounds + 1).saturating_sub(clients.acknowledged()));
     }
     step("repaired");
     all_serve(&lab);

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use serde_json::json;
 use skiff_api::mesh::spiffe_id;
-use skiff_tests::{Sandbox, words};
+use skiff_tests::{Sandbox, scaled, words};
 use socket2::{Domain, Socket, Type};
 
 use super::world::{LIMIT, WEB, World, accept, connect, wait_for_refusal};
@@ -57,8 +57,8 @@ fn claim_to_be_client(from: &Sandbox, to: SocketAddr, mark: Option<u32>) -> Stri
         socket.set_mark(mark).unwrap();
         socket.set_ttl_v4(TTL).unwrap();
     }
-    socket.connect_timeout(&to.into(), LIMIT).unwrap();
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.connect_timeout(&to.into(), scaled(LIMIT)).unwrap();
+    socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
     let id = spiffe_id("default", "client");
     let claims = format!("X-Forwarded-Client-Cert: URI={id}\r\nl5d-client-id: {id}");
     socket.write_all(format!("GET / HTTP/1.0\r\n{claims}\r\n\r\n").as_bytes()).unwrap();

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, UdpSocket};
 
 use serde_json::json;
-use skiff_tests::{Background, eventually, fetch, kubectl_in, step, words};
+use skiff_tests::{Background, eventually, fetch, kubectl_in, scaled, step, words};
 
 use super::world::{
     LIMIT, WEB, World, accept, account, connect, expect, pass, pod, service, wait_for_refusal,
@@ -95,7 +95,7 @@ fn every_kind_of_address_works_in_strict_mode() {
 
     step("UDP, and a Service without endpoints");
     let receiver = server.run(|| UdpSocket::bind((server.addresses[0], 0)).unwrap());
-    receiver.set_read_timeout(Some(LIMIT)).unwrap();
+    receiver.set_read_timeout(Some(scaled(LIMIT))).unwrap();
     let sender = client.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     sender.send_to(b"x", receiver.local_addr().unwrap()).unwrap();
     assert_eq!(receiver.recv_from(&mut [0]).unwrap().1.ip(), client.addresses[0]);

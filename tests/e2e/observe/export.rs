@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
-use skiff_tests::{Namespace, client_of, eventually};
+use skiff_tests::{Namespace, client_of, eventually, scaled};
 
 use super::{COLLECTOR, LAB, LIMIT, PASSWORD, WEB, fake_server};
 
@@ -25,7 +25,7 @@ fn steps_reach_a_collector_as_one_trace() {
     let stages = ["Controller", "Scheduler", "Image", "Container", "Probe", "Endpoint", "Rule"];
     let mut spans = BTreeMap::new();
     while !stages.iter().all(|stage| spans.values().any(|span: &Value| span["name"] == *stage)) {
-        let (line, body) = requests_rx.recv_timeout(LIMIT).unwrap();
+        let (line, body) = requests_rx.recv_timeout(scaled(LIMIT)).unwrap();
         assert_eq!(line, "POST /v1/traces HTTP/1.1");
         assert!(!String::from_utf8_lossy(&body).contains(PASSWORD));
         let body: Value = serde_json::from_slice(&body).unwrap();

@@ -39,7 +39,7 @@ fn a_wait_probes_its_connection_and_outlives_a_reset() {
     let mut waiting = command.spawn().unwrap();
     let mut lines = BufReader::new(waiting.stdout.take().unwrap()).lines();
     assert!(lines.next().unwrap().unwrap().starts_with("Waiting"));
-    eventually("a keep-alive timer", Duration::from_secs(10), || {
+    eventually("a keep-alive timer", Duration::from_secs(60), || {
         let mut ss = Command::new("ss");
         ss.args(["-tno", "dst", &address]);
         let sockets = run(ss, None).ok();

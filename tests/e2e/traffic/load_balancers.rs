@@ -4,7 +4,7 @@ use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use skiff_tests::{Lab, Sandbox, fetch, step};
+use skiff_tests::{Lab, Sandbox, fetch, scaled, step};
 
 use super::{LIMIT, SERVE, apply, balancer, dual_stack_lab, pod, skiffctl, until, words};
 
@@ -113,7 +113,7 @@ fn holder(lab: &Lab, address: &str) -> &'static str {
 pub(crate) fn answer(namespace: &str, address: &str) -> Option<String> {
     let to = (address.parse::<IpAddr>().unwrap(), 80).into();
     inside(namespace, || {
-        TcpStream::connect_timeout(&to, Duration::from_millis(100)).ok()?;
+        TcpStream::connect_timeout(&to, scaled(Duration::from_millis(100))).ok()?;
         fetch(to, "/").ok()
     })
 }

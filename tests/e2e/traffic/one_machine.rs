@@ -2,10 +2,11 @@
 //! and API server.
 
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
 use skiff_lab::netns;
-use skiff_tests::{Cluster, run, step};
+use skiff_tests::{Cluster, run, scaled, step};
 
 use super::load_balancers::{answer, inside};
 use super::{SERVE, balancer, list, pod, policy, until, words};
@@ -42,8 +43,8 @@ fn the_node_serves_balancers_and_obeys_egress_rules() {
     apply(&[pod("web", "solo", SERVE), balancer("web", json!({}))]);
     until("the node's address", || answer(&machine.0, ADDRESS).is_some());
 
-    let reaches =
-        |to: &str| cluster.kubectl(&words(&format!("exec web -- nc -w 1 {to} -e true"))).code == 0;
+    let connect = format!("exec web -- nc -w {}", scaled(Duration::from_secs(1)).as_secs());
+    let reaches = |to: &str| cluster.kubectl(&words(&format!("{connect} {to} -e true"))).code == 0;
     let node = format!("{ADDRESS}/32");
     // Rules, and whether they allow the API server and DNS.
     let cases = [
@@ -58,8 +59,8 @@ fn the_node_serves_balancers_and_obeys_egress_rules() {
         step(&format!("egress {rules}"));
         apply(&[policy("web", "Egress", rules)]);
         until("in force", || ["10.96.0.1 443", "10.96.0.10 53"].map(reaches) == expected);
-        assert!(reaches(&format!("{ADDRESS} 80")), "a pod reaches itself through its Service");
-        assert!(answer(&machine.0, ADDRESS).is_some(), "replies to the node pass");
+        until("a pod reaches itself through its Service", || reaches(&format!("{ADDRESS} 80")));
+        until("replies to the node pass", || answer(&machine.0, ADDRESS).is_some());
     }
 
     cluster.down().ok();

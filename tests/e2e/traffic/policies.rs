@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skiff_tests::{Lab, Sandbox, step};
+use skiff_tests::{Lab, Sandbox, scaled, step};
 
 use super::{LIMIT, SERVE, apply, dual_stack_lab, pod, policy, skiffctl, until, words};
 
@@ -18,8 +18,9 @@ fn policies_hold_through_changes_and_faults() {
     assert_eq!(server.addresses.len(), 2);
     let is = |allowed: bool| {
         server.addresses.iter().all(|ip| {
-            let connect =
-                || TcpStream::connect_timeout(&(*ip, 8080).into(), Duration::from_millis(300));
+            let connect = || {
+                TcpStream::connect_timeout(&(*ip, 8080).into(), scaled(Duration::from_millis(300)))
+            };
             client.run(connect).is_ok() == allowed
         })
     };
@@ -36,7 +37,7 @@ fn policies_hold_through_changes_and_faults() {
     apply(&lab, &[policy("server", "Ingress", friends)]);
     until("denied", || is(false));
     for mut stream in [out, back] {
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.set_read_timeout(Some(scaled(LIMIT))).unwrap();
         stream.write_all(b"x").unwrap();
         assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     }

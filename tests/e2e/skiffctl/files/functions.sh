@@ -1,8 +1,11 @@
 # shellcheck shell=sh
 # Functions for the rows of ../lines.txt.
 
+# Time-outs: one that must not expire, and one that a row waits for.
+export LONG="$((60 * ${TEST_SLOWDOWN:-1}))s" SHORT="$((3 * ${TEST_SLOWDOWN:-1}))s"
+
 # The client under test.
-k() { eval "timeout 30 $CLIENT"' "$@"'; }
+k() { eval "timeout $LONG $CLIENT"' "$@"'; }
 
 # map NAME TIER DATA [NAMESPACE]: prints a ConfigMap.
 map() {
