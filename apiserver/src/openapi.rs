@@ -7,7 +7,7 @@
 //! documents requested by hash for ever.
 
 use std::collections::HashMap;
-use std::io::{Read as _, Write as _};
+use std::io::{BufWriter, Read as _, Write as _};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use axum::body::Body;
@@ -141,9 +141,11 @@ impl Documents {
 impl Document {
     /// Generates the document in compressed form.
     fn generate(self, catalogue: &Catalogue) -> Option<Bytes> {
-        let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
-        let json =
-            |gzip: &mut GzEncoder<Vec<u8>>, value: &Value| serde_json::to_writer(gzip, value);
+        // Serde writes a few bytes at a time, and each write would run the compressor.
+        let mut gzip = BufWriter::new(GzEncoder::new(Vec::new(), Compression::default()));
+        let json = |gzip: &mut BufWriter<GzEncoder<Vec<u8>>>, value: &Value| {
+            serde_json::to_writer(gzip, value)
+        };
         match self {
             Self::V2 => json(&mut gzip, &openapi::v2(catalogue)).ok()?,
             Self::V2Protobuf => gzip.write_all(&openapi::v2_protobuf(catalogue)).ok()?,
@@ -153,7 +155,7 @@ impl Document {
             }
         }
         // A boxed slice drops the excess capacity of the encoder's buffer.
-        Some(Bytes::from(gzip.finish().ok()?.into_boxed_slice()))
+        Some(Bytes::from(gzip.into_inner().ok()?.finish().ok()?.into_boxed_slice()))
     }
 
     /// Hash of the document's content.
