@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use skiff_test_needs::scaled;
 
-use crate::{Cluster, eventually};
+use crate::{Cluster, eventually, fast_forward};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const NAMESPACE: &str = "/api/v1/namespaces/shop";
@@ -100,7 +101,7 @@ impl Cluster {
 
     /// Waits until the collector knows the definitions and has collected other garbage.
     async fn collects(&self) {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(scaled(Duration::from_secs(1))).await;
         let owner = self.add_map("probe-owner", json!({})).await;
         self.add_map("probe", owned_by(&owner)).await;
         self.delete(&map("probe-owner")).await;
@@ -196,7 +197,7 @@ async fn deletions_end_when_a_conversion_webhook_dies_after_the_first_list() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_namespace_waits_for_a_dead_aggregated_server_only_for_a_while() {
     let cluster = Cluster::with_shop().await;
     let service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "spec": {
@@ -207,9 +208,10 @@ async fn a_namespace_waits_for_a_dead_aggregated_server_only_for_a_while() {
     cluster.apply("/apis/apiregistration.k8s.io/v1/apiservices/v1.dead.example.com", service).await;
     cluster.collects().await;
     cluster.delete(NAMESPACE).await;
-    tokio::time::sleep(Duration::from_secs(35)).await;
+    fast_forward(Duration::from_secs(35)).await;
     let condition = cluster.get(NAMESPACE).await.unwrap()["status"]["conditions"][0].take();
     assert!(condition["message"].as_str().unwrap().ends_with("dead.example.com"), "{condition}");
+    fast_forward(Duration::from_secs(5)).await;
     cluster.gone(NAMESPACE).await;
     cluster.stop().await;
 }

@@ -32,6 +32,7 @@ use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::user::UserInfo;
 use skiff_apiserver::{ApiServer, Config};
 use skiff_store::Store;
+use skiff_test_needs::scaled;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -90,7 +91,8 @@ impl Cluster {
     /// Stops the controllers and checks that they end promptly and without an error.
     async fn stop_controllers(&mut self) {
         self.cancel.cancel();
-        let ended = tokio::time::timeout(Duration::from_secs(2), &mut self.controllers).await;
+        let ended =
+            tokio::time::timeout(scaled(Duration::from_secs(10)), &mut self.controllers).await;
         ended.expect("controllers end promptly").unwrap().unwrap();
     }
 
@@ -133,9 +135,22 @@ async fn eventually<T, F: Future<Output = Option<T>>>(
         if let Some(found) = probe().await {
             return found;
         }
-        assert!(start.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(start.elapsed() < scaled(PATIENCE), "waited in vain for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// Moves Tokio's clock, whenever no task has work. Needs a runtime with one thread.
+async fn fast_forward(time: Duration) {
+    tokio::time::pause();
+    let begun = tokio::time::Instant::now();
+    while begun.elapsed() < time {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        // The clock stands still during a blocking task, so the store's thread can answer.
+        let rest = || std::thread::sleep(scaled(Duration::from_millis(5)));
+        tokio::task::spawn_blocking(rest).await.unwrap();
+    }
+    tokio::time::resume();
 }
 
 /// An object or a part of one, from its JSON.

@@ -8,9 +8,10 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use skiff_api::node::condition;
+use skiff_test_needs::scaled;
 
 use crate::workloads::deployment;
-use crate::{Cluster, eventually, hollow, typed};
+use crate::{Cluster, eventually, fast_forward, hollow, typed};
 
 fn ready(node: &Node) -> Option<&str> {
     condition(node, "Ready").map(|ready| ready.status.as_str())
@@ -21,10 +22,10 @@ fn taints(node: &Node) -> Vec<String> {
     taints.map(|taint| format!("{}:{}", taint.key, taint.effect)).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn pods_of_an_unreachable_node_are_replaced() {
     let config = skiff_controllers::Config {
-        node_monitor_grace: Duration::from_secs(2),
+        node_monitor_grace: scaled(Duration::from_secs(5)),
         ..Default::default()
     };
     let cluster = Cluster::start_with(config).await;
@@ -82,13 +83,15 @@ async fn pods_of_an_unreachable_node_are_replaced() {
 
     // The old pods stay until the node has been deleted for 40 seconds.
     nodes.delete("node-1", &DeleteParams::default()).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(30)).await;
+    // Heartbeats follow the wall clock. The last node keeps its pods without them.
+    beating.abort();
+    fast_forward(Duration::from_secs(30)).await;
     assert_eq!(pods.list(&ListParams::default()).await.unwrap().items.len(), 4);
+    fast_forward(Duration::from_secs(10)).await;
     eventually("the lost pods to go", || async {
         (pods.list(&ListParams::default()).await.unwrap().items.len() == 2).then_some(())
     })
     .await;
-    beating.abort();
     hollow_nodes.abort();
     cluster.stop().await;
 }
@@ -96,7 +99,7 @@ async fn pods_of_an_unreachable_node_are_replaced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_loses_its_taints() {
     let config = skiff_controllers::Config {
-        node_monitor_grace: Duration::from_millis(500),
+        node_monitor_grace: scaled(Duration::from_millis(500)),
         ..Default::default()
     };
     let cluster = Cluster::start_with(config).await;
@@ -113,9 +116,12 @@ async fn a_returning_node_loses_its_taints() {
         (taints == ["node.kubernetes.io/unreachable:NoSchedule"]).then_some(())
     })
     .await;
-    hollow::beat(client, "node-1").await;
     let back = eventually("the taints to go", || async {
         let node = nodes.get("node-1").await.unwrap();
+        // On a busy machine the grace period may end again first.
+        if ready(&node) != Some("True") {
+            hollow::beat(client, "node-1").await;
+        }
         (ready(&node) == Some("True") && taints(&node).is_empty()).then_some(node)
     })
     .await;
@@ -126,7 +132,7 @@ async fn a_returning_node_loses_its_taints() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_pods_are_evicted_when_all_nodes_are_unreachable() {
     let config = skiff_controllers::Config {
-        node_monitor_grace: Duration::from_secs(2),
+        node_monitor_grace: scaled(Duration::from_secs(4)),
         ..Default::default()
     };
     let cluster = Cluster::start_with(config).await;

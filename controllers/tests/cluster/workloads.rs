@@ -10,6 +10,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
+use skiff_test_needs::scaled;
 
 use crate::statefulsets::image;
 use crate::{Cluster, eventually, hollow, typed};
@@ -287,9 +288,12 @@ async fn a_settled_cluster_writes_nothing() {
         matches!(found, (Some(_), Some(_))).then_some(())
     })
     .await;
-    // Events are still being sent.
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let before = cluster.store.revision();
+    let before = eventually("the last events", || async {
+        let before = cluster.store.revision();
+        tokio::time::sleep(scaled(Duration::from_secs(1))).await;
+        (cluster.store.revision() == before).then_some(before)
+    })
+    .await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(cluster.store.revision(), before);
     nodes.abort();
