@@ -1,5 +1,6 @@
 //! The specification of NetworkPolicy over plain JSON. Shares no code with the crate.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -26,26 +27,47 @@ pub(crate) struct Probe {
 }
 
 impl Cluster {
-    pub(crate) fn allows(&self, probe: Probe) -> bool {
-        self.side_allows(probe, probe.from, probe.to, ["Egress", "egress", "to"])
-            && self.side_allows(probe, probe.to, probe.from, ["Ingress", "ingress", "from"])
+    /// The probes that both ends allow.
+    pub(crate) fn allowed(&self, probes: &[Probe]) -> BTreeSet<Probe> {
+        let ends = |probe: &Probe| (probe.from, probe.to, probe.family);
+        let mut allowed = BTreeSet::new();
+        for probes in probes.chunk_by(|a, b| ends(a) == ends(b)) {
+            let (from, to, family) = ends(&probes[0]);
+            let sides = [
+                self.rules(from, to, family, ["Egress", "egress", "to"]),
+                self.rules(to, from, family, ["Ingress", "ingress", "from"]),
+            ];
+            allowed.extend(probes.iter().copied().filter(|probe| {
+                let has_port =
+                    |rule: &&Value| empty_or_any(&rule["ports"], |port| self.is_port(port, *probe));
+                sides.iter().flatten().all(|rules| rules.iter().any(has_port))
+            }));
+        }
+        allowed
     }
 
-    fn side_allows(&self, probe: Probe, own: usize, other: usize, words: [&str; 3]) -> bool {
+    /// The rules of `own` that have `other` as a peer; `None` if no policy isolates `own`.
+    fn rules(
+        &self,
+        own: usize,
+        other: usize,
+        family: usize,
+        words: [&str; 3],
+    ) -> Option<Vec<&Value>> {
         let [type_, rules, peers] = words;
-        let Some(pod) = self.pods.get(own) else { return true };
+        let pod = self.pods.get(own)?;
         let applies = |policy: &&Value| {
             namespace(policy) == namespace(pod)
                 && list(&policy["spec"]["policyTypes"]).any(|one| one == type_)
                 && selects(&policy["spec"]["podSelector"], pod)
         };
         let policies: Vec<_> = self.policies.iter().filter(applies).collect();
-        let address = addresses(other)[probe.family];
-        policies.is_empty()
-            || policies.iter().flat_map(|policy| list(&policy["spec"][rules])).any(|rule| {
-                empty_or_any(&rule["ports"], |port| self.is_port(port, probe))
-                    && empty_or_any(&rule[peers], |peer| self.is_peer(peer, pod, other, address))
-            })
+        let address = addresses(other)[family];
+        let rules = policies.iter().copied().flat_map(|policy| list(&policy["spec"][rules]));
+        let rules = rules.filter(|rule| {
+            empty_or_any(&rule[peers], |peer| self.is_peer(peer, pod, other, address))
+        });
+        (!policies.is_empty()).then(|| rules.collect())
     }
 
     fn is_peer(&self, peer: &Value, own: &Value, other: usize, address: IpAddr) -> bool {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Table, Verdict, View};
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 use socket2::{Domain, Socket, Type};
 
 use crate::generate::{Generator, NAMESPACES, NODES, PODS, PORTS, PROTOCOLS};
@@ -60,8 +60,7 @@ async fn packets_follow_the_specification() {
         let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
         for (from, family) in (0..=PODS).flat_map(|from| [(from, 0), (from, 1)]) {
             let probes = probes(from, family);
-            let expected: BTreeSet<_> =
-                probes.iter().copied().filter(|one| cluster.allows(*one)).collect();
+            let expected = cluster.allowed(&probes);
             let decided = probes.iter().copied().filter(|one| decide(&views[0], &pods, *one));
             for (who, got) in
                 [("decide", decided.collect()), ("kernel", send(&hosts, &probes, &expected))]
@@ -196,7 +195,7 @@ fn send(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSe
         }
         passed.extend(std::iter::from_fn(|| receive(&client.udp_client)).map(|echo| probe(echo.0)));
         passed.extend(streams.iter().filter(|one| one.1.peer_addr().is_ok()).map(|one| one.0));
-        if passed.is_superset(expected) || began.elapsed() > Duration::from_secs(10) {
+        if passed.is_superset(expected) || began.elapsed() > scaled(Duration::from_secs(10)) {
             return passed;
         }
         std::thread::sleep(Duration::from_millis(1));
