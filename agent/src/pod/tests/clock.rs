@@ -5,6 +5,10 @@ use super::*;
 #[tokio::test]
 async fn tokens_and_deadlines_follow_the_wall_clock() {
     const TOKEN: &str = "/api/v1/namespaces/ns/serviceaccounts/default/token";
+    // The token's volume is a mount.
+    if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+        return;
+    }
     let move_hours = |hours| skiff_clock::move_clock(jiff::SignedDuration::from_hours(hours));
     let (node, mut spec) = (hollow().await, one());
     let sources = json!([{"serviceAccountToken": {"path": "token"}}]);
