@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use skiff_ip::Cidrs;
 use skiff_pod_network::{self as network, PodNetwork};
 use tokio::net::TcpListener;
@@ -362,9 +364,12 @@ async fn keep_routes(network: Arc<PodNetwork>, client: kube::Client, cancel: Can
     }
 }
 
-async fn named(name: &'static str, task: impl Future<Output = ()>) -> &'static str {
-    task.await;
-    name
+fn named(
+    name: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> BoxFuture<'static, &'static str> {
+    // Boxed, so that Tokio's code for a task is compiled once.
+    task.map(move |()| name).boxed()
 }
 
 /// Waits for a stop request, or for a part of the agent that ends without one.

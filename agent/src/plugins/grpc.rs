@@ -19,7 +19,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use skiff_http::{Executor, Stream};
+use skiff_http::{Executor, Http2Sender, Stream};
 use skiff_panics::{Work, subtask};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -135,6 +135,21 @@ where
     tonic::server::Grpc::new(ProstCodec::<A, Q>::default()).unary(service, request).await
 }
 
+/// Opens a connection, which ends when the handle is dropped.
+async fn connect(
+    socket: &Path,
+) -> Result<(Http2Sender<Body>, AbortOnDropHandle<hyper::Result<()>>), Status> {
+    let connect = async {
+        let (_dir, short) = short_path(socket)?;
+        let stream = UnixStream::connect(short).await?;
+        skiff_http::connect_http2::<Body>(stream, |_| {}).await.map_err(io::Error::other)
+    };
+    let (sender, connection) = connect.await.map_err(|error: io::Error| {
+        Status::unavailable(format!("cannot connect to {}: {error}", socket.display()))
+    })?;
+    Ok((sender, AbortOnDropHandle::new(connection)))
+}
+
 async fn open<Q, A>(
     socket: &Path,
     method: &'static str,
@@ -144,15 +159,7 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let connect = async {
-        let (_dir, short) = short_path(socket)?;
-        let stream = UnixStream::connect(short).await?;
-        skiff_http::connect_http2::<Body>(stream, |_| {}).await.map_err(io::Error::other)
-    };
-    let (mut sender, connection) = connect.await.map_err(|error: io::Error| {
-        Status::unavailable(format!("cannot connect to {}: {error}", socket.display()))
-    })?;
-    let connection = AbortOnDropHandle::new(connection);
+    let (mut sender, connection) = connect(socket).await?;
     let service = tower::service_fn(move |one: http::Request<Body>| sender.send_request(one));
     let mut client =
         tonic::client::Grpc::with_origin(service, Uri::from_static("http://localhost"));

@@ -235,9 +235,9 @@ async fn get_once(request: &Request) -> Result<Answer, Cause> {
         let stream = skiff_http::connect_tls(skiff_http::unchecked(), name, stream)
             .await
             .map_err(|error| tls_error(&error))?;
-        send(request, stream).await.map_err(Cause::Other)
+        send(request, Box::new(stream)).await.map_err(Cause::Other)
     } else {
-        send(request, stream).await.map_err(Cause::Other)
+        send(request, Box::new(stream)).await.map_err(Cause::Other)
     }
 }
 
@@ -277,7 +277,7 @@ impl AsyncRead for RequestFirst {
     }
 }
 
-async fn send(request: &Request, stream: impl Stream) -> Result<Answer, String> {
+async fn send(request: &Request, stream: Box<dyn Stream>) -> Result<Answer, String> {
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(RequestFirst::default().chain(reader), writer);
     let mut builder = http::Request::get(&request.path).header("connection", "close");
@@ -363,7 +363,7 @@ mod tests {
     async fn a_response_may_come_before_the_request() {
         let (stream, mut server) = tokio::io::duplex(1024);
         server.write_all(b"HTTP/1.1 204 OK\n\n").await.unwrap();
-        assert_eq!(send(&request("/", 80), stream).await.unwrap().status, 204);
+        assert_eq!(send(&request("/", 80), Box::new(stream)).await.unwrap().status, 204);
     }
 
     /// Answers each connection with the next response, then closes the port.

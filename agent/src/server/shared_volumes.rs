@@ -6,6 +6,8 @@ use axum::extract::{Query, State};
 use axum::{Extension, Json, http::StatusCode};
 use kube::ResourceExt;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use skiff_api::shared_volume::{Assignment, NasDirectory, Report};
 
 use super::backend::Backend;
@@ -25,8 +27,9 @@ pub(super) async fn assign(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<Master>>,
     Query(origin): Query<Origin>,
-    Json(desired): Json<Assignment>,
+    Json(body): Json<Value>,
 ) -> Result<Json<Report>, Failure> {
+    let desired: Assignment = parse(&body)?;
     let shared = node.shared_volumes().ok_or((StatusCode::NOT_FOUND, String::new()))?;
     if let Some(master) = master {
         master.confirm_sender(origin.sender.as_deref()).await.map_err(refused)?;
@@ -39,8 +42,9 @@ pub(super) async fn assign(
 pub(super) async fn ensure_on_nas(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<Master>>,
-    Json(mut desired): Json<NasDirectory>,
+    Json(body): Json<Value>,
 ) -> Result<(), Failure> {
+    let mut desired: NasDirectory = parse(&body)?;
     let data_dir = node.volumes_dir().parent().ok_or((StatusCode::NOT_FOUND, String::new()))?;
     // A new directory precedes its object, and harms nothing.
     if let Some(master) = master.filter(|_| !desired.exists) {
@@ -52,4 +56,10 @@ pub(super) async fn ensure_on_nas(
 
 fn refused(error: std::io::Error) -> Failure {
     (StatusCode::FORBIDDEN, error.to_string())
+}
+
+/// `Json<T>` would compile a second parser for `T` and for every type within it.
+fn parse<T: DeserializeOwned>(body: &Value) -> Result<T, Failure> {
+    skiff_codec::decode(body)
+        .map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, format!("invalid body: {error}")))
 }

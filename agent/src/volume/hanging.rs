@@ -33,6 +33,17 @@ pub(crate) async fn may_hang<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
+    run_in_turn(path, limit, Box::new(work)).await
+}
+
+/// Boxed, so that [`run_in_turn`] is compiled once for each type of result.
+type PathWork<T> = Box<dyn FnOnce(&Path) -> io::Result<T> + Send>;
+
+async fn run_in_turn<T: Send + 'static>(
+    path: &Path,
+    limit: Duration,
+    work: PathWork<T>,
+) -> io::Result<T> {
     let run = async {
         let (turn, path) = (turn_of(path).lock_owned().await, path.to_owned());
         let (done_tx, done_rx) = tokio::sync::oneshot::channel();

@@ -196,6 +196,13 @@ fn restrictions(options: &str) -> MsFlags {
 pub(crate) fn in_host_namespace<T: Send>(
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
+    let mut output = None;
+    run_in_host_namespace(Box::new(|| work().map(|done| output = Some(done))))?;
+    output.ok_or_else(|| io::Error::other("the mounting thread gave no result"))
+}
+
+/// The part of [`in_host_namespace`] that is compiled once, not for each caller.
+fn run_in_host_namespace(work: Box<dyn FnOnce() -> io::Result<()> + Send + '_>) -> io::Result<()> {
     let host = Path::new("/proc/1/ns/mnt");
     let inode = |path: &Path| fs::metadata(path).map(|meta| meta.ino());
     // If process 1 is inaccessible, the agent runs in a container, and so does Docker.

@@ -1,6 +1,6 @@
 //! Makes a worker's jobs steps of a lab's [`slow_motion`], and words them.
 
-use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::{JobResult, Worker};
@@ -24,18 +24,21 @@ impl Pace {
     /// Runs `job` when its turn has come.
     pub(super) fn run(
         self,
-        job: impl Future<Output = JobResult> + Send,
-    ) -> impl Future<Output = JobResult> + Send {
-        let Some((client, act)) = self.0 else { return job.left_future() };
-        let paced = async move {
+        job: impl Future<Output = JobResult> + Send + 'static,
+    ) -> BoxFuture<'static, JobResult> {
+        self.run_boxed(Box::pin(job))
+    }
+
+    fn run_boxed(self, job: BoxFuture<'static, JobResult>) -> BoxFuture<'static, JobResult> {
+        let Some((client, act)) = self.0 else { return job };
+        Box::pin(async move {
             let mut report = slow_motion::turn(&client, &act).await;
             let result = job.await;
             if let Some(report) = &mut report {
                 report.outcome = changes(&result);
             }
             result
-        };
-        Box::pin(paced).right_future()
+        })
     }
 }
 

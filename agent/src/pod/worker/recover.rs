@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::uid;
 use skiff_panics::{Backoff, Work, guard, subtask};
@@ -40,6 +41,10 @@ impl Worker {
         &mut self,
         job: impl Future<Output = JobResult> + Send + 'static,
     ) -> AbortHandle {
+        self.spawn_boxed(Box::pin(job))
+    }
+
+    fn spawn_boxed(&mut self, job: BoxFuture<'static, JobResult>) -> AbortHandle {
         let name = self.describe("job");
         let began = std::time::Instant::now();
         let job = futures::FutureExt::inspect(job, move |done| {
