@@ -8,6 +8,8 @@
 //! pod with `hostNetwork` gets its node's network this way if the node is itself a
 //! namespace.
 //!
+//! `seccomp.json` must allow its system calls, except `setns`.
+//!
 //! Left out: everything that allocates, prints or can fail later.
 
 #![no_std]

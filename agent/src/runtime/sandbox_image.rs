@@ -13,6 +13,10 @@ use super::{Result, Runtime, RuntimeError};
 /// The program, compiled by `build.rs`.
 const PAUSE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 
+/// Security option for a seccomp filter that suffices for the program. It is a subset of Docker's
+/// filter, and runc compiles it in a fraction of the time.
+pub(crate) const SECCOMP: &str = concat!("seccomp=", include_str!("../../sandbox/seccomp.json"));
+
 /// The program's path in the image.
 pub const PAUSE_PATH: &str = "/pause";
 

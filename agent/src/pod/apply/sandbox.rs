@@ -81,7 +81,7 @@ async fn new_sandbox(
         selinux::level::assign(pod, &mut spec);
     }
     let permit = ctx.starts.acquire().await;
-    let started = start_sandbox(ctx, &spec, work).await.map_err(no_sandbox)?;
+    let started = start_filtered(ctx, &spec, attempt, work).await.map_err(no_sandbox)?;
     drop(permit);
     if let Some(dead) = dead
         && let Err(error) = ctx.runtime.remove(dead.id()).await
@@ -132,6 +132,33 @@ async fn runtime_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
         Failed::new("FailedCreatePodSandBox", message)
     })?;
     Ok(class.handler)
+}
+
+/// Starts a sandbox with the short seccomp filter, or else with Docker's: another version of runc
+/// may need more system calls.
+///
+/// A sandbox without any filter would offer all calls to a container that can trace it, even to
+/// one of another pod with `hostPID`.
+async fn start_filtered(
+    ctx: &Context,
+    spec: &ContainerSpec,
+    attempt: u32,
+    work: &Shared,
+) -> Result<Container, RuntimeError> {
+    // The filter may have ended an earlier attempt. It has no calls for other runtimes or for
+    // further capabilities.
+    if attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty() {
+        let mut short = spec.clone();
+        short.security_opt.push(sandbox_image::SECCOMP.to_owned());
+        match start_sandbox(ctx, &short, work).await {
+            Err(RuntimeError::Refused(error)) => {
+                tracing::debug!(error, "sandbox not started, trying Docker's seccomp filter");
+            }
+            Ok(ended) if !ended.is_running() => ctx.runtime.remove(&ended.id).await?,
+            other => return other,
+        }
+    }
+    start_sandbox(ctx, spec, work).await
 }
 
 async fn start_sandbox(

@@ -41,6 +41,12 @@ impl FakeRuntime {
         self.lock().failing_starts.insert(image.into(), message.into());
     }
 
+    /// Makes starts of containers with security options fail.
+    #[cfg(test)]
+    pub(crate) fn refuse_security_options(&self) {
+        self.lock().refuses_security_options = true;
+    }
+
     /// Makes changes of limits fail; `None` resets this.
     pub fn fail_updates(&self, message: Option<&str>) {
         self.lock().failing_updates = message.map(str::to_owned);

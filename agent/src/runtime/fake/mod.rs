@@ -45,6 +45,7 @@ struct Inner {
     exec_codes: BTreeMap<String, i64>,
     failing_starts: BTreeMap<String, String>,
     failing_updates: Option<String>,
+    refuses_security_options: bool,
     stop_time: Duration,
     create_time: Duration,
     disk_use_time: Duration,
@@ -145,6 +146,11 @@ impl Inner {
         Some(format!("could not select device driver \"{driver}\" with capabilities: [[gpu]]"))
     }
 
+    fn refused_option(&self, id: &str) -> Option<String> {
+        let has_options = !self.specs.get(id)?.security_opt.is_empty();
+        (has_options && self.refuses_security_options).then(|| "operation not permitted".into())
+    }
+
     fn find_running(&self, id: &str) -> Result<&Container> {
         let container = self.find(id)?;
         if container.is_running() {
@@ -242,7 +248,8 @@ impl Runtime for FakeRuntime {
             .get(&id)
             .and_then(|found| inner.failing_starts.get(&found.image))
             .cloned()
-            .or_else(|| inner.unserved(&id));
+            .or_else(|| inner.unserved(&id))
+            .or_else(|| inner.refused_option(&id));
         let Some(container) = inner.containers.get_mut(&id) else { return Ok(()) };
         if container.is_running() {
             return Ok(());
