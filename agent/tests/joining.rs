@@ -17,6 +17,7 @@ use skiff_agent::runtime::{ContainerSpec, Output, Runtime, labels};
 use skiff_agent::server::{self, Settings, backend};
 use skiff_apiserver::{ApiServer, join, pki};
 use skiff_store::Store;
+use skiff_test_needs::scaled;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -181,7 +182,7 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
+    tokio::time::timeout(scaled(Duration::from_secs(60)), renewed).await.unwrap();
 
     // The first certificate ends. Each old connection fails once, and new ones have the second.
     move_days(100);
@@ -201,7 +202,8 @@ async fn an_expired_node_names_the_command_for_a_token() {
     let fresh = cluster.dir.path().join("n2");
     let late = skiff_agent::join(&cluster.url, Some(&token), &fresh, "n2", |_| ()).await;
     move_days(100);
-    let ended = tokio::time::timeout(Duration::from_secs(60), joined.renewal.keep_valid()).await;
+    let ended =
+        tokio::time::timeout(scaled(Duration::from_secs(60)), joined.renewal.keep_valid()).await;
     for error in [late.err().unwrap(), ended.unwrap()] {
         assert!(error.to_string().contains("skiff token create"), "{error}");
     }

@@ -8,6 +8,7 @@ use axum::body::Body;
 use http::{Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
+use skiff_test_needs::scaled;
 
 const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const NAME: &str = "v1alpha1.wardle.example.com";
@@ -75,7 +76,7 @@ async fn register(server: &Server, behind: &Https) {
 
 /// Waits for the reason of the condition `Available`.
 async fn await_reason(server: &Server, reason: &str) -> Value {
-    let deadline = tokio::time::Instant::now() + DEADLINE;
+    let deadline = tokio::time::Instant::now() + scaled(DEADLINE);
     loop {
         let service = server.get(&format!("{SERVICES}/{NAME}")).await.expect(200);
         let condition = service["status"]["conditions"][0].clone();

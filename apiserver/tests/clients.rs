@@ -12,6 +12,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client};
 use serde_json::json;
 use skiff_apiserver::user::UserInfo;
+use skiff_test_needs::scaled;
 use tokio::net::{TcpListener, TcpStream};
 
 async fn tls_config(server: &crate::common::Server) -> kube::Config {
@@ -36,8 +37,11 @@ async fn both_transports_serve_the_same_api() {
         maps.delete(name, &DeleteParams::default()).await.unwrap();
         let mut seen = Vec::new();
         while seen.len() < 3 {
-            let event =
-                tokio::time::timeout(DEADLINE, events.try_next()).await.unwrap().unwrap().unwrap();
+            let event = tokio::time::timeout(scaled(DEADLINE), events.try_next())
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap();
             let (kind, map) = match event {
                 WatchEvent::Added(map) => ("added", map),
                 WatchEvent::Modified(map) => ("modified", map),
@@ -102,10 +106,10 @@ async fn shutdown_ends_watches() {
     let maps: Api<ConfigMap> = Api::default_namespaced(client);
     let mut events = maps.watch(&WatchParams::default(), "0").await.unwrap().boxed();
     let crate::common::Server { server, .. } = server;
-    let begun = tokio::time::Instant::now();
-    tokio::time::timeout(DEADLINE, server.shutdown()).await.expect("a stop in time");
-    assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
-    let rest = tokio::time::timeout(DEADLINE, async {
+    // An open watch would hold the server for its grace period of five seconds.
+    let stopped = tokio::time::timeout(scaled(Duration::from_secs(4)), server.shutdown());
+    stopped.await.expect("a stop in time");
+    let rest = tokio::time::timeout(scaled(DEADLINE), async {
         while let Ok(Some(_)) = events.try_next().await {}
     });
     rest.await.expect("the watch has ended");

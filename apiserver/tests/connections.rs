@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::common::{DEADLINE, Server, https, start_with};
 use serde_json::json;
+use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -28,7 +29,7 @@ async fn connect(server: &Server) -> TlsStream<TcpStream> {
 /// may exceed the short time-outs.
 async fn serves(server: &Server) -> bool {
     let answered = async { while !asks(server).await.unwrap_or(false) {} };
-    timeout(DEADLINE, answered).await.is_ok()
+    timeout(scaled(DEADLINE), answered).await.is_ok()
 }
 
 async fn asks(server: &Server) -> std::io::Result<bool> {
@@ -53,7 +54,10 @@ async fn incomplete_headers_time_out() {
             }
         });
         let mut answer = Vec::new();
-        timeout(DEADLINE, reader.read_to_end(&mut answer)).await.expect("a closed connection").ok();
+        timeout(scaled(DEADLINE), reader.read_to_end(&mut answer))
+            .await
+            .expect("a closed connection")
+            .ok();
         assert!(serves(&server).await, "{beginning:?}");
         drip.abort();
     }
@@ -71,6 +75,6 @@ async fn unread_responses_time_out() {
     // The server stops reading requests while its responses are not read, so without a
     // time-out this would wait for ever.
     let asking = async { while stream.write_all(request.as_bytes()).await.is_ok() {} };
-    timeout(DEADLINE, asking).await.expect("a closed connection");
+    timeout(scaled(DEADLINE), asking).await.expect("a closed connection");
     assert!(serves(&server).await);
 }

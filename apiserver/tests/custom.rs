@@ -8,6 +8,7 @@ use crate::common::{DEADLINE, Server, drain, join_on, start};
 use axum::body::Body;
 use http::Method;
 use serde_json::{Value, json};
+use skiff_test_needs::scaled;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/a.example/v1/namespaces/default/widgets";
@@ -55,7 +56,7 @@ fn condition<'a>(object: &'a Value, r#type: &str) -> &'a str {
 
 /// Waits until an object is gone.
 async fn gone(server: &Server, uri: &str) {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(uri).await.code != 404 {
         assert!(Instant::now() < deadline, "{uri} is still there");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -556,7 +557,7 @@ async fn names_belong_to_the_first_definition() {
     let path = "/apis/a.example/v1/namespaces/default/widgetry";
     server.get(path).await.expect(404);
     server.delete(&format!("{DEFINITIONS}/widgets.a.example"), Value::Null).await.expect(200);
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(path).await.code != 200 {
         assert!(Instant::now() < deadline, "the names were not given on");
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -4,6 +4,7 @@ use crate::common::{DEADLINE, configmap, pod, start};
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 use skiff_store::{Draft, Txn, Write};
+use skiff_test_needs::scaled;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -160,7 +161,7 @@ async fn the_kubernetes_service_is_restored() {
                 tokio::task::yield_now().await;
             }
         };
-        let after = tokio::time::timeout(DEADLINE, back).await.expect(uri);
+        let after = tokio::time::timeout(scaled(DEADLINE), back).await.expect(uri);
         assert_ne!(after["metadata"]["uid"], before["metadata"]["uid"]);
         for part in ["subsets", "endpoints"] {
             assert_eq!(after[part], before[part], "{uri}");

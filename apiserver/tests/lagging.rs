@@ -5,7 +5,7 @@ use crate::common::{configmap, join_on, start_on};
 use serde_json::{Value, json};
 use skiff_apiserver::authz::policy_cache::PolicyCache;
 use skiff_store::{MemoryNetwork, Store};
-use skiff_test_needs::{ETCD, skipped};
+use skiff_test_needs::{ETCD, scaled, skipped};
 
 /// Writes through one master while another is disconnected, and then reconnects it.
 async fn behind<T>(network: &MemoryNetwork, id: u64, write: impl Future<Output = T>) -> T {
@@ -85,7 +85,7 @@ async fn authorization_passes_revisions_without_events() {
         leader.close().await.unwrap();
         store.leadership().wait_for(|now| now.is_leader).await.unwrap();
         assert!(store.revision() > before);
-        cache.catch_up(crate::common::DEADLINE).await;
+        cache.catch_up(scaled(crate::common::DEADLINE)).await;
         assert!(cache.is_current());
     };
     tokio::select! {

@@ -6,6 +6,7 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 use skiff_store::{Store, StoreConfig};
+use skiff_test_needs::scaled;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -398,7 +399,7 @@ async fn excess_requests_get_429_except_from_administrators() {
             let _ = server.delete(&format!("{MAPS}/by-admin"), Value::Null).await;
         }
     };
-    let answer = tokio::time::timeout(crate::common::DEADLINE, answer).await.unwrap();
+    let answer = tokio::time::timeout(scaled(crate::common::DEADLINE), answer).await.unwrap();
     assert_eq!(answer.headers["retry-after"], "1");
     assert_eq!(answer.body["reason"], "TooManyRequests");
     assert_eq!(answer.body["details"]["retryAfterSeconds"], 1);

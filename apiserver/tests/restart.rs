@@ -4,6 +4,7 @@ use crate::common::{DEADLINE, Server, join_on, start};
 use serde_json::{Value, json};
 use skiff_apiserver::Config;
 use skiff_store::{Draft, Txn, Write};
+use skiff_test_needs::scaled;
 
 const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
 const CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/local";
@@ -24,7 +25,7 @@ async fn appears(server: &Server, path: &str) {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(2 * DEADLINE, found).await.expect(path);
+    tokio::time::timeout(scaled(2 * DEADLINE), found).await.expect(path);
 }
 
 #[tokio::test]

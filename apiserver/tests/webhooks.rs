@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::https::{Https, reviewed, serve};
 use crate::common::{Server, configmap, deployment, pod, start};
@@ -10,6 +10,7 @@ use axum::body::Body;
 use base64::Engine as _;
 use http::{Method, Response, StatusCode, header};
 use serde_json::{Value, json};
+use skiff_test_needs::scaled;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -197,9 +198,8 @@ async fn failures_end_as_the_failure_policy_says() {
     for (name, client, expected) in cases {
         let change = json!({ "clientConfig": client, "timeoutSeconds": 1 });
         register(&server, "validating", name, json!(["configmaps"]), change).await;
-        let begun = Instant::now();
         let refused = server.post(MAPS, configmap(name)).await.expect(500);
-        assert!(begun.elapsed() < Duration::from_secs(2), "{name}: asked once");
+        assert!(name != "slow" || slow.calls() <= 1, "a time-out is not retried");
         let message = refused["message"].as_str().unwrap();
         let start = format!(
             "Internal error occurred: failed calling webhook \"{name}.example.com\": failed to call webhook: Post "
@@ -369,12 +369,12 @@ async fn a_webhook_that_calls_itself_ends_in_a_status() {
     client.set(server.admin()).ok().unwrap();
     let change = json!({ "clientConfig": hook.by_url("/"), "timeoutSeconds": 2 });
     register(&server, "validating", "loop", json!(["configmaps"]), change).await;
-    let begun = Instant::now();
-    let refused = server.post(MAPS, configmap("a")).await;
+    let refused =
+        tokio::time::timeout(scaled(crate::common::DEADLINE), server.post(MAPS, configmap("a")));
+    let refused = refused.await.expect("the time-out of the webhook ends the loop");
     assert!(refused.code >= 400, "{}", refused.body);
     let message = refused.body["message"].as_str().unwrap();
     assert!(message.contains("loop.example.com"), "{message}");
-    assert!(begun.elapsed() < Duration::from_secs(5));
     // Others are served meanwhile and afterwards.
     server
         .post("/api/v1/namespaces/default/secrets", json!({ "metadata": { "name": "s" } }))

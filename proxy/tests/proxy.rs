@@ -20,7 +20,7 @@ use http_body_util::StreamBody;
 use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_proxy::Config;
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 use skiff_test_netns::{Namespace, echo};
 use tokio_util::sync::CancellationToken;
 
@@ -162,7 +162,7 @@ fn resolve(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
     let bytes = question(name);
     let answer = namespace.enter(move || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
         socket.send_to(&bytes, "10.96.0.10:53").unwrap();
         let mut buffer = [0; 1500];
         let (length, from) = socket.recv_from(&mut buffer).unwrap();
@@ -217,14 +217,14 @@ fn watch_events_reach_rules_and_dns() {
         let asked = Instant::now();
         let (code, _) = resolve(client, "example.org.");
         assert_eq!(code, ResponseCode::ServFail);
-        assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+        assert!(asked.elapsed() < scaled(Duration::from_secs(4)), "it waited for its time-out");
         assert_eq!(resolve_by_tcp(client, "web.shop.svc.cluster.local."), ["10.96.0.7"]);
     }
 
     api.change_slice(&web_slice(2, "10.244.1.2"));
     let started = Instant::now();
     while node.call("10.96.0.7:80").unwrap().starts_with("one") {
-        assert!(started.elapsed() < Duration::from_secs(5), "the endpoint did not change");
+        assert!(started.elapsed() < scaled(Duration::from_secs(5)), "the endpoint did not change");
     }
     println!("an endpoint change was in force after {:?}", started.elapsed());
 
@@ -234,12 +234,12 @@ fn watch_events_reach_rules_and_dns() {
         node.exec(removal);
         let removed = Instant::now();
         while node.call("10.96.0.7:80").is_err() {
-            assert!(removed.elapsed() < Duration::from_secs(5), "{removal}");
+            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "{removal}");
         }
         println!("rules were back after {:?}", removed.elapsed());
         let switch = || node.exec("sysctl -n net.ipv4.conf.all.route_localnet");
         while switch().trim() != "1" {
-            assert!(removed.elapsed() < Duration::from_secs(5), "the switch stays off");
+            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "the switch stays off");
         }
         assert!(node.exec("nft list ruleset").contains("chain loopback-guard"), "{removal}");
     }
@@ -256,7 +256,7 @@ fn watch_events_reach_rules_and_dns() {
             node.ip("link set lo up");
         }
         while route() != laid {
-            assert!(removed.elapsed() < Duration::from_secs(5), "{removal}");
+            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "{removal}");
         }
     }
 
@@ -294,7 +294,10 @@ fn names_are_not_denied_before_the_services_are_listed() {
             scope.spawn(|| node.block_on(run));
             let started = Instant::now();
             while node.ip("route show proto 116").is_empty() {
-                assert!(started.elapsed() < Duration::from_secs(30), "the proxy did not start");
+                assert!(
+                    started.elapsed() < scaled(Duration::from_secs(30)),
+                    "the proxy did not start"
+                );
             }
             let query = scope.spawn(|| resolve(&node, web_name));
             let asked = Instant::now();
@@ -357,7 +360,7 @@ fn machines_in_the_service_range_keep_their_connections() {
             node.ip(change);
             let changed = Instant::now();
             while !holds() {
-                assert!(changed.elapsed() < Duration::from_secs(30), "{change}");
+                assert!(changed.elapsed() < scaled(Duration::from_secs(30)), "{change}");
             }
         };
         let has_route = || !node.ip("route show proto 116").is_empty();

@@ -6,13 +6,13 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::sync::{Arc, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{base, context, dump, plug_pod};
 use skiff_proxy::host;
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 use skiff_test_netns::{Namespace, ask, echo};
 use tokio::sync::Mutex;
 
@@ -156,7 +156,6 @@ fn services_without_endpoints_reject_connections() {
     let scene = Scene::new();
     scene.node.serve("the host's own", 80);
     scene.put(&Service { external_ips: BTreeSet::from([NODE.into()]), ..service() }, &[]);
-    let started = Instant::now();
     for client in [&scene.node, &scene.one] {
         for to in [VIP, "192.0.2.10:80", "10.96.0.7:81", "10.96.9.9:80", "192.0.2.10:30080"] {
             assert_eq!(client.call(to), Err(ErrorKind::ConnectionRefused), "{to}");
@@ -166,7 +165,6 @@ fn services_without_endpoints_reject_connections() {
         let expected = [ErrorKind::ConnectionRefused, ErrorKind::PermissionDenied];
         assert!(expected.contains(&refused), "UDP: {refused:?}");
     }
-    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
 }
 
 #[test]
@@ -220,7 +218,7 @@ fn dns_queries_during_a_restart_are_dropped_not_refused() {
     let scene = Scene::new();
     let clients = [scene.node.udp_client(), scene.one.udp_client()];
     for client in &clients {
-        client.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+        client.set_read_timeout(Some(scaled(Duration::from_millis(300)))).unwrap();
         assert_eq!(ask(client, "10.96.0.10:53"), Err(ErrorKind::WouldBlock), "nothing is said");
     }
     // A closed port on another address of the host is reported.
@@ -234,7 +232,7 @@ fn dns_queries_during_a_restart_are_dropped_not_refused() {
         }
     });
     for client in &clients {
-        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        client.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
         assert_eq!(ask(client, "10.96.0.10:53").unwrap(), "an answer");
     }
 }

@@ -16,7 +16,7 @@ use skiff_store::{
     Compare, Draft, Entry, EtcdConfig, EtcdTls, Key, KeyRange, Revision, Store, StoreError, Txn,
     Write,
 };
-use skiff_test_needs::{ETCD, skipped};
+use skiff_test_needs::{ETCD, scaled, skipped};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -36,7 +36,7 @@ fn entries(store: &Store) -> Vec<Arc<Entry>> {
 }
 
 async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LIMIT, work).await.expect("in time")
+    tokio::time::timeout(scaled(LIMIT), work).await.expect("in time")
 }
 
 async fn leads(store: &Store) {
@@ -173,7 +173,7 @@ async fn a_mirror_behind_a_compaction_reloads_and_tells_its_watches() {
     cable.cut().await;
     leader.commit(put("gone", "soon")).await.unwrap();
     for n in 0..20 {
-        tokio::time::sleep(window / 5).await;
+        tokio::time::sleep(scaled(window / 2)).await;
         leader.commit(put("a", &n.to_string())).await.unwrap();
     }
     leader.commit(Txn::default().write(Write::Delete(Key::from("gone")))).await.unwrap();

@@ -15,6 +15,7 @@ use rustls::server::WebPkiClientVerifier;
 use skiff_store::{
     Change, Contact, Draft, Key, PeerConfig, Store, StoreConfig, StoreError, Txn, Write,
 };
+use skiff_test_needs::scaled;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -124,13 +125,13 @@ impl Member {
     async fn until(&self, what: &str, holds: impl Fn(&Store) -> bool) {
         let began = Instant::now();
         while !holds(&self.store) {
-            assert!(began.elapsed() < PATIENCE, "{what}: {:?}", self.store.members());
+            assert!(began.elapsed() < scaled(PATIENCE), "{what}: {:?}", self.store.members());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     async fn put(&self, key: &str, text: &str) -> u64 {
-        timeout(PATIENCE, async {
+        timeout(scaled(PATIENCE), async {
             loop {
                 match self.store.commit(put(key, text)).await {
                     Ok(committed) => return committed.revision.0,
@@ -143,7 +144,7 @@ impl Member {
     }
 
     async fn get(&self, key: &str) -> Option<String> {
-        let snapshot = timeout(PATIENCE, async {
+        let snapshot = timeout(scaled(PATIENCE), async {
             loop {
                 match self.store.snapshot_latest().await {
                     Ok(snapshot) => return snapshot,
@@ -228,7 +229,7 @@ async fn a_member_that_was_removed_while_down_is_told() {
     assert_eq!(removed, Ok(3));
 
     let back = authority.open(&dir.path().join("3")).await;
-    let told = timeout(PATIENCE, back.store.failed()).await.expect("it waits for ever");
+    let told = timeout(scaled(PATIENCE), back.store.failed()).await.expect("it waits for ever");
     assert_eq!(told, StoreError::Removed);
     let read = back.store.snapshot_latest().await;
     assert!(matches!(read, Err(StoreError::Removed)), "{read:?}");
@@ -249,7 +250,8 @@ async fn one_of_three_writes_only_after_forcing_a_new_group() {
     }
     // One of three members has no quorum.
     let first = authority.open(&dir.path().join("1")).await;
-    let error = timeout(Duration::from_secs(15), first.store.commit(put("a", "1"))).await.unwrap();
+    let error =
+        timeout(scaled(Duration::from_secs(15)), first.store.commit(put("a", "1"))).await.unwrap();
     assert!(matches!(error, Err(StoreError::Unavailable(_))), "one of three decides nothing");
     // It starts a new group of one instead.
     first.stop().await;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use skiff_store::{
     Compare, Draft, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
 };
-use skiff_test_needs::{ETCD, skipped};
+use skiff_test_needs::{ETCD, scaled, skipped};
 
 fn key(name: &str) -> Key {
     Key::from(name)
@@ -204,7 +204,8 @@ async fn a_watch_reports_every_change_once_and_in_order() {
         let mut seen = Vec::new();
         while seen.len() < 300 {
             // Cancelling `next` must lose no event.
-            let Ok(events) = tokio::time::timeout(Duration::from_micros(300), watch.next()).await
+            let Ok(events) =
+                tokio::time::timeout(scaled(Duration::from_micros(300)), watch.next()).await
             else {
                 continue;
             };

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
+use skiff_test_needs::scaled;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -118,8 +119,9 @@ impl Namespace {
     pub fn connect(&self, to: &str) -> Result<(String, TcpStream), ErrorKind> {
         let to: SocketAddr = to.parse().unwrap();
         self.enter(move || {
-            let mut stream = TcpStream::connect_timeout(&to, PATIENCE).map_err(|err| err.kind())?;
-            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            let mut stream =
+                TcpStream::connect_timeout(&to, scaled(PATIENCE)).map_err(|err| err.kind())?;
+            stream.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
             let greeting = read_line(&mut stream).map_err(|err| err.kind())?;
             Ok((greeting, stream))
         })
@@ -134,7 +136,7 @@ impl Namespace {
     pub fn udp_client(&self) -> UdpSocket {
         self.enter(|| {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
             socket
         })
     }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod compiler;
+mod deadlines;
 mod layers;
 mod manual;
 mod one_of_each;

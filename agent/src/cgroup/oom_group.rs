@@ -171,6 +171,8 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
+    use skiff_test_needs::scaled;
+
     use super::*;
 
     /// Lets a cgroup appear at once with its files.
@@ -201,7 +203,7 @@ mod tests {
         tokio::select! {
             biased;
             error = groups.keep() => panic!("{error}"),
-            done = tokio::time::timeout(Duration::from_secs(60), systemd) => done.unwrap(),
+            done = tokio::time::timeout(scaled(Duration::from_secs(60)), systemd) => done.unwrap(),
         }
         fs::remove_file(root.path().join("c")).unwrap();
         assert!(groups.ensure_all().is_empty() && groups.groups().is_empty());

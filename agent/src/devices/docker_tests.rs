@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use skiff_test_needs::{DOCKER, FAKE_GPUS, ROOT, skipped};
+use skiff_test_needs::{DOCKER, FAKE_GPUS, ROOT, scaled, skipped};
 
 use super::facts::Facts;
 use super::facts::tests::nvidia_machine;
@@ -67,7 +67,7 @@ impl Engine {
         while engine.docker().version().await.is_err() {
             let ended = engine.process.try_wait().unwrap();
             let log = || std::fs::read_to_string(engine.dir.path().join("log")).unwrap();
-            assert!(ended.is_none() && begun.elapsed() < PATIENCE, "{ended:?} {}", log());
+            assert!(ended.is_none() && begun.elapsed() < scaled(PATIENCE), "{ended:?} {}", log());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         sandbox_image::ensure(&engine.docker()).await.unwrap();

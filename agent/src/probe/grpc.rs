@@ -109,6 +109,7 @@ mod tests {
     use http_body_util::StreamBody;
     use hyper::body::Frame;
     use hyper_util::rt::{TokioExecutor, TokioIo};
+    use skiff_test_needs::scaled;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -184,7 +185,7 @@ mod tests {
             let to = listener.local_addr().unwrap();
             let server = tokio::task::spawn_blocking(move || {
                 let (mut stream, _) = listener.accept()?;
-                stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+                stream.set_read_timeout(Some(scaled(Duration::from_secs(10))))?;
                 stream.write_all(&NO_STREAMS)?;
                 stream.read_to_end(&mut Vec::new())
             });

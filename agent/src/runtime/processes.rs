@@ -97,6 +97,8 @@ fn is_of(pid: i32, container: &str) -> io::Result<bool> {
 mod tests {
     use std::process::Command;
 
+    use skiff_test_needs::scaled;
+
     use super::*;
 
     #[test]
@@ -139,7 +141,8 @@ mod tests {
     async fn the_end_of_a_process_is_noticed() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let mut end = Box::pin(ended(i32::try_from(child.id()).unwrap()));
-        let early = tokio::time::timeout(std::time::Duration::from_millis(20), &mut end).await;
+        let early =
+            tokio::time::timeout(scaled(std::time::Duration::from_millis(20)), &mut end).await;
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(early.is_err());

@@ -80,6 +80,7 @@ mod tests {
     use std::time::Duration;
 
     use futures::FutureExt;
+    use skiff_test_needs::scaled;
 
     use super::*;
 
@@ -108,7 +109,7 @@ mod tests {
         let waiting = tokio::spawn(async move { sender.send(Bytes::new()).await });
         tokio::task::yield_now().await;
         drop(receiver);
-        let told = tokio::time::timeout(Duration::from_secs(5), waiting).await.unwrap();
+        let told = tokio::time::timeout(scaled(Duration::from_secs(5)), waiting).await.unwrap();
         assert_eq!(told.unwrap(), Err(Closed));
     }
 }

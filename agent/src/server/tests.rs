@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use axum::Extension;
 use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
+use skiff_test_needs::scaled;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -181,7 +182,7 @@ async fn hears(
             }
         }
     };
-    tokio::time::timeout(LIMIT, listen).await.expect("the server ends the stream");
+    tokio::time::timeout(scaled(LIMIT), listen).await.expect("the server ends the stream");
     Ok(heard)
 }
 
@@ -232,7 +233,7 @@ async fn commands_are_killed_when_the_client_disconnects() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(LIMIT, ended).await.expect("the command is ended");
+    tokio::time::timeout(scaled(LIMIT), ended).await.expect("the command is ended");
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skiff_test_needs::scaled;
 use zbus::Connection;
 use zbus::object_server::SignalEmitter;
 use zbus::zvariant;
@@ -74,7 +75,7 @@ impl FakeLogind {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let waited = tokio::time::timeout(Duration::from_secs(30), wait).await;
+        let waited = tokio::time::timeout(scaled(Duration::from_secs(30)), wait).await;
         assert!(waited.is_ok(), "{} locks are held, not {count}", self.locks());
     }
 

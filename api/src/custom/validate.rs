@@ -443,7 +443,7 @@ fn unique(value: &Value, schema: &Schema, path: &mut String, found: &mut Vec<Fie
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use skiff_test_needs::bounded;
 
     use super::*;
 
@@ -580,10 +580,8 @@ mod tests {
         let schema =
             json!({"type": "array", "items": {"type": "string"}, "allOf": vec![branch; 5_000]});
         let value = json!(vec!["a"; 50_000]);
-        let begun = Instant::now();
-        let found = validate(&value, None, &Schema::read(&schema), "f");
+        let found = bounded("branches", || validate(&value, None, &Schema::read(&schema), "f"));
         assert!(found.last().unwrap().detail.contains("too long to validate"));
-        assert!(begun.elapsed() < Duration::from_secs(20));
 
         let values: Vec<Value> = (0..1_000_000).map(Value::from).collect();
         let schema = Schema::read(&json!({"type": "integer", "enum": values}));

@@ -1,6 +1,7 @@
 //! Tables of objects with and without warnings.
 
 use serde_json::json;
+use skiff_test_needs::grows_linearly;
 
 use super::*;
 
@@ -191,18 +192,19 @@ fn other_kinds_have_warnings_of_their_own() {
 
 #[test]
 fn ports_and_paths_are_checked_in_linear_time() {
-    let ports: Vec<_> = (0..50_000)
-        .map(|n| json!({"containerPort": 80, "hostPort": n % 60_000 + 1, "hostIP": format!("10.0.{}.{}", n / 250, n % 250)}))
-        .collect();
-    let paths: Vec<_> =
-        (0..50_000).map(|n| json!({"key": "k", "path": format!("d/{n}/f")})).collect();
-    let object = json!({"metadata": {"name": "p"}, "spec": {
-        "containers": [{"name": "c", "ports": ports}],
-        "volumes": [{"name": "v", "configMap": {"name": "m", "items": paths}}],
-    }});
-    let begun = std::time::Instant::now();
-    assert_eq!(Warnings::about(&object, pod), Vec::<String>::new());
-    assert!(begun.elapsed() < std::time::Duration::from_secs(10));
+    grows_linearly("ports and paths", 5_000, |size| {
+        let ports = Vec::from_iter((0..size).map(|n| {
+            let address = format!("10.0.{}.{}", n / 250, n % 250);
+            json!({"containerPort": 80, "hostPort": n + 1, "hostIP": address})
+        }));
+        let paths =
+            Vec::from_iter((0..size).map(|n| json!({"key": "k", "path": format!("d/{n}/f")})));
+        let object = json!({"metadata": {"name": "p"}, "spec": {
+            "containers": [{"name": "c", "ports": ports}],
+            "volumes": [{"name": "v", "configMap": {"name": "m", "items": paths}}],
+        }});
+        move || assert_eq!(Warnings::about(&object, pod), Vec::<String>::new())
+    });
     // The number of warnings is limited.
     let same: Vec<_> = (0..1000).map(|_| json!({"name": "A", "value": ""})).collect();
     let object =

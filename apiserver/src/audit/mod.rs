@@ -266,6 +266,8 @@ impl Drop for WriteOnDrop {
 mod tests {
     use std::time::Duration;
 
+    use skiff_test_needs::scaled;
+
     use super::*;
 
     /// The context of a request under a policy that records responses.
@@ -290,7 +292,7 @@ mod tests {
         let context = context("/api/v1/namespaces/a/pods/p/proxy/", true);
         let recorder = Recorder::default();
         let answered = context.respond(answer, &recorder);
-        let answer = tokio::time::timeout(Duration::from_secs(5), answered).await.unwrap();
+        let answer = tokio::time::timeout(scaled(Duration::from_secs(5)), answered).await.unwrap();
         assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
     }
 

@@ -204,7 +204,7 @@ fn multiply<const N: usize>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use skiff_test_needs::bounded;
 
     use super::*;
 
@@ -268,13 +268,13 @@ mod tests {
         let own: Vec<Rule> = (0..3000)
             .map(|n| rule(&[&format!("g{n}")], &[&format!("r{n}")], &[&format!("v{n}")]))
             .collect();
-        let begun = Instant::now();
-        assert_eq!(
-            uncovered(&[rule(&[""], &["pods"], &["get"])], std::slice::from_ref(&long)).len(),
-            1
-        );
-        assert!(uncovered(std::slice::from_ref(&long), std::slice::from_ref(&long)).is_empty());
-        assert!(!uncovered(&own, std::slice::from_ref(&long)).is_empty());
-        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+        bounded("long lists", || {
+            assert_eq!(
+                uncovered(&[rule(&[""], &["pods"], &["get"])], std::slice::from_ref(&long)).len(),
+                1
+            );
+            assert!(uncovered(std::slice::from_ref(&long), std::slice::from_ref(&long)).is_empty());
+            assert!(!uncovered(&own, std::slice::from_ref(&long)).is_empty());
+        });
     }
 }

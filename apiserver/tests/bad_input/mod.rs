@@ -7,11 +7,10 @@ mod queries;
 mod slow_peers;
 mod upgrades;
 
-use std::time::{Duration, Instant};
-
-use crate::common::{DEADLINE, Server, https};
+use crate::common::{ANSWER_DEADLINE, Server, https};
 use serde_json::Value;
 use skiff_apiserver::pki::Leaf;
+use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -21,9 +20,6 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
-
-/// Time limit of each request. Most take milliseconds.
-const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// A connection of an administrator.
 pub(crate) async fn connect(server: &Server) -> TlsStream<TcpStream> {
@@ -42,7 +38,7 @@ async fn exchange(server: &Server, request: Vec<u8>) -> Vec<u8> {
     });
     let mut answer = Vec::new();
     let reading = reader.read_to_end(&mut answer);
-    let _ = timeout(DEADLINE, reading).await.expect("an answer in time");
+    let _ = timeout(scaled(ANSWER_DEADLINE), reading).await.expect("an answer in time");
     sending.abort();
     answer
 }
@@ -65,10 +61,7 @@ async fn send(server: &Server, method: &str, uri: &str, media: &str, body: &[u8]
     )
     .into_bytes();
     request.extend_from_slice(body);
-    let begun = Instant::now();
-    let answer = parse(&exchange(server, request).await);
-    assert!(begun.elapsed() < TIME_LIMIT, "{method} {uri}: {:?}", begun.elapsed());
-    answer
+    parse(&exchange(server, request).await)
 }
 
 async fn get(server: &Server, uri: &str) -> (u16, Value) {

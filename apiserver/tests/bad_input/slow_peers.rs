@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -11,7 +12,8 @@ use crate::common::{DEADLINE, configmap, start_with};
 
 #[tokio::test]
 async fn bodies_sent_byte_by_byte() {
-    let short = Duration::from_millis(500);
+    // It also applies to the requests of the server's start.
+    let short = scaled(Duration::from_secs(3));
     let server =
         start_with(|config| skiff_apiserver::Config { request_timeout: short, ..config }).await;
     let (mut reader, mut writer) = tokio::io::split(connect(&server).await);
@@ -25,7 +27,7 @@ async fn bodies_sent_byte_by_byte() {
         }
     });
     let mut answer = Vec::new();
-    let _ = timeout(DEADLINE, reader.read_to_end(&mut answer)).await.expect("an end");
+    let _ = timeout(scaled(DEADLINE), reader.read_to_end(&mut answer)).await.expect("an end");
     refused("a dripping body", &parse(&answer), 504);
     drip.abort();
     serves(&server).await;
@@ -50,10 +52,12 @@ async fn watches_without_a_reader() {
         map["data"]["turn"] = json!(turn.to_string());
         server.put(&format!("{MAPS}/loud"), map.clone()).await.expect(200);
     }
-    tokio::time::sleep(short * 3).await;
+    tokio::time::sleep(scaled(short * 3)).await;
     // The buffered data arrives, and then the stream ends.
     let mut rest = Vec::new();
-    let _ = timeout(DEADLINE, stream.read_to_end(&mut rest)).await.expect("a closed connection");
+    let _ = timeout(scaled(DEADLINE), stream.read_to_end(&mut rest))
+        .await
+        .expect("a closed connection");
     assert!(rest.len() < 14_000_000, "the server went on sending: {}", rest.len());
     serves(&server).await;
 }

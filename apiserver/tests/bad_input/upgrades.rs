@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use skiff_apiserver::pki::Leaf;
+use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -112,7 +113,7 @@ async fn redirects_of_agents_are_not_followed() {
     refused("the redirect", &parse(&answer), 500);
     let head = String::from_utf8_lossy(&answer).to_lowercase();
     assert!(!head.contains("\r\nlocation:"), "nobody is sent elsewhere: {head}");
-    let nobody = timeout(Duration::from_millis(200), elsewhere.accept()).await;
+    let nobody = timeout(scaled(Duration::from_millis(200)), elsewhere.accept()).await;
     assert!(nobody.is_err(), "the redirect was followed");
     serves(&server).await;
 }

@@ -2,13 +2,14 @@
 //! and call the functions that a server applies to an object when it stores or shows it.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{Part, Resource};
 use skiff_api::managed;
 use skiff_api::shape::{Shape, Struct};
+use skiff_test_needs::cpu_time;
 
 use super::samples::{all, title};
 
@@ -101,12 +102,12 @@ fn long_lists_are_validated_in_linear_time() {
                 put(&mut object, &place, Value::Array(items));
                 let behaviour = sample.resource.behaviour;
                 sample.resource.decode(&mut object).unwrap_or_else(|why| panic!("{at}: {why}"));
-                let start = Instant::now();
+                let start = cpu_time();
                 behaviour.default(&mut object);
                 behaviour.validate_create(&object);
                 behaviour.validate_update(&object, &object, Part::Main);
                 behaviour.validate_update(&object, &object, Part::Status);
-                start.elapsed()
+                cpu_time() - start
             };
             // Ten times the entries take a hundred times as long if the time is quadratic.
             let is_quick = |_| {
@@ -114,7 +115,7 @@ fn long_lists_are_validated_in_linear_time() {
                 println!("{at}: checked in {whole:?}, a tenth in {tenth:?}");
                 whole < Duration::from_millis(500) + 20 * tenth
             };
-            // The machine's load may change between the two times; quadratic time always fails.
+            // CPU time varies a little, too; quadratic time always fails.
             assert!((0..3).any(is_quick), "{at} is checked too slowly");
         }
     }

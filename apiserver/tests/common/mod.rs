@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 use skiff_apiserver::{ApiServer, Config};
 use skiff_store::Store;
+use skiff_test_needs::scaled;
 
 #[path = "../../../store/tests/common/mod.rs"]
 pub mod etcd;
@@ -21,7 +22,10 @@ pub mod https;
 use etcd::EtcdServer;
 use tower::ServiceExt as _;
 
-/// Time-out of every wait in a test.
+/// Time-out of a request. Without optimization, the largest take seconds of CPU time.
+pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Time-out of every other wait in a test.
 pub const DEADLINE: Duration = Duration::from_secs(10);
 
 /// The server's advertised address, reserved for documentation and so unreachable.
@@ -84,10 +88,11 @@ impl Server {
         if request.extensions().get::<UserInfo>().is_none() {
             request.extensions_mut().insert(UserInfo::new("admin", ["system:masters"]));
         }
-        // Without optimization, this document takes seconds of CPU time.
-        let deadline = if request.uri() == "/openapi/v2" { 6 * DEADLINE } else { DEADLINE };
         let answer = self.server.service().oneshot(request);
-        tokio::time::timeout(deadline, answer).await.expect("an answer in time").unwrap()
+        tokio::time::timeout(scaled(ANSWER_DEADLINE), answer)
+            .await
+            .expect("an answer in time")
+            .unwrap()
     }
 
     pub async fn send(
@@ -197,7 +202,7 @@ impl Events {
                 let line: Vec<u8> = self.read.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).unwrap());
             }
-            let frame = tokio::time::timeout(DEADLINE, self.body.frame())
+            let frame = tokio::time::timeout(scaled(DEADLINE), self.body.frame())
                 .await
                 .expect("an event in time")?;
             self.read.extend_from_slice(&frame.unwrap().into_data().unwrap());

@@ -140,6 +140,8 @@ fn start_time(pid: u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use skiff_test_needs::scaled;
+
     use super::*;
 
     #[test]
@@ -179,7 +181,7 @@ mod tests {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
             stat.contains(") Z ")
         };
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + scaled(Duration::from_secs(30));
         while !is_zombie() {
             assert!(Instant::now() < deadline, "{}", fs::read_to_string(&log).unwrap());
             std::thread::sleep(STOP_CHECK);
@@ -194,9 +196,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pid_file = dir.path().join("pid");
         let mut stubborn = Command::new("sh");
-        stubborn.args(["-c", "trap '' TERM; while :; do sleep 0.1; done"]);
+        stubborn.args(["-c", "trap '' TERM; echo deaf; while :; do sleep 0.1; done"]);
         start(stubborn, &dir.path().join("log"), &pid_file).unwrap();
-        std::thread::sleep(Duration::from_millis(100));
+        let deadline = Instant::now() + scaled(Duration::from_secs(30));
+        while !fs::read_to_string(dir.path().join("log")).unwrap().contains("deaf") {
+            assert!(Instant::now() < deadline, "the shell does not start");
+            std::thread::sleep(STOP_CHECK);
+        }
         stop(&pid_file, Duration::from_millis(200)).unwrap();
         assert_eq!(running(&pid_file), None);
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use skiff_lab::{Plan, Size, netns, switch};
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 
 /// Removes the namespaces of a plan, even after a failed assertion.
 struct Wired(Plan);
@@ -27,7 +27,8 @@ fn pings(plan: &Plan, from: &str, to: &str) -> bool {
     let address = std::net::SocketAddr::new(to.address, 9);
     netns::run_in(&from.namespace, move || async move {
         let attempt = tokio::net::TcpStream::connect(address);
-        Ok(match tokio::time::timeout(std::time::Duration::from_millis(700), attempt).await {
+        let limit = scaled(std::time::Duration::from_millis(700));
+        Ok(match tokio::time::timeout(limit, attempt).await {
             Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
             Ok(Ok(_)) => true,
             Err(_) => false,

@@ -360,6 +360,7 @@ impl Frontend {
 
 #[cfg(test)]
 mod tests {
+    use skiff_test_needs::scaled;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -444,7 +445,7 @@ mod tests {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             };
-            timeout(3 * ASK_PAUSE, asks).await
+            timeout(scaled(3 * ASK_PAUSE), asks).await
         };
         // No master is healthy: connections stay, and new ones go to the first
         // master.

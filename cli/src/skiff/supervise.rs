@@ -270,6 +270,7 @@ fn ended_unasked(
 #[cfg(test)]
 mod tests {
     use nix::sys::signal::{Signal, raise};
+    use skiff_test_needs::scaled;
     use tokio::time::Instant;
 
     use super::*;
@@ -287,6 +288,6 @@ mod tests {
         raise(Signal::SIGINT).unwrap();
         let begun = Instant::now();
         supervisor.stop().await.unwrap();
-        assert!(begun.elapsed() < GRACE / 2, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < scaled(GRACE / 2), "{:?}", begun.elapsed());
     }
 }

@@ -7,6 +7,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+use skiff_test_needs::scaled;
 use tokio::io::AsyncReadExt;
 
 use super::*;
@@ -89,8 +90,9 @@ async fn each_trust_accepts_only_its_servers() {
 async fn a_caller_that_stops_waiting_closes_the_stream() {
     let (here, mut there) = tokio::io::duplex(1 << 16);
     let response = send_once(here, hyper::Request::new(String::new()));
-    assert!(tokio::time::timeout(Duration::from_millis(50), response).await.is_err());
+    assert!(tokio::time::timeout(scaled(Duration::from_millis(50)), response).await.is_err());
     let mut received = String::new();
-    let closed = tokio::time::timeout(Duration::from_secs(60), there.read_to_string(&mut received));
+    let closed =
+        tokio::time::timeout(scaled(Duration::from_secs(60)), there.read_to_string(&mut received));
     closed.await.unwrap().unwrap();
 }

@@ -1,8 +1,7 @@
 //! Tests of reading and writing, also against the answers of `kubectl`.
 
-use std::time::{Duration, Instant};
-
 use serde_json::json;
+use skiff_test_needs::bounded;
 
 use super::*;
 use crate::tree::MAX_DUPLICATES;
@@ -124,10 +123,8 @@ fn size_and_time_are_limited() {
         ("deep indentation", (0..2_000).map(|n| " ".repeat(n) + "a:\n").collect(), deep),
     ];
     for (name, text, why) in cases {
-        let begun = Instant::now();
-        let refusal = read_untrusted(text.as_bytes()).unwrap_err().to_string();
+        let refusal = bounded(name, || read_untrusted(text.as_bytes())).unwrap_err().to_string();
         assert!(refusal.contains(why), "{name}: {refusal}");
-        assert!(begun.elapsed() < Duration::from_secs(10), "{name}");
     }
     assert!(read_untrusted(("[".repeat(128) + &"]".repeat(128)).as_bytes()).is_ok());
     assert!(read_untrusted(format!("a: '{}'", "{".repeat(20_000)).as_bytes()).is_ok());
@@ -143,10 +140,7 @@ fn size_and_time_are_limited() {
         ("documents", "---\n".repeat(MEGA / 2)),
     ];
     for (name, text) in cases {
-        let begun = Instant::now();
-        let read = read_untrusted(text.as_bytes());
-        println!("{name}: {:?} {}", begun.elapsed(), read.is_ok());
-        assert!(begun.elapsed() < Duration::from_secs(10), "{name}");
+        let _ = bounded(name, || read_untrusted(text.as_bytes()));
     }
 }
 

@@ -16,6 +16,7 @@ use skiff_gateway::telemetry::observer::{Notes, Outcome, Way};
 use skiff_mesh_identity::directory::{Directory, Workload};
 use skiff_observability::mesh::summary::Summary;
 use skiff_observability::mesh::tap::Filter;
+use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -262,7 +263,7 @@ async fn only_a_master_taps_and_its_tap_ends_with_its_connection() {
         let _ = (&mut stream).take(12).read_to_string(&mut answer).await;
         assert_eq!((&*answer, telemetry.taps.cover("shop")), (expected, expected.ends_with("200")));
     }
-    let deadline = Instant::now() + 60 * SECOND;
+    let deadline = Instant::now() + scaled(60 * SECOND);
     while telemetry.taps.cover("shop") {
         assert!(Instant::now() < deadline, "the tap outlives its reader");
         tokio::time::sleep(SECOND / 100).await;

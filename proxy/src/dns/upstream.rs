@@ -149,6 +149,7 @@ mod tests {
     use hickory_proto::op::{Message, MessageType};
     use hickory_proto::rr::rdata::A;
     use hickory_proto::rr::{RData, Record};
+    use skiff_test_needs::scaled;
     use tokio::net::UdpSocket;
     use tokio::sync::watch;
 
@@ -217,6 +218,6 @@ mod tests {
                 sleep(Duration::from_millis(100)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), back).await.unwrap();
+        tokio::time::timeout(scaled(Duration::from_secs(60)), back).await.unwrap();
     }
 }

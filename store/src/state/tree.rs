@@ -353,6 +353,8 @@ fn damaged(error: &WireError) -> StateError {
 
 #[cfg(test)]
 mod tests {
+    use skiff_test_needs::scaled;
+
     use super::*;
 
     #[test]
@@ -375,7 +377,7 @@ mod tests {
             });
             done_tx.send((failed, failing.with(fill), other.with(fill))).unwrap();
         });
-        let (failed, again, other) = done_rx.recv_timeout(Duration::from_secs(60)).unwrap();
+        let (failed, again, other) = done_rx.recv_timeout(scaled(Duration::from_secs(60))).unwrap();
         assert!(matches!(failed, Err(StateError::Io { doing: "written", .. })), "{failed:?}");
         assert!(again.unwrap_err().to_string().contains("a restart enables it"));
         other.unwrap();

@@ -13,6 +13,9 @@ use crate::state_machine::StateMachine;
 use crate::types::{Draft, Key, Write};
 use crate::view::Applied;
 
+/// A delay of the disk that outlasts requests.
+const STUCK: Duration = Duration::from_secs(1);
+
 /// A log whose disk is full after some appends, or slow.
 struct Faulty {
     log: MemoryLog,
@@ -75,7 +78,9 @@ impl LogStore for Faulty {
 
 async fn faulty(appends_left: u32, delay: Duration) -> Result<Store, StoreError> {
     let mut config = StoreConfig::new("", [0; 32]);
-    config.request_timeout = Duration::from_millis(200);
+    if delay == STUCK {
+        config.request_timeout = Duration::from_millis(200);
+    }
     start(launch(&config).unwrap(), move || {
         let members = Members::single(1);
         let mut log = Faulty { log: MemoryLog::default(), appends_left, delay };
@@ -137,8 +142,11 @@ async fn a_sole_leader_reads_while_its_disk_is_busy() {
     });
     // The read arrives during the write.
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let snapshot = store.snapshot_latest().await.unwrap();
-    assert!(!writing.is_finished(), "a read does not wait for the disk");
+    let snapshot = tokio::select! {
+        biased;
+        read = store.snapshot_latest() => read.unwrap(),
+        () = std::future::ready(()) => panic!("a read waits for the disk"),
+    };
     assert!(snapshot.get("a").is_some(), "acknowledged writes are there");
     writing.await.unwrap().unwrap();
     assert!(store.snapshot_latest().await.unwrap().get("b").is_some());
@@ -148,7 +156,7 @@ async fn a_sole_leader_reads_while_its_disk_is_busy() {
 
 #[tokio::test]
 async fn requests_time_out_on_a_stuck_disk() {
-    let store = faulty(100, Duration::from_millis(500)).await.unwrap();
+    let store = faulty(100, STUCK).await.unwrap();
     let error = store.commit(put("a")).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
     assert!(error.is_retryable());

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use skiff_store::{EtcdConfig, Store};
-use skiff_test_needs::Port;
+use skiff_test_needs::{Port, scaled};
 
 /// Time-out for the start of etcd on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ impl EtcdServer {
     }
 
     fn wait(&mut self) {
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + scaled(START_LIMIT);
         while std::net::TcpStream::connect(&self.endpoint).is_err() {
             if let Some(status) = self.process.try_wait().unwrap() {
                 let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap();
@@ -97,7 +97,7 @@ impl EtcdServer {
         let store = Store::etcd(self.config()).await.unwrap();
         let mut leadership = store.leadership();
         let led = leadership.wait_for(|leadership| leadership.is_leader);
-        tokio::time::timeout(START_LIMIT, led).await.unwrap().unwrap();
+        tokio::time::timeout(scaled(START_LIMIT), led).await.unwrap().unwrap();
         store
     }
 }

@@ -89,7 +89,7 @@ async fn volumes_follow_labels() {
     pod["metadata"]["labels"] = json!({"tier": "web"});
     node.api.put(POD, pod);
     let file = node.config().pod_dir("uid-p").join("volumes/v/labels");
-    for _ in 0..400 {
+    for _ in 0..polls() {
         if std::fs::read_to_string(&file).is_ok_and(|text| text.contains("tier=\"web\"")) {
             return node.stop().await;
         }
@@ -242,7 +242,7 @@ async fn a_renamed_node_stops_old_pods_before_removing_their_files() {
     node.name = "n2";
     node.start();
     let dir = node.config().pod_dir("uid-p");
-    for _ in 0..2000 {
+    for _ in 0..polls() {
         if !dir.exists() {
             assert!(node.containers().await.is_empty(), "a container has lost its files");
             node.stop().await;

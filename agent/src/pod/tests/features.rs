@@ -15,6 +15,7 @@ async fn unsupported_fields_are_reported() {
     for name in [labels::SANDBOX, "a"] {
         let made = node.runtime.spec(&node.app(name).await.id).unwrap();
         assert_eq!(made.handler.as_deref(), Some("runsc"), "{name}");
+        assert!(made.security_opt.is_empty(), "{name}");
     }
     let mut mapped = one();
     mapped["hostUsers"] = json!(false);
@@ -30,7 +31,7 @@ async fn unsupported_fields_are_reported() {
         let mut looks = 0;
         while !node.api.all("/events/").iter().any(said) {
             looks += 1;
-            assert!(looks < 2000, "nobody said {words}: {:?}", node.api.all("/events/"));
+            assert!(looks < polls(), "nobody said {words}: {:?}", node.api.all("/events/"));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

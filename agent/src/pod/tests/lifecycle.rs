@@ -1,7 +1,7 @@
 //! Tests of a pod's life cycle: start, crashes, probes, restarts of the agent and the
 //! sandbox, and deletion.
 
-use skiff_test_needs::{DOCKER, skipped};
+use skiff_test_needs::{DOCKER, scaled, skipped};
 
 use super::*;
 use crate::runtime::docker::Docker;
@@ -117,7 +117,7 @@ async fn pods_missing_in_the_api_are_removed_after_a_full_list() {
     assert_eq!(node.containers().await.len(), 2, "an API that is away removes nothing");
     node.api.set_down(false);
     node.until_empty().await;
-    for _ in 0..400 {
+    for _ in 0..polls() {
         if !node.config().pod_dir("uid-p").exists() {
             break;
         }
@@ -198,7 +198,7 @@ async fn containers_that_succeed_complete_the_pod() {
     let pod = node.until_phase("Succeeded").await;
     assert_eq!(pod["status"]["containerStatuses"][0]["state"]["terminated"]["reason"], "Completed");
     assert_eq!(pod["status"]["podIP"], "10.244.0.9", "what it had stays readable");
-    for _ in 0..200 {
+    for _ in 0..polls() {
         if node.containers().await.len() == 1 {
             break;
         }
@@ -265,7 +265,7 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    if tokio::time::timeout(Duration::from_secs(60), all_running).await.is_err() {
+    if tokio::time::timeout(scaled(Duration::from_secs(60)), all_running).await.is_err() {
         panic!("pods do not run: {:#?} {:?}", node.api.all("/pods/p0"), node.api.all("/events/p0"));
     }
     let took = began.elapsed();
@@ -277,7 +277,7 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     let victim = containers.iter().find(|c| c.label(labels::CONTAINER) == "a").unwrap();
     let path = format!("/api/v1/namespaces/ns/pods/{}", victim.label(labels::POD_NAME));
     node.runtime.kill(&victim.id, "SIGKILL").await.unwrap();
-    for _ in 0..1000 {
+    for _ in 0..polls() {
         let pod = node.api.get(&path).unwrap();
         if ready(&pod) && pod["status"]["containerStatuses"][0]["restartCount"] == 1 {
             break;

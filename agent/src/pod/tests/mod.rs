@@ -13,6 +13,7 @@ mod faults;
 mod features;
 mod lifecycle;
 mod numbers;
+mod seccomp;
 mod shutdown;
 mod static_pods;
 mod volumes;
@@ -26,6 +27,7 @@ use async_trait::async_trait;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::{Value, json};
 use skiff_pod_network::HostPort;
+use skiff_test_needs::scaled;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -279,7 +281,10 @@ impl<R: Runtime> TestNode<R> {
             if wanted(&pod) {
                 return pod;
             }
-            assert!(began.elapsed() < Duration::from_secs(30), "{what} did not happen: {pod:#}");
+            assert!(
+                began.elapsed() < scaled(Duration::from_secs(30)),
+                "{what} did not happen: {pod:#}"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -299,7 +304,7 @@ impl<R: Runtime> TestNode<R> {
 
     /// Waits for this number of containers, including sandboxes.
     async fn until_count(&self, count: usize) {
-        for _ in 0..2000 {
+        for _ in 0..polls() {
             if self.containers().await.len() == count {
                 return;
             }
@@ -321,7 +326,7 @@ impl<R: Runtime> TestNode<R> {
     }
 
     async fn until_event(&self, reason: &str) {
-        for _ in 0..2000 {
+        for _ in 0..polls() {
             if self.events().iter().any(|known| known == reason) {
                 return;
             }
@@ -329,6 +334,11 @@ impl<R: Runtime> TestNode<R> {
         }
         panic!("no event {reason}, only {:?}", self.events());
     }
+}
+
+/// Limit of a loop that polls every five or ten milliseconds.
+fn polls() -> u128 {
+    scaled(Duration::from_secs(10)).as_millis() / 5
 }
 
 async fn hollow() -> TestNode<FakeRuntime> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{TestNode, hollow, ready};
+use super::{TestNode, hollow, polls, ready};
 use crate::runtime::fake::FakeRuntime;
 
 const MANIFEST: &str = "
@@ -85,7 +85,7 @@ async fn slowly_ending() -> TestNode<FakeRuntime> {
 
 /// Waits until another container than `old` is running.
 async fn until_replaced(node: &TestNode<FakeRuntime>, old: &str) {
-    for _ in 0..2000 {
+    for _ in 0..polls() {
         let found = node.containers().await;
         let apps = found.iter().filter(|one| ["a", "b"].contains(&one.label("skiff.container")));
         let running: Vec<_> = apps.filter(|one| one.is_running()).collect();

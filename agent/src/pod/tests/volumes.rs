@@ -23,7 +23,7 @@ fn text_in(node: &TestNode<FakeRuntime>, file: &str) -> String {
 }
 
 async fn until_text(node: &TestNode<FakeRuntime>, file: &str, wanted: &str) {
-    for _ in 0..2000 {
+    for _ in 0..polls() {
         if text_in(node, file).contains(wanted) {
             return;
         }
@@ -138,7 +138,7 @@ async fn pods_restart_while_the_api_is_unavailable() {
     // As during an upgrade of Docker.
     node.runtime.exit(&app.id, 137);
     node.runtime.exit(&sandbox.id, 137);
-    for _ in 0..2000 {
+    for _ in 0..polls() {
         let now = node.app("a").await;
         if now.is_running() && now.id != app.id {
             node.stop().await;

@@ -1,8 +1,7 @@
 //! Expressions that are made to take long or much memory.
 
-use std::time::{Duration, Instant};
-
 use serde_json::json;
+use skiff_test_needs::bounded;
 
 use super::{decl, evaluate};
 use crate::{Budget, DeclKind, Env, Fault, ListDecl, ListOrder, OBJECT_LIMIT, Value};
@@ -16,14 +15,9 @@ fn limits_hold_before_anything_is_spent() {
         "pattern": "(a{0,900}b?){20}",
     });
     let expressions = include_str!("hostile.cel").lines().filter(|line| !line.starts_with("//"));
-    // Optimized code takes less than 100 ms. Tests run without, on busy machines.
-    let limit = Duration::from_secs(10);
     for expression in expressions {
-        let start = Instant::now();
-        let (result, _) = evaluate(expression, &object);
-        let took = start.elapsed();
+        let (result, _) = bounded(expression, || evaluate(expression, &object));
         assert!(result.is_err_and(|err| err.contains("cost limit exceeded")), "{expression}");
-        assert!(took < limit, "{expression} took {took:?}");
     }
 }
 

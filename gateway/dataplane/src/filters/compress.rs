@@ -157,6 +157,7 @@ impl HttpBody for Gzip {
 mod tests {
     use futures::channel::mpsc;
     use http_body_util::{BodyExt, StreamBody};
+    use skiff_test_needs::scaled;
 
     use super::*;
 
@@ -173,7 +174,8 @@ mod tests {
             sent.extend(&piece);
             frames_tx.unbounded_send(Ok(Frame::data(piece.into()))).unwrap();
             while *decoder.get_ref() != sent {
-                let frame = tokio::time::timeout(std::time::Duration::from_secs(60), body.frame());
+                let frame =
+                    tokio::time::timeout(scaled(std::time::Duration::from_secs(60)), body.frame());
                 let frame = frame.await.unwrap().unwrap().unwrap();
                 decoder.write_all(frame.data_ref().unwrap()).unwrap();
                 decoder.flush().unwrap();

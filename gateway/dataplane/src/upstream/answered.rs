@@ -28,6 +28,7 @@ pub(super) async fn finish(mut upload: Pin<&mut impl Future>) {
 
 #[cfg(test)]
 mod tests {
+    use skiff_test_needs::scaled;
     use tokio::io::AsyncWriteExt;
     use tokio::time::timeout;
 
@@ -48,7 +49,7 @@ mod tests {
         sleep(2 * STALL_LIMIT).await;
         drop(response);
         backend.write_all(b"still open").await.unwrap();
-        let blocked = timeout(Duration::from_secs(60), backend.write_all(&[0; 99]));
+        let blocked = timeout(scaled(Duration::from_secs(60)), backend.write_all(&[0; 99]));
         assert!(blocked.await.unwrap().is_err());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use skiff_test_needs::scaled;
 use tokio::sync::mpsc;
 
 use crate::harness::*;
@@ -76,7 +77,7 @@ async fn an_idle_connection_is_closed_when_the_backend_closes_or_sends() {
             _ => send(&mut backend, late).await,
         }
         // Sooner than a sweep would close it.
-        assert!(tokio::time::timeout(100 * BRIEF, is_closed(&mut backend)).await.unwrap());
+        assert!(tokio::time::timeout(scaled(100 * BRIEF), is_closed(&mut backend)).await.unwrap());
     }
 }
 
@@ -135,7 +136,7 @@ async fn an_upload_goes_on_while_the_client_does_not_read() {
     read_until(&mut backend, "\r\n\r\n").await;
     send(&mut backend, &format!("HTTP/1.1 200 OK\r\n{length}")).await;
     // Fills all buffers on the way to the client.
-    assert!(tokio::time::timeout(5 * BRIEF, backend.write_all(&body)).await.is_err());
+    assert!(tokio::time::timeout(scaled(5 * BRIEF), backend.write_all(&body)).await.is_err());
     let mut received = vec![0; body.len()];
     let upload =
         async { tokio::try_join!(client.write_all(&body), backend.read_exact(&mut received)) };
@@ -249,7 +250,8 @@ async fn a_reset_during_the_upload_does_not_complete_the_response() {
     // With all buffers full in both directions, only the upload notices the reset.
     let mut endless = tokio::io::repeat(b'x');
     for stream in [&mut backend as &mut dyn Io, &mut *client] {
-        let _ = tokio::time::timeout(5 * BRIEF, tokio::io::copy(&mut endless, stream)).await;
+        let _ =
+            tokio::time::timeout(scaled(5 * BRIEF), tokio::io::copy(&mut endless, stream)).await;
     }
     // Closing with unread data sends a reset.
     drop(backend);

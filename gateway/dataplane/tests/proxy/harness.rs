@@ -13,6 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 pub(crate) use serde_json::{Value, json};
 pub(crate) use skiff_gateway::server::{Options, Proxy};
 pub(crate) use skiff_gateway::table::*;
+use skiff_test_needs::scaled;
 use tokio::io::{AsyncRead, AsyncWrite};
 pub(crate) use tokio::io::{AsyncReadExt, AsyncWriteExt};
 pub(crate) use tokio::net::{TcpListener, TcpStream};
@@ -181,7 +182,7 @@ pub(crate) async fn ask_over(io: Box<dyn Io>, text: &str) -> hyper::Result<Answe
 }
 
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), future).await.unwrap()
+    tokio::time::timeout(scaled(Duration::from_secs(60)), future).await.unwrap()
 }
 
 pub(crate) async fn server<F: Future<Output: Send> + Send + 'static>(

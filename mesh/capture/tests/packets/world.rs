@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use skiff_mesh_capture::{
     Desired, Guarded, Hub, Link, Member, Namespace, Phase, Pod, PodInfo, Report, Role, Scope,
 };
+use skiff_test_needs::scaled;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 use tokio::runtime::{Builder, Runtime};
@@ -126,7 +127,7 @@ impl Host {
     }
 
     pub(crate) fn dial(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        self.net.enter(move || TcpStream::connect_timeout(&to, PATIENCE))
+        self.net.enter(move || TcpStream::connect_timeout(&to, scaled(PATIENCE)))
     }
 
     /// Limits the source ports of new connections.
@@ -142,7 +143,8 @@ impl Host {
 
 impl Agent {
     pub(crate) fn is_flushed(&self) -> bool {
-        let flushed = || tokio::time::timeout(Duration::from_millis(500), self.hub.flushed(UID));
+        let flushed =
+            || tokio::time::timeout(scaled(Duration::from_millis(500)), self.hub.flushed(UID));
         self.runtime.block_on(async { flushed().await.is_ok() })
     }
 
@@ -193,7 +195,7 @@ pub(crate) fn at(ip: &str, port: u16) -> SocketAddr {
 pub(crate) fn talk(one: &TcpStream, other: &TcpStream) {
     for (mut from, mut to) in [(one, other), (other, one)] {
         from.write_all(b"x").unwrap();
-        to.set_read_timeout(Some(PATIENCE)).unwrap();
+        to.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
         to.read_exact(&mut [0]).unwrap();
     }
 }
@@ -209,7 +211,7 @@ fn wait<T>(look: impl Fn() -> Option<T>) -> T {
     loop {
         match look() {
             Some(found) => return found,
-            None => assert!(start.elapsed() < PATIENCE, "waited in vain"),
+            None => assert!(start.elapsed() < scaled(PATIENCE), "waited in vain"),
         }
         std::thread::sleep(Duration::from_millis(20));
     }

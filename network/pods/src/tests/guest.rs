@@ -1,6 +1,7 @@
 //! Tests on networks that Skiff does not own: clouds, VPNs, and hosts with overlapping routes.
 
 use skiff_hostnet::survey;
+use skiff_test_needs::scaled;
 use skiff_test_netns::echo;
 
 use super::*;
@@ -9,7 +10,7 @@ use super::*;
 fn eventually(what: &str, holds: impl Fn() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(60), "{what}");
+        assert!(began.elapsed() < scaled(Duration::from_secs(60)), "{what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
@@ -125,7 +126,7 @@ fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
     node.ip("address add 192.0.2.9/24 dev eth0");
     bring_up(&node, &configs[0], &configs, &pod);
     let port = node.enter(|| std::net::UdpSocket::bind("0.0.0.0:8472").unwrap());
-    port.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    port.set_read_timeout(Some(scaled(Duration::from_secs(60)))).unwrap();
     // Ours is followed by the header of another program's VXLAN, which always passes.
     let (pod, peer) = (pod.namespace.udp_client(), peer.udp_client());
     for (client, to, first) in

@@ -14,6 +14,7 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
 use skiff_client::Reflector;
+use skiff_test_needs::scaled;
 use skiff_test_netns::Namespace;
 use tokio_util::sync::CancellationToken;
 
@@ -39,7 +40,7 @@ pub(super) fn serve(namespace: &Namespace, ip: IpAddr) {
 pub(super) fn call(namespace: &Namespace, ip: IpAddr) -> Result<String, std::io::ErrorKind> {
     namespace.enter(move || {
         let address = SocketAddr::new(ip, 8080);
-        let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(3))
+        let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(3)))
             .map_err(|err| err.kind())?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).map_err(|err| err.kind())?;
@@ -72,7 +73,7 @@ impl Sandbox {
             .unwrap();
         let ours = fs::read_link("/proc/self/ns/net").unwrap();
         let theirs = format!("/proc/{}/ns/net", process.id());
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + scaled(Duration::from_secs(5));
         while fs::read_link(&theirs).is_ok_and(|link| link == ours) {
             assert!(Instant::now() < deadline, "sandbox did not start");
             thread::yield_now();
@@ -175,7 +176,10 @@ pub(super) fn comes_back(node: &Namespace, before: &str, what: &str) {
             break println!("{what}: back after {:?}", removed.elapsed());
         }
         // Usually 60 ms; more on a busy machine.
-        assert!(removed.elapsed() < Duration::from_secs(5), "{what}:\n{now}\ninstead of\n{before}");
+        assert!(
+            removed.elapsed() < scaled(Duration::from_secs(5)),
+            "{what}:\n{now}\ninstead of\n{before}"
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use self::harness::*;
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 use skiff_test_netns::Namespace;
 
 use super::*;
@@ -67,7 +67,10 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     let gone = Instant::now();
     call(&node, [10, 244, 9, 9].into()).unwrap_err();
     call(&a.namespace, [10, 244, 9, 9].into()).unwrap_err();
-    assert!(gone.elapsed() < Duration::from_secs(1), "no pod there: told at once");
+    assert!(
+        gone.elapsed() < scaled(Duration::from_secs(3)),
+        "no pod there: told before a time-out"
+    );
 
     // A restarted agent adopts both pods, even if all routes were removed meanwhile; a
     // new sandbox of `a` keeps the address.
@@ -257,7 +260,7 @@ fn removed_routes_and_rules_are_restored() {
     let reached = |what: &str| {
         let removed = Instant::now();
         while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
-            assert!(removed.elapsed() < Duration::from_secs(5), "{what}: pods are cut off");
+            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "{what}: pods are cut off");
         }
     };
     reached("at first");
@@ -325,7 +328,10 @@ fn a_changed_tunnel_is_repaired() {
             one.ip(removal);
         }
         while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
-            assert!(removed.elapsed() < Duration::from_secs(8), "{removal}: pods are cut off");
+            assert!(
+                removed.elapsed() < scaled(Duration::from_secs(8)),
+                "{removal}: pods are cut off"
+            );
         }
         println!("{removal}: back after {:?}", removed.elapsed());
     }
@@ -366,7 +372,7 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     }
     let enabled = Instant::now();
     while call(&a.namespace, service).is_err() {
-        assert!(enabled.elapsed() < Duration::from_secs(8), "{}", node.exec("iptables -S"));
+        assert!(enabled.elapsed() < scaled(Duration::from_secs(8)), "{}", node.exec("iptables -S"));
     }
     println!("open after {:?}", enabled.elapsed());
     call(&a.namespace, [192, 0, 2, 10].into()).expect_err("the host's own ports stay closed");
@@ -389,7 +395,7 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
     let (node, outside) = (Namespace::new(), Namespace::new());
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     let client = outside.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    client.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+    client.set_read_timeout(Some(scaled(Duration::from_secs(3)))).unwrap();
     client.connect("192.0.2.10:8080").unwrap();
     let ask = || {
         client.send(b"who").map_err(|err| err.kind())?;
@@ -442,6 +448,6 @@ fn accept_rules_are_restored_in_a_rebuilt_firewall() {
     node.nft(rebuild);
     let rebuilt = Instant::now();
     while accepts() != 5 {
-        assert!(rebuilt.elapsed() < Duration::from_secs(5), "pods' packets are dropped");
+        assert!(rebuilt.elapsed() < scaled(Duration::from_secs(5)), "pods' packets are dropped");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use skiff_policy::{Direction, Kind, Name, Table, View, counters, rule_counter};
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 
 use crate::generate::NODES;
 use crate::network::{Namespace, addresses, node};
@@ -44,7 +44,7 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         let bind = |namespace: usize, host| {
             hosts[namespace].enter();
             let socket = UdpSocket::bind(address(host)).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            socket.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
             socket
         };
         let flag = ["", "nodad"][family];

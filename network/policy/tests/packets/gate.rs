@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::client::Body;
 use serde_json::{Value, json};
 use skiff_policy::Gate;
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 use tokio_util::sync::CancellationToken;
 
 use crate::network::{Namespace, addresses, node};
@@ -28,7 +28,7 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     router.connect("uplink", &outside, &[0]);
     let [allowed, forbidden] =
         [ALLOWED, FORBIDDEN].map(|port| UdpSocket::bind(("::", port)).unwrap());
-    allowed.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    allowed.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
     forbidden.set_nonblocking(true).unwrap();
     let (server, gate) = Server::start(false);
     for batch in 0..20 {

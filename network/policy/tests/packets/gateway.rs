@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use skiff_ip::Family;
 use skiff_policy::{Kind, Table, View};
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, skipped};
 
 use crate::generate::NODES;
 use crate::network::{Namespace, addresses, node};
@@ -48,7 +48,7 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
         let bind = |host: usize, port: u16, ttl: u32| {
             hosts[host].enter();
             let socket = UdpSocket::bind((addresses(host)[family.pick(0, 1)], port)).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            socket.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
             let hops = socket2::SockRef::from(&socket).set_unicast_hops_v6(ttl);
             family.pick(socket.set_ttl(ttl), hops).unwrap();
             socket

@@ -15,6 +15,7 @@ use base64::prelude::*;
 use serde_json::{Value, json};
 use skiff_api::gateway::SLICE_MANAGED_BY;
 use skiff_gateway::server::{Options, Proxy};
+use skiff_test_needs::scaled;
 
 use super::Cluster;
 use crate::json::Json as _;
@@ -145,7 +146,7 @@ impl Nginx {
             (started.map(Self).expect("`make test-deps` installs nginx"), Instant::now());
         while TcpStream::connect(address).is_err() {
             assert!(
-                nginx.0.try_wait().unwrap().is_none() && since.elapsed() < wire::PATIENCE,
+                nginx.0.try_wait().unwrap().is_none() && since.elapsed() < scaled(wire::PATIENCE),
                 "nginx starts"
             );
             std::thread::sleep(Duration::from_millis(10));

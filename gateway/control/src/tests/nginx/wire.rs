@@ -5,6 +5,8 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
+use skiff_test_needs::scaled;
+
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Headers of responses that each server words in its own way.
@@ -93,7 +95,7 @@ fn answer(number: usize, mut peer: Peer) {
 
 impl Peer {
     fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
         Self(BufReader::new(stream))
     }
 

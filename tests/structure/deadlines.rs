@@ -1,0 +1,31 @@
+//! Deadlines in unit and integration tests grow with `TEST_SLOWDOWN`.
+
+/// Texts that a deadline follows.
+const WAITS: &[&str] = &["timeout(", "timeout(Some(", "elapsed() <", "deadline = Instant::now() +"];
+
+/// The deadlines that begin with a literal or a constant, in tests whose clock is real.
+fn unscaled(tests: &str) -> Vec<&str> {
+    let real = tests.split("#[tokio::test").filter(|test| !test.starts_with("(start_paused"));
+    let rests = real.flat_map(|test| WAITS.iter().flat_map(move |wait| test.split(*wait).skip(1)));
+    let limits = rests.filter_map(|rest| rest.trim_start().lines().next());
+    Vec::from_iter(limits.map(|limit| limit.trim_start_matches("std::time::")).filter(|limit| {
+        limit.starts_with(|first: char| first.is_ascii_uppercase() || first.is_ascii_digit())
+            && !["Some(", "None", "Duration::ZERO"].iter().any(|start| limit.starts_with(start))
+    }))
+}
+
+#[test]
+fn deadlines_are_scaled() {
+    assert_eq!(unscaled("timeout(scaled(LIMIT), a); timeout(\n LIMIT, b)"), ["LIMIT, b)"]);
+    for file in crate::files(|name| name.ends_with(".rs")) {
+        let path = file.strip_prefix(crate::repository()).unwrap().to_str().unwrap();
+        // End-to-end tests wait through `tests/support`.
+        if path.starts_with("tests/") {
+            continue;
+        }
+        let text = std::fs::read_to_string(&file).unwrap();
+        let start = if path.contains("tests") { Some(0) } else { text.find("mod tests {") };
+        let found = unscaled(&text[start.unwrap_or(text.len())..]);
+        assert!(found.is_empty(), "{path}: use skiff_test_needs::scaled for {found:?}");
+    }
+}
