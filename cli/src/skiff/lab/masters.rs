@@ -45,7 +45,7 @@ pub(super) fn serving(lab: &Lab) -> anyhow::Result<BTreeSet<String>> {
     asked.context("cannot ask the masters")
 }
 
-async fn is_healthy(client: &Client) -> bool {
+pub(super) async fn is_healthy(client: &Client) -> bool {
     let Ok(request) = http::Request::get("/readyz").body(Vec::new()) else { return false };
     matches!(timeout(STATUS_PATIENCE, client.request_text(request)).await, Ok(Ok(_)))
 }

@@ -11,7 +11,7 @@ use skiff_apiserver::pki::merge::{Entries, Login};
 use skiff_lab::{Lab, LabError, Machine, Role, Size};
 use tokio::time::timeout;
 
-use super::masters::{is_at, serving};
+use super::masters::{is_at, is_healthy, serving};
 use super::{front, hollow, slow};
 use crate::ports::{Front, Request};
 use crate::skiff::args::RangeArgs;
@@ -118,6 +118,11 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
         }
         let client = first_answer(lab, &known).await?;
         ensure_kubeconfig(lab)?;
+        // A master answers before it has the roles that permit a join.
+        while !new.is_empty() && !is_healthy(&client).await {
+            need_running(lab, &known)?;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
         for master in new {
             let token = join_token(lab, &client, Purpose::Master).await?;
             forget(&lab.plan.dir, master).await?;
