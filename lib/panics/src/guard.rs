@@ -36,19 +36,25 @@ pub fn catch<T>(
     object: impl Fn() -> String,
     run: impl FnOnce() -> T,
 ) -> Result<T, Panicked> {
+    let (mut run, mut output) = (Some(run), None);
+    catch_and_log(work, &object, &mut || output = run.take().map(|run| run()));
+    output.ok_or(Panicked)
+}
+
+/// The part of [`catch`] that is compiled once, not for each caller.
+fn catch_and_log(work: Work, object: &dyn Fn() -> String, run: &mut dyn FnMut()) {
     let _scope = Scope::enter(true);
     let caught = catch_unwind(AssertUnwindSafe(|| {
-        planted::trigger(work, &object);
-        run()
+        planted::trigger(work, object);
+        run();
     }));
-    caught.map_err(|payload| {
-        if payload.is::<Panicked>() {
+    match caught {
+        Ok(()) => {}
+        Err(payload) if payload.is::<Panicked>() => {
             tracing::error!(object = object(), "failed after a panic in a subtask");
-        } else {
-            report(work, &object(), UNWINDING.take().as_deref());
         }
-        Panicked
-    })
+        Err(_) => report(work, &object(), UNWINDING.take().as_deref()),
+    }
 }
 
 /// [`catch`] for a future. Tasks that it spawns need guards of their own.
