@@ -1,7 +1,8 @@
 //! Linker flags: keeps the programs within glibc 2.34, and folds identical functions.
 //!
 //! The decoders of hundreds of Kubernetes types compile to the same machine code under
-//! many names; one copy is enough. LLD can do this, and GNU ld cannot.
+//! many names; one copy is enough. LLD can do this, and GNU ld cannot. But LLD keeps the
+//! exception tables of discarded functions. So `skiffctl`, which discards most, takes GNU ld.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,7 +25,10 @@ fn main() {
     }
     let is_release = variable("PROFILE") == "release";
     if is_release && variable("TARGET") == LLD_TARGET && includes_lld(&variable("RUSTC")) {
-        println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
+        println!("cargo:rustc-link-arg-bin=skiff=-Wl,--icf=all");
+        if Command::new("ld.bfd").arg("--version").output().is_ok() {
+            println!("cargo:rustc-link-arg-bin=skiffctl=-fuse-ld=bfd");
+        }
     }
 }
 
