@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use skiff_sort::Order;
 use tracing::{debug, info, warn};
 
 use super::facts::Facts;
@@ -93,7 +94,7 @@ fn by_name(known: &[String]) -> BTreeMap<String, Pool> {
         if devices.iter().any(is_lasting) {
             devices.retain(is_lasting);
         }
-        devices.sort_by_key(|device| (device.parse::<u32>().unwrap_or(u32::MAX), *device));
+        devices.order_by_key(|device| (device.parse::<u32>().unwrap_or(u32::MAX), *device));
         devices.dedup();
         let ids = devices.into_iter().map(|device| format!("{kind}={device}")).collect();
         Pool { driver: CDI, ids }

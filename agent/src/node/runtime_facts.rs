@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ContainerImage;
+use skiff_sort::Order;
 use tokio::time::Instant;
 
 use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
@@ -87,7 +88,7 @@ impl Facts {
 /// The largest images with a name.
 fn named_images(mut images: Vec<Image>) -> Vec<ContainerImage> {
     images.retain(|image| !image.tags.is_empty() || !image.digests.is_empty());
-    images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
+    images.order_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     images.truncate(MAX_IMAGES);
     images
         .into_iter()

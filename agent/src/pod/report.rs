@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::pod::{is_terminal_phase, spec};
 use skiff_api::shape::equal;
+use skiff_sort::Order;
 
 use super::model::{DEADLINE_EXCEEDED, Work, waits_until};
 use super::worker::{JobResult, Worker};
@@ -201,7 +202,7 @@ fn same(known: &PodStatus, computed: &PodStatus) -> bool {
     let ours = |status: &PodStatus| {
         let conditions = status.conditions.iter().flatten().filter(|condition| is_ours(condition));
         let mut conditions: Vec<_> = conditions.cloned().collect();
-        conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
+        conditions.order_by(|a, b| a.type_.cmp(&b.type_));
         PodStatus { conditions: Some(conditions), ..status.clone() }
     };
     equal(&ours(known), &ours(computed))

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::{catalogue, conditions};
+use skiff_sort::Order;
 
 use crate::resource_metrics;
 use crate::service_client::{Client, Place, Server, ServiceClient, Trust};
@@ -66,7 +67,7 @@ impl Aggregation {
         // Our own documents have the metrics, whoever answers for them.
         let metrics = (resource_metrics::GROUP, resource_metrics::VERSION);
         remotes.retain(|remote| (&*remote.group, &*remote.version) != metrics);
-        remotes.sort_by(|a, b| {
+        remotes.order_by(|a, b| {
             let priority = |remote: &Remote| (remote.group_priority, remote.version_priority);
             priority(b).cmp(&priority(a)).then_with(|| a.group.cmp(&b.group))
         });

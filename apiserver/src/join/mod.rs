@@ -18,6 +18,7 @@ use kube::{
 };
 use rand::Rng;
 use skiff_client::Api;
+use skiff_sort::Order;
 
 use crate::authn::bootstrap_token::{NAMESPACE, SECRET_TYPE};
 use crate::user::JOINING_MASTERS;
@@ -132,7 +133,7 @@ pub async fn list_tokens(client: &Client) -> Result<Vec<TokenInfo>, kube::Error>
     let fields = format!("type={SECRET_TYPE}");
     let found = secrets.list(&ListParams::default().fields(&fields)).await?;
     let mut tokens: Vec<TokenInfo> = found.into_iter().filter_map(|secret| info(&secret)).collect();
-    tokens.sort_by(|a, b| a.id.cmp(&b.id));
+    tokens.order_by(|a, b| a.id.cmp(&b.id));
     Ok(tokens)
 }
 

@@ -16,6 +16,7 @@ use rand::seq::SliceRandom as _;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use skiff_http::{Stream, TlsStream};
+use skiff_sort::Order;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -75,7 +76,7 @@ impl Hops {
             return Err(format!("no endpoints available for service {name:?}"));
         }
         targets.shuffle(&mut rand::rng());
-        targets.sort_by_key(|target| !self.is_local(target));
+        targets.order_by_key(|target| !self.is_local(target));
         targets.truncate(ATTEMPTS);
         Ok(targets)
     }

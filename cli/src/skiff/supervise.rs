@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::bail;
+use futures::FutureExt as _;
 use skiff_agent::address;
 use skiff_hostnet::local;
 use skiff_ip::{Family, Ips};
@@ -107,7 +108,7 @@ impl Supervisor {
         name: &'static str,
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
-        self.tasks.spawn(async move { (name, task.await) });
+        self.tasks.spawn(async move { (name, task.await) }.boxed());
     }
 
     /// Adds a task that builds all its state when it starts, and starts it anew after a panic.

@@ -1,6 +1,7 @@
 //! `api-resources` and `api-versions`: show what the server knows.
 
 use clap::Args;
+use skiff_sort::Order;
 
 use super::connect::Session;
 use super::discover::Kind;
@@ -65,9 +66,9 @@ pub(super) async fn run(session: &Session, args: ApiResourcesArgs) -> anyhow::Re
         }
     }
     match args.sort_by.as_deref() {
-        Some("kind") => found.sort_by_key(|kind| kind.kind.clone()),
-        Some(_) => found.sort_by_key(|kind| kind.plural.clone()),
-        None => found.sort_by_key(|kind| (kind.group.clone(), kind.plural.clone())),
+        Some("kind") => found.order_by_key(|kind| kind.kind.clone()),
+        Some(_) => found.order_by_key(|kind| kind.plural.clone()),
+        None => found.order_by_key(|kind| (kind.group.clone(), kind.plural.clone())),
     }
     if args.output.as_deref() == Some("name") {
         found.iter().for_each(|kind| println!("{}", kind.full_plural()));

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::table::human_duration;
 use skiff_api::untyped::Place as _;
+use skiff_sort::Order;
 
 use super::connect::Session;
 use super::discover::encode;
@@ -68,7 +69,7 @@ pub(super) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
     let mut events = target::items(list);
     events.retain(&is_wanted);
-    events.sort_by_key(last_seen);
+    events.order_by_key(last_seen);
     let format = args.output.as_deref().map(Format::parse).transpose()?;
     if let Some(format) = &format {
         for event in &mut events {

@@ -10,6 +10,7 @@ use http::Request;
 use skiff_api::gateway::{ADMIN_PORT, NAME, NAMESPACE, POD_LABEL};
 use skiff_gateway::server::TOKEN_HEADER;
 use skiff_gateway::telemetry::{ConsumerStats, Explanation, Question, RouteStats, Stats};
+use skiff_sort::Order;
 
 use super::connect::{Session, warn};
 use super::discover::encode;
@@ -93,7 +94,7 @@ fn table(routes: Vec<Row>, args: &TopRoutesArgs) -> String {
         sums.entry(names).or_default().add(&stats);
     }
     let mut sums: Vec<_> = sums.into_iter().collect();
-    sums.sort_by_key(|(_, stats)| {
+    sums.order_by_key(|(_, stats)| {
         Reverse(match args.sort_by.as_str() {
             "errors" => stats.classes[4],
             "latency" => (stats.quantile(0.99) * 1e6) as u64,

@@ -6,6 +6,7 @@ use anyhow::bail;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use skiff_api::quantity::Quantity;
+use skiff_sort::Order;
 
 use super::connect::Session;
 use super::discover::encode;
@@ -137,8 +138,8 @@ async fn metrics(
 
 fn sort<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> Use) {
     match flags.sort_by.as_deref() {
-        Some("cpu") => rows.sort_by_key(|row| Reverse(usage(row).cpu)),
-        Some(_) => rows.sort_by_key(|row| Reverse(usage(row).memory)),
+        Some("cpu") => rows.order_by_key(|row| Reverse(usage(row).cpu)),
+        Some(_) => rows.order_by_key(|row| Reverse(usage(row).memory)),
         None => {}
     }
 }

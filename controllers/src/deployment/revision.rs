@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
 use skiff_api::pod::same_spec;
 use skiff_api::shape::{Struct, canonicalize};
+use skiff_sort::Order;
 
 use super::spec::{self, max_surge, replicas};
 use crate::error::Error;
@@ -59,7 +60,7 @@ impl Sets {
     /// with the highest revision is the new one, then the oldest, so that all passes
     /// agree.
     pub(crate) fn of(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Self {
-        owned.sort_by(|one, two| age(one).cmp(&age(two)));
+        owned.order_by(|one, two| age(one).cmp(&age(two)));
         let template = spec::template(deployment);
         let same = |set: &ReplicaSet| template.is_some_and(|template| has_template(set, template));
         let new = owned

@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
 use skiff_api::shape::equal;
 use skiff_client::Api;
+use skiff_sort::Order;
 
 use super::backend::{Backend, Port, families, is_headless, publishes_not_ready};
 use super::{HEADLESS, backends_of, trigger_time};
@@ -138,7 +139,7 @@ fn plan_endpoints(
         all.filter_map(|backend| Some((backend, backend.address(family?)?))).collect();
     if usable.len() > CAPACITY {
         // Ready ones first, since they serve.
-        usable.sort_by_key(|(backend, _)| !backend.is_ready(service));
+        usable.order_by_key(|(backend, _)| !backend.is_ready(service));
         usable.truncate(CAPACITY);
         desired
             .metadata
@@ -182,8 +183,8 @@ fn subsets(service: &Service, backends: Vec<(&Backend, &str)>) -> Option<Vec<End
         }
     }
     let subset = |(ports, mut group): (Vec<Port>, Group)| {
-        group.ready.sort_by(|one, two| one.ip.cmp(&two.ip));
-        group.not_ready.sort_by(|one, two| one.ip.cmp(&two.ip));
+        group.ready.order_by(|one, two| one.ip.cmp(&two.ip));
+        group.not_ready.order_by(|one, two| one.ip.cmp(&two.ip));
         let filled = |list: Vec<EndpointAddress>| (!list.is_empty()).then_some(list);
         let ports: Vec<EndpointPort> = ports
             .into_iter()

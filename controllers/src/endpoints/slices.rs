@@ -20,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
 use skiff_client::Api;
 use skiff_ip::Family;
+use skiff_sort::Order;
 
 use super::backend::{Backend, Port, families, is_headless};
 use super::{HEADLESS, backends_of, hints, trigger_time};
@@ -244,7 +245,7 @@ fn keep_endpoints(
 /// Fills the slices that are written anyway, then the others, then new ones.
 fn add_endpoints(drafts: &mut Vec<Draft>, new: Vec<Endpoint>) {
     let mut new = new.into_iter();
-    drafts.sort_by_key(|draft| !draft.changed);
+    drafts.order_by_key(|draft| !draft.changed);
     for draft in drafts.iter_mut() {
         let before = draft.endpoints.len();
         draft.endpoints.extend(new.by_ref().take(SLICE_CAPACITY.saturating_sub(before)));

@@ -22,6 +22,7 @@ use skiff_api::node::is_hollow;
 use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_client::Api;
 use skiff_ip::{Cidrs, Family};
+use skiff_sort::Order;
 use tracing::info;
 
 use crate::context::Context;
@@ -178,7 +179,7 @@ fn plan_blocks(
         .filter(|node| lacks_block(node, cluster) && !meta::is_deleting(&node.metadata))
         .filter(|node| known(node).is_none_or(|given| !given.written))
         .collect();
-    wanting.sort_by_key(|node| node.metadata.creation_timestamp.clone());
+    wanting.order_by_key(|node| node.metadata.creation_timestamp.clone());
     // Preferences come first, so that no new node takes the addresses of running pods.
     let mut preferred = BTreeMap::new();
     for node in wanting.iter().filter(|node| known(node).is_none() && block_of(node).is_none()) {

@@ -19,6 +19,7 @@ use kube::runtime::watcher;
 use kube::{Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 use skiff_client::{Api, Reflector};
+use skiff_sort::Order;
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -225,7 +226,7 @@ fn plan_drivers(
         });
         labels.extend(topology);
     }
-    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    entries.order_by(|one, other| one.name.cmp(&other.name));
     labels.retain(|key, _| !node.labels().contains_key(key));
     let ids: BTreeMap<_, _> = entries.iter().map(|one| (&one.name, &one.node_id)).collect();
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());

@@ -10,6 +10,7 @@ use skiff_api::conditions;
 use skiff_api::node::{is_hollow, is_ready};
 use skiff_apiserver::members::Group;
 use skiff_pod_network::internal_ips;
+use skiff_sort::Order;
 
 use super::super::certificates::{Certificate, span};
 use super::finding::{Finding, Level};
@@ -77,7 +78,7 @@ fn summary(kind: &str, state: &str, count: usize, mut problems: Vec<Finding>) ->
     }
     let more = problems.len().saturating_sub(LISTED);
     if more > 0 {
-        problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+        problems.order_by_key(|problem| std::cmp::Reverse(problem.level));
         problems.truncate(LISTED);
         let cure = format!("skiffctl get {kind} --all-namespaces");
         problems.push(Finding::warning(kind, format!("{more} more have problems"), cure));

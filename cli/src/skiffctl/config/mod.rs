@@ -13,6 +13,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
+use skiff_sort::Order;
 
 use super::args::GlobalArgs;
 use super::connect::Session;
@@ -170,7 +171,7 @@ impl Files {
                 }
             }
         }
-        found.sort_by_key(|entry| entry["name"].as_str());
+        found.order_by_key(|entry| entry["name"].as_str());
         found
     }
 

@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
+use skiff_sort::Order;
 
 use super::super::connect::{Session, warn};
 use super::super::kustomize::append_hash;
@@ -54,7 +55,7 @@ impl Sources {
             };
             if path.is_dir() && key.is_none() {
                 let mut files = std::fs::read_dir(&path)?.collect::<Result<Vec<_>, _>>()?;
-                files.sort_by_key(std::fs::DirEntry::file_name);
+                files.order_by_key(std::fs::DirEntry::file_name);
                 for file in files.iter().map(std::fs::DirEntry::path).filter(|path| path.is_file())
                 {
                     if file.is_symlink() {

@@ -8,6 +8,7 @@ use jiff::tz::TimeZone;
 use serde_json::Value;
 use skiff_api::table::human_duration;
 use skiff_api::untyped::items;
+use skiff_sort::Order;
 
 use super::super::output;
 use super::super::tabs;
@@ -207,7 +208,7 @@ pub(super) fn join(values: &Value, separator: &str) -> String {
 /// Sorted fields of a mapping.
 pub(super) fn fields(value: &Value) -> Vec<(&String, &Value)> {
     let mut fields: Vec<_> = value.as_object().into_iter().flatten().collect();
-    fields.sort_by_key(|(key, _)| *key);
+    fields.order_by_key(|(key, _)| *key);
     fields
 }
 

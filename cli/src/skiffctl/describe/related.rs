@@ -2,6 +2,7 @@
 //! without them, so failures leave them out.
 
 use serde_json::Value;
+use skiff_sort::Order;
 
 use super::super::connect::Session;
 use super::super::discover::encode;
@@ -46,7 +47,7 @@ impl Related<'_> {
             let about = event["involvedObject"]["uid"].as_str().unwrap_or_default();
             about.is_empty() || about == uid || (self.found.kind.kind == "Node" && about == name)
         });
-        events.sort_by_key(last_seen);
+        events.order_by_key(last_seen);
         Some(events)
     }
 }

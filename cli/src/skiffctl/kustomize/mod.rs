@@ -24,6 +24,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
+use skiff_sort::Order;
 
 pub(super) use self::generators::append_hash;
 use self::resource::{Resource, check_unique, group_and_version};
@@ -76,7 +77,7 @@ pub(super) fn build(directory: &Path) -> anyhow::Result<Vec<Value>> {
     }
     references::follow(&mut resources)?;
     let mut objects: Vec<_> = resources.into_iter().filter_map(Resource::into_output).collect();
-    objects.sort_by_key(order);
+    objects.order_by_key(order);
     Ok(objects)
 }
 

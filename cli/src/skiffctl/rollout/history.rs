@@ -6,6 +6,7 @@
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
+use skiff_sort::Order;
 
 use super::super::apply::LAST_APPLIED;
 use super::super::args::{DryRun, WriteArgs};
@@ -60,7 +61,7 @@ async fn revisions(session: &Session, found: &Found) -> anyhow::Result<Vec<Revis
         .filter(owned)
         .filter_map(|object| Some((number(&object)?, object)))
         .collect();
-    revisions.sort_by_key(|(revision, _)| *revision);
+    revisions.order_by_key(|(revision, _)| *revision);
     Ok(revisions)
 }
 

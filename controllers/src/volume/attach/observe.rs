@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use skiff_api::csi;
 use skiff_api::node::is_ready;
+use skiff_sort::Order;
 
 use super::plan::{User, Volume, is_exclusive, is_out_of_service, used_volumes};
 use crate::cache::Cache;
@@ -25,7 +26,7 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
     if csi::requires_attach(caches.csi_drivers.get(&Key::new("", volume.driver())).as_deref()) {
         volume.users = sources.iter().filter_map(|one| users(caches, one)).flatten().collect();
     }
-    volume.users.sort_by_key(|User { pod, .. }| {
+    volume.users.order_by_key(|User { pod, .. }| {
         (!has_running_container(pod), pod.metadata.creation_timestamp.clone())
     });
 
@@ -37,7 +38,7 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
         Some(listed) => listed.into_iter().filter(belongs).map(Arc::new).collect(),
         None => caches.attachments.indexed_each(&terms),
     };
-    volume.attachments.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+    volume.attachments.order_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     volume.attachments.dedup_by(|a, b| a.metadata.name == b.metadata.name);
 
     let holders = volume.attachments.iter().map(|one| one.spec.node_name.as_str());

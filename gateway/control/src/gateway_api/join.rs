@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
+use skiff_sort::Order;
 
 use super::gateway::Gateway;
 use super::listener::{Family, Listener};
@@ -35,7 +36,7 @@ pub(super) fn ports(
     let (mut protocols, mut open) = (BTreeMap::new(), BTreeSet::new());
     let mut all = Vec::from_iter(gateway.listeners.iter().zip(routes));
     // Of listeners with the same host name the first counts.
-    all.sort_by_key(|(listener, _)| listener.problem().is_some());
+    all.order_by_key(|(listener, _)| listener.problem().is_some());
     for (listener, routes) in all {
         let Some(family) = listener.family.or_else(|| likely_family(gateway, listener.port)) else {
             continue;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_gateway::table::{Certificate, ServerTls};
+use skiff_sort::Order;
 
 use super::sites::{Conflicts, Site, Sites, is_wide, warn, wildcard_of};
 use super::translate::Plan;
@@ -174,7 +175,7 @@ fn choose<'a>(
     let is_guest = |name: &str, key: &Key| {
         !name.is_empty() && site_of(name).is_some_and(|site| !site.is_owned_by(key))
     };
-    offers.sort_by_cached_key(|&(name, key, own, _)| {
+    offers.order_by_cached_key(|&(name, key, own, _)| {
         (!name.starts_with('*'), is_guest(name, key), !own.covers(name))
     });
     let mut chosen = Chosen::new();

@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use skiff_sort::Order;
+
 use super::translate::{Host, Plan};
 use crate::kind::Key;
 use crate::ports::Holders;
@@ -112,7 +114,7 @@ pub(super) fn group<'a>(
     }
     for (_, site) in &mut sites.all {
         let has_guests = site.has_guests();
-        site.members.sort_by_cached_key(|Member { key, plan, host, .. }| {
+        site.members.order_by_cached_key(|Member { key, plan, host, .. }| {
             let rank = has_guests.then(|| holders.rank_namespace(&host.name, &key.namespace));
             (plan.canary.is_some(), !host.has_rule, rank)
         });

@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use serde_json::{Map, Value};
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Balance, MutualTls};
+use skiff_sort::Order;
 
 use super::{Policies, Target};
 use crate::json::Json as _;
@@ -108,7 +109,7 @@ impl Policies {
             }
         }
         for guards in all.values_mut() {
-            guards.sort_by_key(|it| (it.pods.selector.is_empty(), it.pods.port.is_none()));
+            guards.order_by_key(|it| (it.pods.selector.is_empty(), it.pods.port.is_none()));
         }
         MeshGuards(Arc::new(all))
     }
@@ -142,7 +143,7 @@ impl Policies {
     ) -> Vec<Arc<Policy>> {
         let mut all = self.traffic.read_all(reader, Kind::TrafficPolicy, &target.namespace);
         all.retain(|(_, plan)| super::covers(&plan.targets, target, port));
-        all.sort_by_key(|(_, plan)| super::covers(&plan.targets, target, ""));
+        all.order_by_key(|(_, plan)| super::covers(&plan.targets, target, ""));
         all.iter().filter_map(|(_, plan)| plan.mesh.as_ref()?.at_client.clone()).collect()
     }
 }

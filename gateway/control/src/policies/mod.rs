@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_gateway::table::{AltName, Certificate, ClientTls, Policy, Trust};
+use skiff_sort::Order;
 
 pub(crate) use self::mesh::MeshGuards;
 use crate::isolation::Isolation;
@@ -91,7 +92,7 @@ impl Policies {
     ) -> Vec<(&Key, &BackendTls)> {
         let mut all = self.backend_tls.read_all(reader, Kind::BackendTlsPolicy, &service.namespace);
         all.retain(|(_, plan)| covers(&plan.targets, service, port));
-        all.sort_by_key(|(_, plan)| {
+        all.order_by_key(|(_, plan)| {
             !plan.targets.iter().any(|(key, section)| key == service && section == port)
         });
         all

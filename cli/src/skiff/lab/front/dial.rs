@@ -20,6 +20,7 @@ use kube::api::ListParams;
 use skiff_api::node::{HOLLOW, is_ready};
 use skiff_client::Api;
 use skiff_lab::{Lab, Machine, netns};
+use skiff_sort::Order;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
@@ -69,7 +70,7 @@ impl Dialler {
     pub(super) async fn connect(&self, target: &Target) -> anyhow::Result<TcpStream> {
         let (found, lab) = (&self.find(target).await?, self.lab()?);
         let mut nodes = Vec::from_iter(lab.plan.nodes());
-        nodes.sort_by_cached_key(|it| {
+        nodes.order_by_cached_key(|it| {
             (lab.pid(it).is_none(), !found.ready_nodes.contains(&it.name))
         });
         let mut attempts = FuturesUnordered::new();
