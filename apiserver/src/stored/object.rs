@@ -190,7 +190,7 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
 
 /// Parses stored bytes.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
-    serde_json::from_slice(bytes).map_err(|err| {
+    super::parts::text(bytes).and_then(serde_json::from_str).map_err(|err| {
         // Only kind and revision are logged, because the rest may be secret.
         let end = revision_digits(bytes).map_or(0, |digits| digits.end);
         let object = String::from_utf8_lossy(&bytes[..end]);

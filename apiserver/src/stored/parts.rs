@@ -17,9 +17,14 @@ pub(crate) enum Wanted {
 
 /// Fails wherever a full parser would, so that damaged objects stay out of all views.
 pub(super) fn read(bytes: &[u8], wanted: &dyn Fn(&str) -> Wanted) -> serde_json::Result<Value> {
-    let mut parser = serde_json::Deserializer::from_slice(bytes);
+    let mut parser = serde_json::Deserializer::from_str(text(bytes)?);
     let parts = parser.deserialize_map(Parts(wanted))?;
     parser.end().map(|()| Value::Object(parts))
+}
+
+/// Checks UTF-8 in one pass. A parser of bytes would check each key and string separately.
+pub(super) fn text(bytes: &[u8]) -> serde_json::Result<&str> {
+    std::str::from_utf8(bytes).map_err(serde::de::Error::custom)
 }
 
 struct Parts<'a>(&'a dyn Fn(&str) -> Wanted);
@@ -152,5 +157,6 @@ mod tests {
         assert_eq!(read(all), Some(json!({"a": {"b": 1}})));
         assert_eq!(read(&format!(r#"{{"b": {}{}}}"#, "[".repeat(200), "]".repeat(200))), None);
         assert_eq!(read(r#"{"a": 1} x"#), None);
+        assert!(super::read(b"{\"b\": \"\xff\"}", &wanted).is_err());
     }
 }
