@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -64,6 +64,8 @@ pub struct Docker {
     seccomp_default: bool,
     /// Client with the negotiated API version.
     negotiated: Mutex<Option<(bollard::Docker, ApiVersion)>>,
+    /// Asked once for each run of Docker, because `info` starts three programs.
+    stock_seccomp: Mutex<Arc<tokio::sync::OnceCell<bool>>>,
     inspected: Option<Inspected>,
 }
 
@@ -84,6 +86,7 @@ impl Docker {
             socket: socket.into(),
             seccomp_default: true,
             negotiated: Mutex::default(),
+            stock_seccomp: Mutex::default(),
             inspected: None,
         }
     }
@@ -224,6 +227,13 @@ impl Runtime for Docker {
 
     fn seccomp_default(&self) -> bool {
         self.seccomp_default
+    }
+
+    async fn has_stock_seccomp(&self) -> Result<bool> {
+        let known = self.stock_seccomp.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let client = self.client().await?;
+        let ask = || async { client.info().await.map(|info| convert::has_stock_seccomp(&info)) };
+        known.get_or_try_init(ask).await.copied().map_err(from_docker)
     }
 
     async fn uses_selinux(&self) -> Result<bool> {
@@ -588,6 +598,7 @@ impl Runtime for Docker {
         labels: &BTreeMap<String, String>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
         *self.negotiated.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.stock_seccomp.lock().unwrap_or_else(PoisonError::into_inner) = Arc::default();
         let client = self.client().await?;
         let mut filters = label_filter(labels);
         filters.insert("type".into(), vec!["container".into()]);

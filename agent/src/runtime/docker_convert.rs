@@ -134,6 +134,14 @@ pub(super) fn device_names(found: Option<Vec<DeviceInfo>>) -> Vec<String> {
     by_cdi.filter_map(|device| device.id).collect()
 }
 
+/// Whether the engine uses runc and its built-in filter, which Docker 20 calls `default`.
+pub(super) fn has_stock_seccomp(info: &SystemInfo) -> bool {
+    let mut options = info.security_options.iter().flatten();
+    let profile = options.find_map(|option| option.strip_prefix("name=seccomp,profile="));
+    matches!(profile, Some("builtin" | "default"))
+        && info.default_runtime.as_deref() == Some("runc")
+}
+
 /// The engine's cgroup driver; `None` for a rootless engine, which controls only part
 /// of the hierarchy.
 pub(super) fn cgroup_driver(info: &SystemInfo) -> Option<CgroupDriver> {
@@ -335,6 +343,24 @@ mod tests {
     use bollard::models::ContainerState;
 
     use super::*;
+
+    #[test]
+    fn an_administrators_filter_or_runtime_is_not_stock() {
+        for (option, runtime, expected) in [
+            ("name=seccomp,profile=builtin", "runc", true),
+            ("name=seccomp,profile=default", "runc", true),
+            ("name=seccomp,profile=/etc/strict.json", "runc", false),
+            ("name=seccomp,profile=builtin", "runsc", false),
+            ("name=apparmor", "runc", false),
+        ] {
+            let info = SystemInfo {
+                security_options: Some(vec![option.into()]),
+                default_runtime: Some(runtime.into()),
+                ..SystemInfo::default()
+            };
+            assert_eq!(has_stock_seccomp(&info), expected, "{option} {runtime}");
+        }
+    }
 
     #[test]
     fn a_survived_oom_kill_is_not_the_cause_of_a_later_end() {

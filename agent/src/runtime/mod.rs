@@ -101,6 +101,11 @@ pub trait Runtime: Send + Sync + 'static {
         true
     }
 
+    /// Whether containers get runc and the built-in seccomp filter, not an administrator's choice.
+    async fn has_stock_seccomp(&self) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Whether the runtime confines containers with SELinux.
     async fn uses_selinux(&self) -> Result<bool> {
         Ok(false)

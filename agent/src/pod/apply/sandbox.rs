@@ -147,7 +147,8 @@ async fn start_filtered(
 ) -> Result<Container, RuntimeError> {
     // The filter may have ended an earlier attempt. It has no calls for other runtimes or for
     // further capabilities.
-    if attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty() {
+    let is_plain = attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty();
+    if is_plain && ctx.runtime.has_stock_seccomp().await.unwrap_or(false) {
         let mut short = spec.clone();
         short.security_opt.push(sandbox_image::SECCOMP.to_owned());
         match start_sandbox(ctx, &short, work).await {

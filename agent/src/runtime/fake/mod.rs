@@ -163,6 +163,10 @@ impl Inner {
 
 #[async_trait]
 impl Runtime for FakeRuntime {
+    async fn has_stock_seccomp(&self) -> Result<bool> {
+        Ok(true)
+    }
+
     async fn version(&self) -> Result<Version> {
         let devices = self.up("version", "")?.devices.clone();
         Ok(Version {
