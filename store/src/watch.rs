@@ -70,7 +70,7 @@ impl Watch {
     /// Waits until [`Watch::revision`] moves on, and returns the events passed. There may be
     /// none, even for the whole store: on etcd, other keys take revisions too. Cancel-safe.
     pub async fn advance(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
-        let from = self.seen;
+        let from = self.revision();
         loop {
             // Marked as seen before the read, so that `changed` below reports
             // any change after it.
