@@ -9,6 +9,9 @@ use skiff_tests::{Background, Footprint, Lab, eventually, kubectl_in, run, skiff
 
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// Far above a failover, and below the time-outs that would hide a missing one.
+const FAILOVER: Duration = Duration::from_secs(20);
+
 fn leader(lab: &Lab) -> Result<String, String> {
     let machines = lab.machines();
     let leader = machines.iter().find(|machine| machine["leader"] == true);
@@ -46,7 +49,7 @@ fn write(kubeconfig: &std::path::Path, stop: &AtomicBool) -> Vec<String> {
 fn wait_for_a_write(lab: &Lab) {
     // A write that times out may still succeed, so each has a new name.
     let mut attempt = 0;
-    eventually("a write", LIMIT, || {
+    eventually("a write", FAILOVER, || {
         attempt += 1;
         lab.kubectl_line(&format!("create configmap after-{attempt} --request-timeout=5s")).result()
     });

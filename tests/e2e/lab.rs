@@ -62,6 +62,7 @@ fn spread_pods(lab: &Lab) -> Vec<Pod> {
     if pods.len() == 6 && nodes_of(&pods).len() == 3 {
         return pods;
     }
+    lab.wait_for_machines(LIMIT);
     let directory = repository().join("examples/guestbook");
     let directory = directory.to_str().unwrap();
     // An earlier test may have moved pods away from a node.
@@ -93,6 +94,7 @@ fn wait_until_not_ready(lab: &Lab, node: &str) {
 #[test]
 fn lab_status_lists_the_machines() {
     let lab = LAB.get();
+    lab.wait_for_machines(LIMIT);
     let machines = lab.machines();
     let shown: Vec<(&str, &str, bool)> = (machines.iter())
         .map(|machine| {

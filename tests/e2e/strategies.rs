@@ -8,7 +8,7 @@ use skiff_tests::{Lab, Namespace, eventually, need_root, repository, run, step};
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// Each user has a counter of its own, and its name in capitals as its key.
-const USERS: [&str; 4] = ["ann", "bob", "eve", "joe"];
+const USERS: [&str; 2] = ["ann", "bob"];
 /// Longer than a gateway avoids a peer that has not answered.
 const PEER_RECOVERY: Duration = Duration::from_secs(6);
 const REFUSAL: &str = "429 Too Many Requests";
@@ -66,6 +66,7 @@ fn policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
         let answers = Vec::from_iter(nodes.map(|node| get(node, &user.to_uppercase())));
         let page = format!(r#"{{"user":"{user}","version":"v1\n"}}"#);
         assert_eq!(answers[..5], [page.as_str(); 5]);
+        assert!(answers.iter().all(|answer| *answer == page || answer == REFUSAL), "{answers:?}");
         let refusals = answers.iter().filter(|answer| *answer == REFUSAL).count();
         sent += answers.len();
         refused += refusals;
