@@ -20,6 +20,8 @@ const HOMES: &[(&str, &str)] = &[
 
 /// Texts that may stand in a further file.
 const EXCEPTIONS: &[(&str, &str)] = &[
+    // Erases the type of each event's object, and passes all events on to the client's reflector.
+    ("InitDone", "controllers/src/cache/mod.rs"),
     // Only the gateway links the library for P-521, and wraps the verifiers of `lib/http/` with it.
     ("CertVerifier for", "gateway/dataplane/src/table/tls/nistp521.rs"),
     // The mesh verifies SPIFFE ids against an authority that changes, and has one cipher suite.
