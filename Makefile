@@ -10,16 +10,22 @@ export CARGO_TERM_COLOR ?= auto
 # release of Clippy has new warnings. rustup fetches that one if it is not the default.
 OLDEST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
 INSTALLED := $(word 2,$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc --version 2>/dev/null))
-IS_CHECK := $(filter test test-deps lint% unit etcd e2e doc,$(MAKECMDGOALS))
+IS_CHECK := $(filter test check test-deps lint% unit etcd e2e weight doc,$(MAKECMDGOALS))
 WANTED := $(if $(IS_CHECK),$(OLDEST),$(lastword $(shell printf '%s\n' $(OLDEST) $(INSTALLED) | sort -V)))
 ifneq ($(WANTED),$(INSTALLED))
 export RUSTUP_TOOLCHAIN ?= $(WANTED)
 endif
 
+# The compilers of the four largest crates need up to 3 GB each, and Cargo counts only cores.
+ROOM := $(shell awk -v cores="$$(nproc)" '/^MemTotal/ { n = int($$2 / 2500000); if (n < 4 && n < cores) print n ? n : 1 }' /proc/meminfo)
+ifneq ($(ROOM),)
+export CARGO_BUILD_JOBS ?= $(ROOM)
+endif
+
 RELEASED ?= d33472f8
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard learning csi volume_move
 
-.PHONY: help build install packages install-test vm-test arm64-test box vagrant-test demo down test lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images example-images clean sim faults gateway-conformance upgrade compare beside-upstream
+.PHONY: help build install packages install-test vm-test arm64-test box vagrant-test demo down test check weight lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images example-images clean sim faults gateway-conformance upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -64,6 +70,13 @@ down: ## Remove the demo's cluster and prove that nothing is left
 
 test: ## Everything CI checks
 	@scripts/test-all
+
+check: lint ## Lint, and the tests that need neither root nor Docker, except those that passed and are unchanged
+	@SKIFF_TEST_SKIP=root,docker,fake-gpus,$$SKIFF_TEST_SKIP ONLY_CHANGED=1 scripts/run-tests unit
+
+weight: build ## The programs' bytes, a master's allocations, and their ceilings
+	@packaging/check-libraries target/release/skiff >/dev/null
+	@python3 -B tests/weight/main.py target/release
 
 lint: lint-files lint-rust ## The linters and type checkers of all languages
 
@@ -116,8 +129,7 @@ upgrade: ## Upgrade a lab under load from the released commit, and go back: make
 	@old=$$(scripts/build-release $(RELEASED)) && TEST_OLD_PROGRAM=$$old $(MAKE) --no-print-directory e2e TESTS=upgrade
 
 doc: ## API documentation with warnings denied, and its examples
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib
-	RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) test --workspace --doc --quiet
+	RUSTDOC="$(CURDIR)/scripts/rustdoc" RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) test --workspace --doc --quiet
 
 bench: test-deps example-images build ## Measure, all or BENCHES="NAME ..."; bench/README.md has the method and the figures
 	@scripts/install-deps --bench
