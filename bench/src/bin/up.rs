@@ -42,7 +42,7 @@ fn main() -> anyhow::Result<()> {
         args.binaries.join("skiff").canonicalize().context("build the release binaries first")?;
     head();
     let size = std::fs::metadata(&skiff)?.len();
-    row("stripped binary", &format!("{:.1} MB", megabytes(size)), "45 MB");
+    row("stripped binary", &format!("{:.1} MB", megabytes(size)), "50 MB");
 
     let mut starts = Vec::new();
     for _ in 0..args.starts {
@@ -97,7 +97,7 @@ fn main() -> anyhow::Result<()> {
     row(
         &format!("{} one-container pods, create to Running", args.pods),
         &format!("{pods_time:.2} s; bare Docker {bare:.2} s; ratio {:.2}", pods_time / bare),
-        "1.2 ×",
+        "1.15 ×",
     );
     row(
         "resident memory after the pods",
