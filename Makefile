@@ -16,7 +16,7 @@ ifneq ($(WANTED),$(INSTALLED))
 export RUSTUP_TOOLCHAIN ?= $(WANTED)
 endif
 
-# The compilers of the four largest crates need up to 3 GB each, and Cargo counts only cores.
+# The compilers of the four largest crates need 2.5 GB on average, and Cargo counts only cores.
 ROOM := $(shell awk -v cores="$$(nproc)" '/^MemTotal/ { n = int($$2 / 2500000); if (n < 4 && n < cores) print n ? n : 1 }' /proc/meminfo)
 ifneq ($(ROOM),)
 export CARGO_BUILD_JOBS ?= $(ROOM)
