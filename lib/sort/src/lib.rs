@@ -3,6 +3,9 @@
 //! Each call of `sort_by` in the source adds a copy of the algorithm, about 7 kB. [`Order`] has
 //! the same results with one copy, which sorts positions. That costs an allocation and an indirect
 //! call for each comparison, so code that runs for every request keeps `sort_by`.
+//!
+//! `collect` into a `BTreeMap` or a JSON map sorts, too, with a copy for each call in the source.
+//! [`CollectByInsert`] needs none.
 
 use std::cmp::Ordering;
 
@@ -33,6 +36,18 @@ impl<T> Order<T> for [T] {
     }
 }
 
+/// Collects an iterator without sorting it first.
+pub trait CollectByInsert: Iterator + Sized {
+    /// As [`Iterator::collect`], by inserting each item. The last value of a key wins in both.
+    fn collect_by_insert<C: Default + Extend<Self::Item>>(self) -> C {
+        let mut collection = C::default();
+        collection.extend(self);
+        collection
+    }
+}
+
+impl<I: Iterator> CollectByInsert for I {}
+
 fn sorted_positions(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     let mut positions = Vec::from_iter(0..len);
     positions.sort_by(|a, b| compare(*a, *b));
@@ -53,7 +68,15 @@ fn permute(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
+
+    #[test]
+    fn inserting_yields_the_same_map_as_collecting() {
+        let pairs = [("b", 1), ("a", 2), ("b", 3)];
+        assert_eq!(pairs.into_iter().collect_by_insert::<BTreeMap<_, _>>(), BTreeMap::from(pairs));
+    }
 
     #[test]
     fn every_short_list_is_ordered_as_by_the_stable_sort() {
