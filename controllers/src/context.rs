@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
@@ -101,7 +102,7 @@ macro_rules! caches {
                 }),+];
                 for (cache, feed) in feeds {
                     let name = move || format!("cache of {cache}");
-                    tasks.spawn(subtask(Work::Controller, name, async { feed.await; Ok(()) }));
+                    tasks.spawn(subtask(Work::Controller, name, feed).map(Ok).boxed());
                 }
             }
 

@@ -2,14 +2,15 @@
 //!
 //! The API server of the same process answers a request in its sender's task, and asks here.
 
-use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
+
+use crate::any_key::AnyKey;
 
 /// Lines that an observer keeps for the duration of a pass.
 type Notes = Arc<OnceLock<Vec<String>>>;
 
 tokio::task_local! {
-    static PASS: (&'static str, Box<dyn Debug + Send>, OnceLock<Notes>);
+    static PASS: (&'static str, AnyKey, OnceLock<Notes>);
 }
 
 /// The controller and key of the calling task's pass, and a place for notes about it.
@@ -23,7 +24,7 @@ pub fn current_pass() -> Option<(&'static str, String, Notes)> {
 /// Runs `pass` under its name.
 pub(crate) fn named<F: Future>(
     controller: &'static str,
-    key: Box<dyn Debug + Send>,
+    key: AnyKey,
     pass: F,
 ) -> impl Future<Output = F::Output> {
     PASS.scope((controller, key, OnceLock::new()), pass)

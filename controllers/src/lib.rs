@@ -66,6 +66,7 @@ mod expiry;
 
 mod resource_quota;
 
+mod any_key;
 mod backoff;
 mod cache;
 mod claim;

@@ -11,7 +11,7 @@
 //! clock jumps, every delayed key gets a pass, which computes its delay again.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::hash::Hash;
+use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use skiff_clock::WallTimer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::any_key::{AnyKey, QueueKey};
 use crate::metrics::QueueMetrics;
 use crate::pace::Pace;
 
@@ -31,42 +32,63 @@ const BACKOFF_LIMIT: Duration = Duration::from_secs(60);
 const BACKOFF_AFTER_CHANGE: Duration = Duration::from_secs(1);
 
 /// Keys waiting for a pass. Clones share them.
-pub(crate) struct Queue<K>(Arc<Inner<K>>);
+pub(crate) struct Queue<K> {
+    pub(crate) untyped: Arc<AnyQueue>,
+    key: PhantomData<fn(K)>,
+}
 
 impl<K> Clone for Queue<K> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self { untyped: Arc::clone(&self.untyped), key: PhantomData }
     }
 }
 
-struct Inner<K> {
-    state: Mutex<State<K>>,
+impl<K: QueueKey> Queue<K> {
+    pub(crate) fn new() -> Self {
+        Self { untyped: AnyQueue::new(), key: PhantomData }
+    }
+
+    /// Queues the key for a pass as soon as possible.
+    pub(crate) fn add(&self, key: K) {
+        self.untyped.add(AnyKey::new(key));
+    }
+
+    /// Queues the key for a pass after `delay`, at most a day. An earlier due time
+    /// stands.
+    pub(crate) fn add_after(&self, key: K, delay: Duration) {
+        self.untyped.add_after(AnyKey::new(key), delay);
+    }
+}
+
+/// A queue without the type of its keys. The runner takes them from here.
+pub(crate) struct AnyQueue {
+    state: Mutex<State>,
     wake: Notify,
 }
 
-struct State<K> {
+struct State {
     /// Keys to hand out now, in order and with their times of arrival.
-    ready: VecDeque<(K, Instant)>,
+    ready: VecDeque<(AnyKey, Instant)>,
     /// The same keys, plus keys to hand out once their running pass ends.
-    waiting: HashSet<K>,
+    waiting: HashSet<AnyKey>,
     /// Keys whose pass runs.
-    running: HashSet<K>,
+    running: HashSet<AnyKey>,
     /// When each delayed key is due, and the same in order of time. The number
     /// tells keys of one moment apart.
-    due: HashMap<K, (Instant, u64)>,
-    timeline: BTreeMap<(Instant, u64), K>,
+    due: HashMap<AnyKey, (Instant, u64)>,
+    timeline: BTreeMap<(Instant, u64), AnyKey>,
     sequence: u64,
     /// Started before the delays were computed.
     timer: WallTimer,
-    failures: HashMap<K, Failures>,
+    failures: HashMap<AnyKey, Failures>,
     /// Pace of the keys with recent passes.
-    paces: HashMap<K, Pace>,
+    paces: HashMap<AnyKey, Pace>,
     /// The number of `paces` at which old ones are forgotten.
     paces_limit: usize,
     metrics: Option<QueueMetrics>,
 }
 
-impl<K> Drop for State<K> {
+impl Drop for State {
     /// A master that no longer leads has no waiting keys.
     fn drop(&mut self) {
         if let Some(metrics) = &self.metrics {
@@ -82,8 +104,8 @@ struct Failures {
     rests_until: Instant,
 }
 
-impl<K: Clone + Eq + Hash> Queue<K> {
-    pub(crate) fn new() -> Self {
+impl AnyQueue {
+    fn new() -> Arc<Self> {
         let state = State {
             ready: VecDeque::new(),
             waiting: HashSet::new(),
@@ -97,7 +119,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             paces_limit: 0,
             metrics: None,
         };
-        Self(Arc::new(Inner { state: Mutex::new(state), wake: Notify::new() }))
+        Arc::new(Self { state: Mutex::new(state), wake: Notify::new() })
     }
 
     /// Counts the queue's keys in `metrics` from now on.
@@ -108,26 +130,23 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         state.metrics = Some(metrics);
     }
 
-    /// Queues the key for a pass as soon as possible.
-    pub(crate) fn add(&self, key: K) {
+    fn add(&self, key: AnyKey) {
         self.state().push(key, Instant::now());
-        self.0.wake.notify_one();
+        self.wake.notify_one();
     }
 
-    /// Queues the key for a pass after `delay`, at most a day. An earlier due time
-    /// stands.
-    pub(crate) fn add_after(&self, key: K, delay: Duration) {
+    pub(crate) fn add_after(&self, key: AnyKey, delay: Duration) {
         if delay.is_zero() {
             return self.add(key);
         }
         const DAY: Duration = Duration::from_secs(24 * 3600);
         self.state().delay(key, skiff_clock::after(Instant::now(), delay.min(DAY)));
         // The sleeper may have to wake earlier than it meant to.
-        self.0.wake.notify_one();
+        self.wake.notify_one();
     }
 
     /// Waits for the next key and marks its pass as running. Cancel-safe.
-    pub(crate) async fn next(&self) -> K {
+    pub(crate) async fn next(&self) -> AnyKey {
         loop {
             let (due, timer) = {
                 let mut state = self.state();
@@ -139,7 +158,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
                 (state.timeline.first_key_value().map(|((at, _), _)| *at), state.timer)
             };
             tokio::select! {
-                () = self.0.wake.notified() => {}
+                () = self.wake.notified() => {}
                 () = skiff_clock::sleep_until(due) => {}
                 () = timer.jumped() => {}
             }
@@ -147,29 +166,29 @@ impl<K: Clone + Eq + Hash> Queue<K> {
     }
 
     /// Ends the pass of `key`: it may be handed out again.
-    pub(crate) fn done(&self, key: &K) {
+    pub(crate) fn done(&self, key: &AnyKey) {
         let mut state = self.state();
         state.running.remove(key);
         if state.waiting.remove(key) {
             state.push(key.clone(), Instant::now());
             drop(state);
-            self.0.wake.notify_one();
+            self.wake.notify_one();
         }
     }
 
     /// Whether the key has been queued without end for long enough to log it. True
     /// once until the key rests.
-    pub(crate) fn is_restless(&self, key: &K) -> bool {
+    pub(crate) fn is_restless(&self, key: &AnyKey) -> bool {
         self.state().paces.get_mut(key).is_some_and(|pace| pace.is_news(Instant::now()))
     }
 
     /// Forgets the key's failures.
-    pub(crate) fn succeeded(&self, key: &K) {
+    pub(crate) fn succeeded(&self, key: &AnyKey) {
         self.state().failures.remove(key);
     }
 
     /// Queues the key for a pass after its back-off and returns that delay.
-    pub(crate) fn failed(&self, key: &K) -> Duration {
+    pub(crate) fn failed(&self, key: &AnyKey) -> Duration {
         let delay = {
             let mut state = self.state();
             let now = Instant::now();
@@ -188,14 +207,14 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         delay
     }
 
-    fn state(&self) -> MutexGuard<'_, State<K>> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<K: Clone + Eq + Hash> State<K> {
+impl State {
     /// Makes the key ready: now, when its pass ends, or when it has rested.
-    fn push(&mut self, key: K, now: Instant) {
+    fn push(&mut self, key: AnyKey, now: Instant) {
         let runs = self.running.contains(&key);
         let failed = self.failures.get(&key).map(|failures| failures.rests_until);
         let rests_until = failed.max(self.paces.get(&key).map(Pace::ready_at));
@@ -212,7 +231,7 @@ impl<K: Clone + Eq + Hash> State<K> {
         }
     }
 
-    fn pop(&mut self, now: Instant) -> Option<K> {
+    fn pop(&mut self, now: Instant) -> Option<AnyKey> {
         let (key, since) = self.ready.pop_front()?;
         if let Some(metrics) = &self.metrics {
             metrics.depth.dec();
@@ -228,7 +247,7 @@ impl<K: Clone + Eq + Hash> State<K> {
         Some(key)
     }
 
-    fn delay(&mut self, key: K, at: Instant) {
+    fn delay(&mut self, key: AnyKey, at: Instant) {
         if self.waiting.contains(&key) || self.due.get(&key).is_some_and(|(due, _)| *due <= at) {
             return;
         }
@@ -238,7 +257,7 @@ impl<K: Clone + Eq + Hash> State<K> {
         self.due.insert(key, (at, self.sequence));
     }
 
-    fn undelay(&mut self, key: &K) {
+    fn undelay(&mut self, key: &AnyKey) {
         if let Some(entry) = self.due.remove(key) {
             self.timeline.remove(&entry);
         }
@@ -248,7 +267,7 @@ impl<K: Clone + Eq + Hash> State<K> {
     fn follow_clock(&mut self, now: Instant) {
         if !self.timer.jump().is_zero() {
             self.timer = WallTimer::start();
-            let keys: Vec<K> = self.timeline.values().chain(&self.running).cloned().collect();
+            let keys: Vec<AnyKey> = self.timeline.values().chain(&self.running).cloned().collect();
             keys.into_iter().for_each(|key| self.push(key, now));
         }
     }
@@ -266,6 +285,29 @@ impl<K: Clone + Eq + Hash> State<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The runner's side of the queue with typed keys, for the tests of all controllers.
+    impl<K: QueueKey + Clone> Queue<K> {
+        pub(crate) async fn next(&self) -> K {
+            self.untyped.next().await.typed::<K>().clone()
+        }
+
+        pub(crate) fn done(&self, key: &K) {
+            self.untyped.done(&AnyKey::new(key.clone()));
+        }
+
+        fn is_restless(&self, key: &K) -> bool {
+            self.untyped.is_restless(&AnyKey::new(key.clone()))
+        }
+
+        fn succeeded(&self, key: &K) {
+            self.untyped.succeeded(&AnyKey::new(key.clone()));
+        }
+
+        fn failed(&self, key: &K) -> Duration {
+            self.untyped.failed(&AnyKey::new(key.clone()))
+        }
+    }
 
     /// Takes what is ready without waiting.
     async fn take(queue: &Queue<&'static str>) -> Option<&'static str> {

@@ -5,9 +5,7 @@
 //! back-off after errors and panics, a later pass on request, a rate limit for
 //! endless passes, and a tracing span that names the object.
 
-use std::fmt::Debug;
 use std::future::Future;
-use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,10 +15,11 @@ use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, debug_span, warn};
 
+use crate::any_key::{AnyKey, QueueKey};
 use crate::current_pass::named;
 use crate::error::{Error, chain};
 use crate::metrics::QueueMetrics;
-use crate::queue::Queue;
+use crate::queue::{AnyQueue, Queue};
 
 /// Passes of one controller that may run at once. Each mostly waits for the
 /// API server, which batches their writes into one disk sync.
@@ -44,7 +43,7 @@ impl From<Option<Duration>> for Next {
 /// A controller: reconciles one key at a time.
 pub(crate) trait Controller: Send + Sync + 'static {
     /// Names the subject of a pass, usually an object.
-    type Key: Clone + Eq + Hash + Debug + Send + Sync + 'static;
+    type Key: QueueKey;
     /// Its name in logs.
     const NAME: &'static str;
 
@@ -59,25 +58,25 @@ pub(crate) fn run<C: Controller>(
     queue: Queue<C::Key>,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, anyhow::Result<()>> {
-    let pass: Pass<C::Key> = Box::new(move |key| {
+    let pass: Pass = Box::new(move |key| {
         let controller = Arc::clone(&controller);
-        Box::pin(async move { controller.pass(&key).await })
+        Box::pin(async move { controller.pass(key.typed()).await })
     });
-    Box::pin(run_passes(C::NAME, pass, queue, cancel))
+    Box::pin(run_passes(C::NAME, pass, queue.untyped, cancel))
 }
 
 /// Makes the pass for a key. Boxed, so that controllers share the compiled loop.
-type Pass<K> = Box<dyn Fn(K) -> BoxFuture<'static, Result<Next, Error>> + Send + Sync>;
+type Pass = Box<dyn Fn(AnyKey) -> BoxFuture<'static, Result<Next, Error>> + Send + Sync>;
 
-async fn run_passes<K: Clone + Eq + Hash + Debug + Send + Sync + 'static>(
+async fn run_passes(
     controller: &'static str,
-    pass: Pass<K>,
-    queue: Queue<K>,
+    pass: Pass,
+    queue: Arc<AnyQueue>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let metrics = QueueMetrics::of(controller)?;
     queue.measure(metrics.clone());
-    let mut passes: JoinSet<(K, Result<Next, Error>)> = JoinSet::new();
+    let mut passes: JoinSet<(AnyKey, Result<Next, Error>)> = JoinSet::new();
     loop {
         tokio::select! {
             () = cancel.cancelled() => {
@@ -86,7 +85,7 @@ async fn run_passes<K: Clone + Eq + Hash + Debug + Send + Sync + 'static>(
             }
             Some(ended) = passes.join_next_with_id() => settle(controller, &queue, ended)?,
             key = queue.next(), if passes.len() < CONCURRENT_PASSES => {
-                let pass = named(controller, Box::new(key.clone()), pass(key.clone()));
+                let pass = named(controller, key.clone(), pass(key.clone()));
                 let span = debug_span!("pass", controller, key = ?key);
                 let timer = metrics.worked.start_timer();
                 passes.spawn(async move {
@@ -102,24 +101,17 @@ async fn run_passes<K: Clone + Eq + Hash + Debug + Send + Sync + 'static>(
 }
 
 /// Keeps the queue of a controller that is left out empty, until cancelled.
-pub(crate) async fn discard<K: Clone + Eq + Hash>(
-    queue: Queue<K>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn discard(queue: Arc<AnyQueue>, cancel: CancellationToken) -> anyhow::Result<()> {
     while let Some(key) = cancel.run_until_cancelled(queue.next()).await {
         queue.done(&key);
     }
     Ok(())
 }
 
-type Ended<K> = Result<(Id, (K, Result<Next, Error>)), tokio::task::JoinError>;
+type Ended = Result<(Id, (AnyKey, Result<Next, Error>)), tokio::task::JoinError>;
 
 /// Queues the key of an ended pass again if necessary.
-fn settle<K: Clone + Eq + Hash + Debug>(
-    controller: &str,
-    queue: &Queue<K>,
-    ended: Ended<K>,
-) -> anyhow::Result<()> {
+fn settle(controller: &str, queue: &AnyQueue, ended: Ended) -> anyhow::Result<()> {
     let (_, (key, next)) = ended?;
     match next {
         Ok(next) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::bail;
 use skiff_panics::{Backoff, Work, guard, subtask};
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use kube::Client;
 use skiff_client::{Recorder, RecorderOptions};
@@ -120,10 +121,8 @@ async fn run_once(
     let mut tasks = JoinSet::new();
     let sending = cancel.clone().run_until_cancelled_owned(write_events);
     let name = || "events of controllers".to_owned();
-    tasks.spawn(subtask(Work::Controller, name, async move {
-        sending.await;
-        Ok(())
-    }));
+    let sending = subtask(Work::Controller, name, sending).map(|_| Ok(()));
+    tasks.spawn(sending.boxed());
     context.caches.start(&context.client, &mut tasks, &cancel);
     tokio::select! {
         () = cancel.cancelled() => {}
@@ -132,7 +131,7 @@ async fn run_once(
         () = context.caches.synced() => {
             info!(controllers = controllers.len(), "caches are filled, controllers start");
             for Start { name, work } in controllers {
-                tasks.spawn(subtask(Work::Controller, move || name.into(), work));
+                tasks.spawn(subtask(Work::Controller, move || name.into(), work).boxed());
             }
         }
     }
@@ -158,7 +157,7 @@ impl Starter<'_> {
         debug_assert!(controller_name(C::NAME).is_some(), "--without lacks {}", C::NAME);
         let cancel = self.cancel.clone();
         if self.without.controller(C::NAME) {
-            task(C::NAME, runner::discard(queue, cancel))
+            task(C::NAME, runner::discard(queue.untyped, cancel))
         } else {
             task(C::NAME, runner::run(controller, queue, cancel))
         }

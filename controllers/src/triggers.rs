@@ -11,16 +11,16 @@
 //!
 //! Triggers have to be set before the caches start, or the first list is missed.
 
-use std::hash::Hash;
 use std::sync::Arc;
 
 use kube::Resource;
 
+use crate::any_key::QueueKey;
 use crate::cache::Cache;
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 
-impl<K: Clone + Eq + Hash + Send + 'static> Queue<K> {
+impl<K: QueueKey> Queue<K> {
     /// Queues what `keys` returns for each change in `cache`. It gets the object
     /// before and after the change, and must not block.
     pub(crate) fn watches<T, I>(

@@ -5,7 +5,7 @@
 //! fall, and as idle if it would rise. So do pods that are not ready yet if it would
 //! rise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ pub(super) struct Reading {
 }
 
 /// Readings by the name of their pod.
-pub(super) type Readings = BTreeMap<String, Reading>;
+pub(super) type Readings = HashMap<String, Reading>;
 
 /// The target of a metric that is measured per pod, in thousandths.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ pub(super) enum Goal<'a> {
     /// The mean usage.
     Average(i64),
     /// The usage in percent of the pods' requests, and these by the pod's name.
-    Utilization(i32, BTreeMap<&'a str, i64>),
+    Utilization(i32, HashMap<&'a str, i64>),
 }
 
 /// The usage of the pods that have a reading and are ready.
@@ -229,7 +229,7 @@ pub(super) fn requests<'a>(
     pods: &'a [Arc<Pod>],
     resource: &str,
     container: Option<&str>,
-) -> Result<BTreeMap<&'a str, i64>, String> {
+) -> Result<HashMap<&'a str, i64>, String> {
     pods.iter()
         .map(|pod| Ok((meta::name(&pod.metadata), request(pod, resource, container)?)))
         .collect()

@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
 use skiff_api::pod::same_spec;
 use skiff_api::shape::{Struct, canonicalize};
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::spec::{self, max_surge, replicas};
 use crate::error::Error;
@@ -226,7 +226,7 @@ fn copied_annotations(deployment: &Deployment) -> BTreeMap<String, String> {
     annotations
         .filter(|(name, _)| !NOT_COPIED.contains(&name.as_str()))
         .map(|(name, value)| (name.clone(), value.clone()))
-        .collect()
+        .collect_by_insert()
 }
 
 /// The annotations that record the Deployment's size when a set was sized.

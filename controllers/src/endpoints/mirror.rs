@@ -15,6 +15,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skiff_sort::Order;
 
 use super::slices::{MANAGED_BY, SlicePlan, apply};
 use crate::context::Context;
@@ -114,7 +115,7 @@ fn slices_of(endpoints: &Endpoints) -> Vec<EndpointSlice> {
             (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
         });
         let mut ports: Vec<Port> = ports.collect();
-        ports.sort();
+        ports.order_by(Ord::cmp);
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let unready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         for (address, ready) in ready.chain(unready) {

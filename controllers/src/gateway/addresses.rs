@@ -13,6 +13,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
 use skiff_api::gateway::{NAME, SLICE_MANAGED_BY};
 use skiff_api::pod::{is_terminal, spec};
+use skiff_sort::CollectByInsert;
 
 use crate::cache::Cache;
 use crate::context::Caches;
@@ -50,10 +51,10 @@ impl Named {
 
     /// The desired value of the annotation.
     pub(super) fn annotation(&self, caches: &Caches) -> Option<String> {
-        let addresses = |generated: bool| {
+        let addresses = |generated: bool| -> BTreeSet<IpAddr> {
             let mut slices = caches.slices.all();
             slices.retain(|slice| is_generated(slice, &caches.services) == generated);
-            BTreeSet::from_iter(slices.iter().flat_map(|slice| listed(slice)))
+            slices.iter().flat_map(|slice| listed(slice)).collect_by_insert()
         };
         let mut named = addresses(false);
         named.extend(caches.services.all().iter().filter_map(|it| external_address(it)));

@@ -3,13 +3,14 @@
 //! A `hostPort` is a forwarding rule without a socket. The gateway could bind that port,
 //! and would get none of its traffic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use skiff_api::gateway::{HOST_PORTS, NAME, NAMESPACE, POD_LABEL};
 use skiff_api::pod::node_name;
+use skiff_sort::CollectByInsert;
 
 use crate::meta::{self, Key};
 use crate::pods::host_ports;
@@ -24,7 +25,7 @@ pub(super) fn matters(pod: &Pod) -> bool {
 
 /// The gateway's pods whose annotation is outdated, each with the desired value.
 pub(super) fn plan_annotations(pods: &[Arc<Pod>]) -> Vec<(&str, Option<String>)> {
-    let mut by_node = BTreeMap::<&str, BTreeMap<_, _>>::new();
+    let mut by_node = HashMap::<&str, BTreeMap<_, _>>::new();
     for pod in pods.iter().filter(|pod| !node_name(pod).is_empty()) {
         for port in host_ports(pod).filter(|(number, _)| *number > 0) {
             by_node.entry(node_name(pod)).or_default().insert(port, Key::of(&pod.metadata));
@@ -36,7 +37,7 @@ pub(super) fn plan_annotations(pods: &[Arc<Pod>]) -> Vec<(&str, Option<String>)>
             let entries = ports.iter().take(MAX_PORTS).map(|((number, protocol), user)| {
                 (format!("{protocol}/{number}"), user.to_string())
             });
-            json!(BTreeMap::from_iter(entries)).to_string()
+            json!(entries.collect_by_insert::<BTreeMap<_, _>>()).to_string()
         });
         (desired.as_deref() != meta::annotation(&pod.metadata, HOST_PORTS))
             .then(|| (meta::name(&pod.metadata), desired))

@@ -1,6 +1,6 @@
 //! Reduces cached Ingresses, Gateways and ListenerSets to their class and their hosts. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ pub(super) fn hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
 /// refuse a wildcard directly below a top-level domain.
 pub(super) fn uncovered(named: &[(&str, &str)]) -> BTreeSet<String> {
     let domains = named.iter().filter_map(|&(of, host)| Some((of, host.strip_prefix("*.")?)));
-    let domains = BTreeSet::from_iter(domains.filter(|(_, domain)| domain.contains('.')));
+    let domains: HashSet<_> = domains.filter(|(_, domain)| domain.contains('.')).collect();
     let rest = named.iter().filter(|&&(of, host)| {
         host.split_once('.')
             .is_none_or(|(label, domain)| label == "*" || !domains.contains(&(of, domain)))

@@ -82,7 +82,7 @@ impl Collector {
     ) -> anyhow::Result<()> {
         let collect = async {
             if !collects {
-                return runner::discard(self.queue.clone(), cancel.clone()).await;
+                return runner::discard(self.queue.untyped.clone(), cancel.clone()).await;
             }
             cancel.run_until_cancelled(self.kinds.listed()).await;
             runner::run(Arc::clone(&self), self.queue.clone(), cancel.clone()).await

@@ -179,7 +179,7 @@ pub(super) fn to_replace(
     tally: &Tally,
 ) -> BTreeMap<i32, Arc<Pod>> {
     let Some(given_up) = &tally.failed_indexes else { return BTreeMap::new() };
-    let active: BTreeSet<i32> = observed
+    let active: HashSet<i32> = observed
         .iter()
         .filter(|pod| pods::is_active(pod))
         .filter_map(|pod| index_of(pod))

@@ -3,7 +3,7 @@
 //! Failures are remembered, because evicted and preempted pods are gone at once. A new
 //! leader begins with the failed pods that still exist.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const REMEMBERED: usize = 7;
 pub(crate) struct Retries {
     success: Option<Timestamp>,
     /// End times by the pod's uid.
-    failures: BTreeMap<String, Timestamp>,
+    failures: HashMap<String, Timestamp>,
 }
 
 impl Retries {

@@ -1,6 +1,6 @@
 //! Assigns the nodes' own addresses to load balancers, where their ports are free.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -66,13 +66,13 @@ struct Offer<'a> {
     address: IpAddr,
     reserved: BTreeSet<&'a str>,
     /// The user of each port and protocol that rules forward already.
-    users: BTreeMap<(i32, String), String>,
+    users: HashMap<(i32, String), String>,
 }
 
 impl<'a> Offer<'a> {
     fn new(node: &'a Node, address: IpAddr, cluster: &'a Cluster) -> Self {
         let (reserved, node) = (reserved(node).split(',').collect(), meta::name(&node.metadata));
-        let mut users = BTreeMap::new();
+        let mut users = HashMap::new();
         for pod in cluster.pods.iter().filter(|pod| pod::node_name(pod) == node) {
             for (port, protocol) in host_ports(pod) {
                 users.insert((port, protocol.to_owned()), "a pod's hostPort".to_owned());
@@ -147,7 +147,7 @@ pub(super) fn holds(service: &Service, address: IpAddr) -> bool {
     let entries =
         entries.filter(|entry| entry.ip.as_ref().is_some_and(|ip| ip.parse() == Ok(address)));
     let ports = entries.flat_map(|entry| entry.ports.iter().flatten());
-    let held: BTreeSet<_> = ports.map(|port| (port.port, &port.protocol)).collect();
+    let held: HashSet<_> = ports.map(|port| (port.port, &port.protocol)).collect();
     frontends(service, address)
         .iter()
         .all(|one| held.contains(&(one.socket.port().into(), &one.protocol)))

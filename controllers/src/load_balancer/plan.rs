@@ -13,7 +13,7 @@ use skiff_api::load_balancer::{
     CONDITION, FROM_NODES, FROM_POOL, Frontend, assigned, condition, frontends, node_addresses,
 };
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::nodes::from_nodes;
 use super::pool::{from_pool, sharing_key};
@@ -71,7 +71,7 @@ pub(super) fn plan_addresses<'a>(
     } else {
         let nodes = cluster.nodes.iter().flat_map(|node| node_addresses(node));
         let used = nodes.chain(others.iter().flat_map(|service| assigned(service)));
-        from_pool(&ours, settings, used.collect())
+        from_pool(&ours, settings, used.collect_by_insert())
     };
     for (service, assignment) in ours.iter().zip(&mut assignments) {
         // Clients take the first address, so the primary family leads.

@@ -3,7 +3,7 @@
 //! Holders come first, then Services that name an address, then the rest. A holder follows an
 //! annotation to another address only if it gets that one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
@@ -24,7 +24,7 @@ pub(super) fn from_pool(
     foreign: BTreeSet<IpAddr>,
 ) -> Vec<Assignment> {
     // A holder that stays may block the move of another, which then stays too.
-    let mut staying = BTreeMap::new();
+    let mut staying = HashMap::new();
     loop {
         let mut all = assign(services, settings, foreign.clone(), &staying);
         let before = staying.len();
@@ -46,7 +46,7 @@ fn assign(
     services: &[&Service],
     settings: &Settings,
     foreign: BTreeSet<IpAddr>,
-    staying: &BTreeMap<usize, String>,
+    staying: &HashMap<usize, String>,
 ) -> Vec<Assignment> {
     let mut all = vec![Assignment { from_pool: true, ..Assignment::default() }; services.len()];
     let mut users = Users { foreign, services: BTreeMap::new() };

@@ -1,6 +1,6 @@
 //! Settings of load balancers, from the data of their ConfigMap.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
@@ -10,7 +10,7 @@ pub(super) struct Settings {
     /// The default pool. If all pools are empty, nodes lend their addresses.
     pub(super) pool: Pool,
     /// Pools for Services that ask for them, or for one of their addresses.
-    pub(super) named: BTreeMap<String, Pool>,
+    pub(super) named: HashMap<String, Pool>,
     /// Whether Services without a `loadBalancerClass` are left to another program.
     pub(super) require_class: bool,
 }

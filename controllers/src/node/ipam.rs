@@ -11,7 +11,7 @@
 //! A node that registers again names the CIDR of its running pods in an annotation, and
 //! gets it if it is still free.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ipnet::IpNet;
@@ -39,7 +39,7 @@ const MOST_PARTS: usize = 1 << 16;
 pub(crate) struct NodeAddresses {
     context: Context,
     /// Assignments that the cache does not show yet, by the node's uid.
-    given: Mutex<BTreeMap<String, Given>>,
+    given: Mutex<HashMap<String, Given>>,
 }
 
 /// A CIDR that was chosen for a node.
@@ -126,7 +126,7 @@ impl NodeAddresses {
         Ok(())
     }
 
-    fn given(&self) -> MutexGuard<'_, BTreeMap<String, Given>> {
+    fn given(&self) -> MutexGuard<'_, HashMap<String, Given>> {
         self.given.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -169,7 +169,7 @@ fn plan_blocks(
     cluster: Cidrs,
     prefix: u8,
     nodes: &[Arc<Node>],
-    given: &BTreeMap<String, Given>,
+    given: &HashMap<String, Given>,
 ) -> Vec<(Arc<Node>, Option<Cidrs>)> {
     let mut used: Vec<Cidrs> = nodes.iter().filter_map(|node| block_of(node)).collect();
     used.extend(given.values().map(|given| given.block));
@@ -181,7 +181,7 @@ fn plan_blocks(
         .collect();
     wanting.order_by_key(|node| node.metadata.creation_timestamp.clone());
     // Preferences come first, so that no new node takes the addresses of running pods.
-    let mut preferred = BTreeMap::new();
+    let mut preferred = HashMap::new();
     for node in wanting.iter().filter(|node| known(node).is_none() && block_of(node).is_none()) {
         if let Some(block) = free_preference(node, cluster, prefix, &used) {
             used.push(block);
@@ -224,10 +224,10 @@ mod tests {
 
     #[test]
     fn every_node_gets_its_own_block() {
-        let none = BTreeMap::new();
+        let none = HashMap::new();
         let given = |written| {
             let block = "10.244.0.0/24".parse().unwrap();
-            BTreeMap::from([("uid-b".to_owned(), Given { block, written })])
+            HashMap::from([("uid-b".to_owned(), Given { block, written })])
         };
         let (written, unwritten) = (given(true), given(false));
         let cases = [
@@ -351,7 +351,7 @@ mod tests {
                 let annotation = (PREFERRED_POD_CIDRS.to_owned(), preferred.to_owned());
                 Arc::make_mut(node).metadata.annotations = Some([annotation].into());
             }
-            let plan = plan_blocks("10.244.0.0/16".parse().unwrap(), 24, &nodes, &BTreeMap::new());
+            let plan = plan_blocks("10.244.0.0/16".parse().unwrap(), 24, &nodes, &HashMap::new());
             let blocks: Vec<_> = plan.iter().map(|(_, block)| block.unwrap().to_string()).collect();
             assert_eq!(blocks, expected.map(|n| format!("10.244.{n}.0/24")), "{preferred}");
         }

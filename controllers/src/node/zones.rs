@@ -6,7 +6,7 @@
 //! get their `NoExecute` taint one after another, few or none while most of the zone
 //! is unready, and none while no node of the cluster is ready. Numbers are upstream's.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -53,7 +53,7 @@ enum Rate {
 pub(crate) struct Zones {
     /// By name: the zone, whether the node is ready, and whether it counts there.
     nodes: HashMap<String, (String, bool, bool)>,
-    zones: BTreeMap<String, Zone>,
+    zones: HashMap<String, Zone>,
 }
 
 #[derive(Debug, Default)]
@@ -157,7 +157,7 @@ impl Zones {
         self.zones.values().all(|zone| zone.ready == 0)
     }
 
-    fn rates(&self) -> BTreeMap<String, Rate> {
+    fn rates(&self) -> HashMap<String, Rate> {
         self.zones.iter().map(|(name, zone)| (name.clone(), zone.rate())).collect()
     }
 }

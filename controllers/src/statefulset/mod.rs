@@ -32,6 +32,7 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use skiff_api::shape::equal;
 use skiff_client::Api;
+use skiff_sort::CollectByInsert;
 use tokio::time::Instant;
 
 use self::identity::{
@@ -182,7 +183,7 @@ impl Controller for StatefulSets {
             return Ok(Next::OnChange);
         }
         let owned: BTreeMap<i32, Arc<Pod>> =
-            owned.into_iter().filter_map(|pod| Some((ordinal(&pod)?, pod))).collect();
+            owned.into_iter().filter_map(|pod| Some((ordinal(&pod)?, pod))).collect_by_insert();
         let history = self.revisions.claim(key, &set, &selector).await?;
         let update = match self.revisions.ensure_newest(key, &set, &history).await? {
             Newest::Current(revision) => revision,
@@ -354,7 +355,8 @@ impl Apply<'_> {
     /// Gives a pod its identity labels back.
     async fn label(&self, ordinal: i32, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
-        let labels: BTreeMap<String, String> = identity_labels(name, ordinal).into();
+        let labels: BTreeMap<String, String> =
+            identity_labels(name, ordinal).into_iter().collect_by_insert();
         let patch = json!({ "metadata": { "uid": pod.metadata.uid, "labels": labels } });
         let api: Api<Pod> =
             Api::namespaced(self.controller.context.client.clone(), &self.key.namespace);

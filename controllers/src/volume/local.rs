@@ -6,7 +6,7 @@
 //! then a finalizer keeps the object. The directory of a node that has left the
 //! cluster counts as deleted. Volumes of the provisioner in `shared` take the same steps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::Request;
@@ -323,7 +323,7 @@ fn least_used<'a>(
     nodes: &'a [Arc<Node>],
     volumes: &[Arc<PersistentVolume>],
 ) -> Option<&'a Arc<Node>> {
-    let mut kept: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut kept: HashMap<&str, usize> = HashMap::new();
     for host in volumes.iter().filter_map(|volume| home(volume)) {
         *kept.entry(host).or_default() += 1;
     }

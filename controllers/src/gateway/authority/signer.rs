@@ -16,6 +16,7 @@ use rcgen::{
 use skiff_api::gateway::authority::{CHAIN_ENTRY, KEY_ENTRY, NAME, entry_of};
 use skiff_api::gateway::short_hash;
 use skiff_clock::{EARLIEST_PLAUSIBLE, earlier, later, left};
+use skiff_sort::CollectByInsert;
 use uuid::Uuid;
 
 use crate::meta;
@@ -181,7 +182,8 @@ fn secret(name: &str, kind: &str, data: BTreeMap<String, ByteString>) -> Secret 
 }
 
 fn entries(texts: [(&str, String); 2]) -> BTreeMap<String, ByteString> {
-    texts.map(|(name, text)| (name.to_owned(), ByteString(text.into_bytes()))).into()
+    let entry = |(name, text): (&str, String)| (name.to_owned(), ByteString(text.into_bytes()));
+    texts.into_iter().map(entry).collect_by_insert()
 }
 
 fn entry<'a>(secret: &'a Secret, name: &str) -> Option<&'a str> {

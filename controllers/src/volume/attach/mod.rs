@@ -153,8 +153,8 @@ impl Attacher {
         let users = volume.users_on(node);
         let mut attachment = VolumeAttachment::default();
         attachment.metadata.name = Some(volume.attachment_name(node));
-        attachment.metadata.annotations =
-            Some([(ATTACHED_VOLUME.to_owned(), volume.name.clone())].into());
+        let annotations = attachment.metadata.annotations.get_or_insert_default();
+        annotations.insert(ATTACHED_VOLUME.to_owned(), volume.name.clone());
         attachment.spec.attacher = volume.driver().to_owned();
         attachment.spec.node_name = node.to_owned();
         attachment.spec.source.persistent_volume_name = users.first().map(|one| one.source.clone());

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use skiff_api::csi;
 use skiff_api::node::is_ready;
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::plan::{User, Volume, is_exclusive, is_out_of_service, used_volumes};
 use crate::cache::Cache;
@@ -45,8 +45,10 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
     let names = volume.users.iter().map(|user| pods::node_name(&user.pod)).chain(holders);
     let mut nodes = caches.nodes.indexed(name);
     nodes.extend(names.filter_map(|node| caches.nodes.get(&Key::new("", node))));
-    volume.nodes =
-        nodes.into_iter().map(|one| (meta::name(&one.metadata).to_owned(), one)).collect();
+    volume.nodes = nodes
+        .into_iter()
+        .map(|one| (meta::name(&one.metadata).to_owned(), one))
+        .collect_by_insert();
     volume
 }
 
@@ -141,5 +143,7 @@ fn entries(node: Option<&Arc<Node>>) -> BTreeSet<(&'static str, String)> {
     let Some(node) = node else { return BTreeSet::new() };
     let used = used_volumes(node).iter().map(|name| ("in use", name.clone()));
     let attached = attached_volumes(node).into_iter().map(|name| ("attached", name));
-    used.chain(attached).filter(|(_, name)| csi::split_unique_name(name).is_some()).collect()
+    used.chain(attached)
+        .filter(|(_, name)| csi::split_unique_name(name).is_some())
+        .collect_by_insert()
 }

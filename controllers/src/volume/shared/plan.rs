@@ -1,6 +1,6 @@
 //! Plans a node's part in shared volumes. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use skiff_api::load_balancer::node_addresses;
 use skiff_api::node::is_ready;
 use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
 use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
+use skiff_sort::CollectByInsert;
 
 use crate::meta;
 
@@ -21,7 +22,7 @@ pub(super) struct Answer {
 }
 
 /// Answers or failures, by node.
-pub(super) type Answers = BTreeMap<String, Result<Answer, String>>;
+pub(super) type Answers = HashMap<String, Result<Answer, String>>;
 
 /// A shared volume, and the nodes of its pods.
 pub(super) type InUse = (Arc<PersistentVolume>, BTreeSet<String>);
@@ -45,7 +46,7 @@ pub(super) fn plan(
         }
         if home == own && !users.is_empty() {
             let entry = |user: &String| Some((user.clone(), client(node, named(user)?, answers)?));
-            let clients = users.iter().filter_map(entry).collect();
+            let clients = users.iter().filter_map(entry).collect_by_insert();
             desired.held.insert(name.to_owned(), Held { volume: (**volume).clone(), clients });
         }
         if !users.contains(own) {
