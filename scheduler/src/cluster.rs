@@ -46,7 +46,7 @@ pub struct Cluster {
     liking_keys: BTreeSet<String>,
     images: Holders,
     pub(crate) services: Services,
-    namespaces: BTreeMap<String, Labels>,
+    namespaces: HashMap<String, Labels>,
     volumes: Volumes,
     pub(crate) resource_claims: ResourceClaims,
     budgets: Budgets,

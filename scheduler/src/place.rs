@@ -4,7 +4,7 @@
 //! In a large cluster the search ends when enough nodes fit (`sampling`). Unlike
 //! upstream, a pod with preferences sees all nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::assessment::Assessment;
@@ -52,8 +52,11 @@ impl std::fmt::Display for Unschedulable {
 
 /// Upstream's sentence about `nodes` that are all refused, with the number of nodes
 /// by reason.
-pub(crate) fn counted(nodes: usize, reasons: &BTreeMap<impl ToString, usize>) -> String {
-    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+pub(crate) fn counted<'a>(
+    nodes: usize,
+    reasons: impl IntoIterator<Item = (impl ToString, &'a usize)>,
+) -> String {
+    let mut counts: HashMap<String, usize> = HashMap::new();
     for (reason, count) in reasons {
         *counts.entry(reason.to_string()).or_default() += count;
     }

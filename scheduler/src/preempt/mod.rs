@@ -12,7 +12,7 @@
 //! Left out, as upstream: victims on several nodes, for rules that span them.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::assessment::Assessment;
@@ -90,7 +90,7 @@ pub fn plan_preemption(
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
     let nodes = cluster.nodes();
-    let unhelpful = || counted(nodes.len(), &BTreeMap::from([(NOT_HELPFUL, nodes.len())]));
+    let unhelpful = || counted(nodes.len(), &HashMap::from([(NOT_HELPFUL, nodes.len())]));
     let Ok(wants) = cluster.wants(pod) else { return Err(unhelpful()) };
     let assessment = placer.assess(pod, cluster);
     let floors = assessment.floors();
@@ -104,14 +104,14 @@ pub fn plan_preemption(
     };
     let promising: Vec<usize> = (0..nodes.len()).filter(may_help).collect();
     if !cluster.has_lower(pod.priority) && !promising.is_empty() {
-        let mut reasons = BTreeMap::from([(NO_VICTIMS, promising.len())]);
+        let mut reasons = HashMap::from([(NO_VICTIMS, promising.len())]);
         if promising.len() < nodes.len() {
             reasons.insert(NOT_HELPFUL, nodes.len() - promising.len());
         }
         return Err(counted(nodes.len(), &reasons));
     }
 
-    let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
+    let mut reasons: HashMap<String, usize> = HashMap::new();
     reasons.insert(NOT_HELPFUL.to_owned(), nodes.len() - promising.len());
     let mut best = None::<Candidate>;
     for index in promising {

@@ -199,7 +199,8 @@ impl Scheduler {
             ..RecorderOptions::default()
         };
         let (recorder, write_events) = Recorder::new(client.clone(), options);
-        let write_events = subtask(Work::Scheduling, || "the Events".into(), write_events);
+        let write_events: writes::Task =
+            Box::pin(subtask(Work::Scheduling, || "the Events".into(), write_events));
         Self {
             cluster: Cluster::default(),
             specs: SharedSpecs::default(),

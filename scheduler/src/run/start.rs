@@ -64,12 +64,11 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
     };
     let mut scheduler = Scheduler::new(client.clone(), updates_tx.clone());
     let (needs_csi, needs_events) = (scheduler.needs_csi.clone(), scheduler.needs_events.clone());
-    tasks.spawn(forward_csi(client.clone(), needs_csi, updates_tx.clone()));
-    tasks.spawn(async move {
-        needs_events.cancelled().await;
-        let about_claims = all().fields("involvedObject.kind=PersistentVolumeClaim");
+    tasks.spawn(when(needs_csi, forward_csi(client.clone(), updates_tx.clone())));
+    let about_claims = all().fields("involvedObject.kind=PersistentVolumeClaim");
+    tasks.spawn(when(needs_events, async move {
         forward(client, about_claims, Update::ClaimEvent, updates_tx).await;
-    });
+    }));
     let work = scheduler.work(updates_rx, quarantine);
     let rebuild = tokio::select! {
         ended = guard(Work::Scheduling, || "the main loop".into(), work) => ended.ok(),
@@ -81,10 +80,17 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
     rebuild.unwrap_or(Rebuild::AfterPause)
 }
 
-/// Passes the changes of CSI's kinds to the main loop, once they are `needed`.
-async fn forward_csi(client: Client, needed: CancellationToken, tx: mpsc::Sender<Update>) {
+/// Starts `watch` once it is `needed`.
+fn when(needed: CancellationToken, watch: impl Future<Output = ()> + Send + 'static) -> Task {
+    Box::pin(async move {
+        needed.cancelled().await;
+        watch.await;
+    })
+}
+
+/// Passes the changes of CSI's kinds to the main loop.
+async fn forward_csi(client: Client, tx: mpsc::Sender<Update>) {
     use CsiChange::{Attachment, Capacity, Driver, Node};
-    needed.cancelled().await;
     let all = watcher::Config::default;
     tokio::select! {
         () = forward(client.clone(), all(), |it| Update::Csi(Driver(it)), tx.clone()) => {}

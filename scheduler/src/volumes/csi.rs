@@ -1,7 +1,7 @@
 //! Limits of CSI drivers: the number of volumes on a node (upstream's `NodeVolumeLimits`), and
 //! the free storage for new ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
@@ -26,7 +26,7 @@ pub(crate) struct Csi {
     /// The drivers that publish their capacity.
     publishers: Watched<()>,
     /// For each node, the greatest number of volumes by driver.
-    limits: Watched<BTreeMap<String, usize>>,
+    limits: Watched<HashMap<String, usize>>,
     /// Nodes and the size of the largest new volume there, with the class in place of a namespace.
     capacities: Watched<(LabelSelector, Quantity)>,
     /// The names of attached volumes, with the node in place of a namespace.
@@ -80,13 +80,13 @@ impl Volumes {
     /// Whether the volumes that are new to the node would exceed a driver's limit. A volume
     /// counts once, and until it is detached.
     pub(super) fn exceeds_limit(&self, wants: &Wants<'_>, node: &NodeInfo) -> bool {
-        let limits = self.csi.limits.objects.get(&Key::new("", node.name()));
+        let limits = self.csi.limits.get(node.name());
         let Some(limits) = limits.filter(|limits| !limits.is_empty()) else { return false };
         let claims = node.pods.iter().flat_map(|pod| claims_of(pod));
         let used = claims.filter_map(|key| self.identity_of(self.claims.get(&key)?));
         let attached = self.csi.attachments.within(node.name());
         let attached = attached.filter_map(|name| identity(self.volumes.get(name)?));
-        let mut all: BTreeSet<Identity<'_>> = used.chain(attached).collect();
+        let mut all: HashSet<Identity<'_>> = used.chain(attached).collect();
         let delayed = wants.delayed.iter().filter_map(|claim| self.identity_of(claim));
         wants.bound.iter().copied().filter_map(identity).chain(delayed).any(|new| {
             all.insert(new)
@@ -106,8 +106,8 @@ impl Volumes {
     /// Whether the driver has room for the claim on the node, if it publishes that. With a
     /// selected node, the room may have gone to this very claim.
     pub(super) fn has_capacity(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
-        let driver = self.class(claim).map(|class| Key::new("", &class.provisioner));
-        let is_published = driver.is_some_and(|key| self.csi.publishers.objects.contains_key(&key));
+        let driver = self.class(claim).map(|class| &class.provisioner);
+        let is_published = driver.is_some_and(|name| self.csi.publishers.get(name).is_some());
         if !is_published || annotation(claim, SELECTED_NODE).is_some() {
             return true;
         }
@@ -128,13 +128,14 @@ fn identity(volume: &PersistentVolume) -> Option<Identity<'_>> {
 /// Projections of one kind, under keys of the caller's choice.
 #[derive(Debug, Clone)]
 struct Watched<V> {
-    objects: BTreeMap<Key, V>,
+    /// By the key's namespace, then by its name.
+    groups: HashMap<String, HashMap<String, V>>,
     is_listed: bool,
 }
 
 impl<V> Default for Watched<V> {
     fn default() -> Self {
-        Self { objects: BTreeMap::new(), is_listed: false }
+        Self { groups: HashMap::new(), is_listed: false }
     }
 }
 
@@ -144,15 +145,30 @@ impl<V> Watched<V> {
             Change::Listing => *self = Self::default(),
             Change::Listed(_) => self.is_listed = true,
             Change::Put(object) => match project(object) {
-                (key, Some(value)) => _ = self.objects.insert(key, value),
-                (key, None) => _ = self.objects.remove(&key),
+                (key, Some(value)) => {
+                    self.groups.entry(key.namespace).or_default().insert(key.name, value);
+                }
+                (key, None) => self.remove(&key),
             },
-            Change::Delete(object) => _ = self.objects.remove(&project(object).0),
+            Change::Delete(object) => self.remove(&project(object).0),
         }
     }
 
-    fn within<'a>(&'a self, group: &'a str) -> impl Iterator<Item = &'a V> {
-        let from = self.objects.range(Key::new(group, "")..);
-        from.take_while(move |(key, _)| key.namespace == group).map(|(_, value)| value)
+    fn remove(&mut self, key: &Key) {
+        let Some(group) = self.groups.get_mut(&key.namespace) else { return };
+        group.remove(&key.name);
+        if group.is_empty() {
+            self.groups.remove(&key.namespace);
+        }
+    }
+
+    /// The projection of an object without a namespace.
+    fn get(&self, name: &str) -> Option<&V> {
+        self.groups.get("")?.get(name)
+    }
+
+    /// The projections of one group, in no order.
+    fn within(&self, group: &str) -> impl Iterator<Item = &V> {
+        self.groups.get(group).into_iter().flat_map(HashMap::values)
     }
 }
