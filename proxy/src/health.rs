@@ -7,12 +7,12 @@
 //!
 //! The answer does not depend on the request, so there is no HTTP parser.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use serde_json::json;
 use skiff_ip::{Cidrs, Family};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -37,7 +37,7 @@ const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(crate) struct HealthChecks {
     node_name: String,
     address: IpAddr,
-    open: BTreeMap<ObjectName, Check>,
+    open: HashMap<ObjectName, Check>,
     tasks: JoinSet<()>,
 }
 
@@ -54,7 +54,7 @@ impl HealthChecks {
         Self {
             node_name: node_name.to_owned(),
             address,
-            open: BTreeMap::new(),
+            open: HashMap::new(),
             tasks: JoinSet::new(),
         }
     }
@@ -80,8 +80,8 @@ impl HealthChecks {
             }
             if let Some((port, response)) = desired {
                 let (response_tx, response_rx) = watch::channel(response);
-                let task =
-                    self.tasks.spawn(serve(name.clone(), (self.address, port).into(), response_rx));
+                let server = serve(name.clone(), (self.address, port).into(), response_rx);
+                let task = self.tasks.spawn(server.boxed());
                 self.open.insert(name.clone(), Check { port, response_tx, task });
             }
         }
@@ -91,7 +91,7 @@ impl HealthChecks {
 /// The port and the HTTP response of a Service that has a health check.
 fn plan_check(name: &ObjectName, entry: &Entry, node_name: &str) -> Option<(u16, String)> {
     let port = entry.service.as_ref().filter(|service| !service.foreign_proxy)?.health_check_port?;
-    let local: BTreeSet<_> = (entry.slices.values().flat_map(|slice| &slice.endpoints))
+    let local: HashSet<_> = (entry.slices.values().flat_map(|slice| &slice.endpoints))
         .filter(|endpoint| endpoint.ready && endpoint.node.as_deref() == Some(node_name))
         .filter_map(|endpoint| endpoint.addresses.first())
         .collect();

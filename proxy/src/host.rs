@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::FutureExt;
 use ipnet::IpNet;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{
@@ -77,7 +78,7 @@ pub enum HostError {
 
 fn connect() -> Result<Handle, HostError> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(HostError::Socket)?;
-    tokio::spawn(connection);
+    tokio::spawn(connection.boxed());
     Ok(handle)
 }
 

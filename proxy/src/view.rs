@@ -5,13 +5,14 @@
 //! update returns the affected services; changes of unused fields, such as labels or
 //! the status, affect none.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use skiff_ip::Family;
+use skiff_sort::{CollectByInsert, Order};
 
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
@@ -177,13 +178,13 @@ pub struct Entry {
 pub struct View {
     entries: BTreeMap<ObjectName, Entry>,
     /// The service of each slice, which may change with the slice's label.
-    owners: BTreeMap<ObjectName, ObjectName>,
+    owners: HashMap<ObjectName, ObjectName>,
     /// The services at each cluster IP, for reverse lookups.
-    by_cluster_ip: BTreeMap<IpAddr, ObjectName>,
+    by_cluster_ip: HashMap<IpAddr, ObjectName>,
     /// The services with an endpoint at each address.
-    by_endpoint_ip: BTreeMap<IpAddr, BTreeMap<ObjectName, u32>>,
+    by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// Number of services by namespace.
-    namespaces: BTreeMap<String, u32>,
+    namespaces: HashMap<String, u32>,
 }
 
 impl View {
@@ -318,8 +319,9 @@ impl View {
 
     /// Removes slices that are missing in a new list. Returns the affected services.
     pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
-        let gone: Vec<_> =
+        let mut gone: Vec<_> =
             self.owners.keys().filter(|name| !listed.contains(name)).cloned().collect();
+        gone.order_by(Ord::cmp);
         gone.into_iter().filter_map(|name| self.remove_slice(&name)).collect()
     }
 }
@@ -422,7 +424,7 @@ pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice
         Some(((port.name.clone().unwrap_or_default(), protocol), number))
     });
     let endpoints = slice.endpoints.iter().map(read_endpoint);
-    Some((service, Slice { ports: ports.collect(), endpoints: endpoints.collect() }))
+    Some((service, Slice { ports: ports.collect_by_insert(), endpoints: endpoints.collect() }))
 }
 
 fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {

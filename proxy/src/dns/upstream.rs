@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use hickory_resolver::TokioResolver;
@@ -132,7 +132,8 @@ impl Server {
         self.resolver.clear_cache();
         let (server, name) = (self.clone(), name.clone());
         let trial = async move { server.ask(&name, kind).await };
-        tokio::spawn(guard(Work::Request, || "trial of a name server".into(), trial));
+        let trial = guard(Work::Request, || "trial of a name server".into(), trial);
+        tokio::spawn(trial.map(drop).boxed());
     }
 
     fn mark_silent(&self) {

@@ -6,7 +6,7 @@
 //! for each, so it is removed with the last Service that uses it; small ones stay,
 //! because they will soon be needed again.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use ipnet::IpNet;
 use serde_json::Value as Json;
@@ -32,7 +32,7 @@ impl Span {
 }
 
 /// The chain for a frontend's packets. Its name is derived from its content.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Target {
     /// Selects any endpoint of the span.
     Pick(Scope, Span),
@@ -137,9 +137,9 @@ impl Target {
 #[derive(Debug, Default)]
 pub struct SharedChains {
     /// Number of elements that lead to each chain, directly or indirectly.
-    users: BTreeMap<Target, usize>,
+    users: HashMap<Target, usize>,
     /// Number of endpoints that have chains and maps.
-    endpoints: BTreeMap<Scope, u16>,
+    endpoints: HashMap<Scope, u16>,
 }
 
 impl SharedChains {

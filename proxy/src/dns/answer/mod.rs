@@ -18,7 +18,7 @@
 //! and continue after the second. Names in the cluster's domain and addresses of the
 //! cluster are never forwarded.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
@@ -230,7 +230,7 @@ fn ports_answer(name: &Name, at: &ObjectName, targets: &[Target<'_>], zone: &Zon
     let weight = u16::try_from(100 / count).unwrap_or(0).max(1);
     let (mut answers, mut additionals) = (Vec::new(), Vec::new());
     // A pod with a host name has an endpoint for each family, and may be in several slices.
-    let (mut seen_ports, mut seen_ips) = (BTreeSet::new(), BTreeSet::new());
+    let (mut seen_ports, mut seen_ips) = (HashSet::new(), HashSet::new());
     for Target { host, ip, ports } in targets {
         let full = zone.service_name(host.as_deref(), at);
         for (_, _, port) in ports {
