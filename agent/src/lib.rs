@@ -23,6 +23,7 @@
 
 pub mod address;
 mod agent;
+mod blocking;
 mod boot;
 pub mod cgroup;
 mod compat;

@@ -27,7 +27,7 @@ mod oom_group;
 mod oom_log;
 pub mod slices;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -265,7 +265,7 @@ pub struct FakeCgroups {
 
 #[derive(Debug, Default)]
 struct Made {
-    limits: std::collections::BTreeMap<String, Limits>,
+    limits: HashMap<String, Limits>,
     failure: Option<String>,
     missing: Vec<Controller>,
 }

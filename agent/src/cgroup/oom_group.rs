@@ -9,7 +9,7 @@
 //! Left out: systemd's `OOMPolicy=kill`. It needs recent versions of systemd and Docker,
 //! and cannot be set for a running container.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -78,7 +78,7 @@ impl OomGroups {
 
     /// Keeps the switch on in all cgroups. Returns only if inotify fails.
     pub(super) async fn keep(&self) -> io::Error {
-        let mut watches = BTreeSet::new();
+        let mut watches = HashSet::new();
         loop {
             let needed = self.ensure_all();
             for &watch in watches.difference(&needed) {
@@ -111,8 +111,8 @@ impl OomGroups {
     }
 
     /// Sets all switches and forgets removed cgroups. Returns the watches that are needed.
-    fn ensure_all(&self) -> BTreeSet<i32> {
-        let mut watches = BTreeSet::new();
+    fn ensure_all(&self) -> HashSet<i32> {
+        let mut watches = HashSet::new();
         self.groups().retain(|id, group| {
             // Watched first, so that no change after the check is missed.
             if let Some(parent) = group.expected_since.and(group.dir.parent()) {

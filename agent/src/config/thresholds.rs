@@ -27,7 +27,7 @@ const PIDS_LEFT_PERCENT: f64 = 5.0;
 const TRANSITION: Duration = Duration::from_secs(5 * 60);
 
 /// Measured resources, the most urgent first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Signal {
     /// `memory.available`.
     Memory,

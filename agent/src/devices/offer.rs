@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 use tracing::{debug, info, warn};
 
 use super::facts::Facts;
@@ -99,7 +99,10 @@ fn by_name(known: &[String]) -> BTreeMap<String, Pool> {
         let ids = devices.into_iter().map(|device| format!("{kind}={device}")).collect();
         Pool { driver: CDI, ids }
     };
-    kinds.into_iter().map(|(kind, devices)| (kind.to_owned(), pool(kind, devices))).collect()
+    kinds
+        .into_iter()
+        .map(|(kind, devices)| (kind.to_owned(), pool(kind, devices)))
+        .collect_by_insert()
 }
 
 /// UUIDs, or the driver's indexes while a UUID is unknown.

@@ -1,6 +1,6 @@
 //! Selects ended containers that can be removed to free disk space. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -15,7 +15,7 @@ pub(super) fn removable(
     pods: &[Arc<Pod>],
     evicted: &BTreeSet<String>,
 ) -> Vec<String> {
-    let phases: BTreeMap<&str, &str> = pods
+    let phases: HashMap<&str, &str> = pods
         .iter()
         .map(|pod| {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -26,7 +26,7 @@ pub(super) fn removable(
     let of = |one: &Container| {
         (one.label(labels::POD_UID).to_owned(), one.label(labels::CONTAINER).to_owned())
     };
-    let mut newest = BTreeMap::new();
+    let mut newest = HashMap::new();
     for one in found {
         let known = newest.entry(of(one)).or_insert(0);
         *known = number(one).max(*known);

@@ -16,7 +16,7 @@ mod pod;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::{FutureExt, future::join_all};
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -174,7 +174,7 @@ impl Hollow {
             };
             let address = addresses.take(&pod, number);
             let Some(report) = plan(&pod, address, Timestamp::now()) else { continue };
-            tasks.spawn(send(self.client.clone(), Arc::clone(&slots), pod, report));
+            tasks.spawn(send(self.client.clone(), Arc::clone(&slots), pod, report).boxed());
         }
     }
 }

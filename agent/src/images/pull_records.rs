@@ -11,7 +11,7 @@
 //! during the pull would leave a private image open to all pods. Until the pull ends, a
 //! second record names the user's own image of that name, which stays available.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use std::sync::{Mutex, PoisonError};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use skiff_sort::CollectByInsert;
 
 use super::access::Access;
 use crate::runtime::Image;
@@ -66,7 +67,7 @@ pub struct PullRecords {
 struct Damage {
     message: String,
     /// Access by image id, from the pulls and loads since the agent's start.
-    verified: Mutex<BTreeMap<String, Access>>,
+    verified: Mutex<HashMap<String, Access>>,
 }
 
 impl PullRecords {
@@ -88,7 +89,8 @@ impl PullRecords {
             }
         };
         // Early versions stored names as pods spell them.
-        let images = images.into_iter().map(|(name, image)| (canonical(&name), image)).collect();
+        let images =
+            images.into_iter().map(|(name, image)| (canonical(&name), image)).collect_by_insert();
         Self { file: Some(file), images: Mutex::new(images), ..Self::default() }
     }
 

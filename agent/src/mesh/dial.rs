@@ -12,6 +12,8 @@ use skiff_mesh_capture::{Namespace, Phase};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use crate::blocking;
+
 /// The members, oldest first. Global like the routing table, for which it stands in.
 static MEMBERS: Mutex<Vec<Arc<Entry>>> = Mutex::new(Vec::new());
 
@@ -32,7 +34,7 @@ pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
         return TcpStream::connect(to).await;
     }
     // Not on the main thread, whose namespace Docker takes for the node's.
-    let socket = tokio::task::spawn_blocking(move || member.namespace.inbound(source_for(to)?));
+    let socket = blocking::spawn(move || member.namespace.inbound(source_for(to)?));
     socket.await??.connect(to).await
 }
 

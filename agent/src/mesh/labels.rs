@@ -1,6 +1,6 @@
 //! Caches the mesh's label of namespaces, from a watch and from single reads. The newer wins.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::Namespace;
 use skiff_api::mesh::{ENABLED, LABEL};
@@ -10,7 +10,7 @@ use crate::revision::{Revision, revision_of};
 
 #[derive(Default)]
 pub(super) struct Labels {
-    known: BTreeMap<String, (Option<Revision>, bool)>,
+    known: HashMap<String, (Option<Revision>, bool)>,
     is_watched: bool,
 }
 

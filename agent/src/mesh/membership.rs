@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use futures::FutureExt;
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::mesh::is_member;
 use skiff_api::pod::{all_containers, spec, uid};
@@ -41,7 +42,7 @@ impl Membership {
             }
         };
         let member = Member::new(mesh.hub.clone(), namespace.clone());
-        let task = tokio::spawn(async move { member.run(desired_rx, &tell).await });
+        let task = tokio::spawn(async move { member.run(desired_rx, &tell).await }.boxed());
         let _dialled = Registration::new(addresses, namespace, phase_rx.clone());
         Ok(Self { pid, desired_tx, phase_rx, _dialled, _task: AbortOnDropHandle::new(task) })
     }

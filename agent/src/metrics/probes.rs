@@ -1,17 +1,17 @@
 //! `/metrics/probes`: counts results of probes, across the restarts of a container.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::uid;
 use skiff_metrics::Family;
 
 /// By pod UID, then by container, type of probe and result.
-type Counts = BTreeMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
+type Counts = HashMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
 
 fn counts() -> MutexGuard<'static, Counts> {
-    static COUNTS: Mutex<Counts> = Mutex::new(BTreeMap::new());
+    static COUNTS: LazyLock<Mutex<Counts>> = LazyLock::new(Mutex::default);
     COUNTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

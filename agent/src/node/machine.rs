@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sys::statvfs::statvfs;
 use skiff_api::pod::parse_quantity;
 use skiff_api::quantity::Quantity as Amount;
+use skiff_sort::CollectByInsert;
 
 use crate::config::thresholds::{Bounds, Signal};
 
@@ -64,8 +65,9 @@ impl Machine {
             ("ephemeral-storage", format!("{}Ki", self.disk_bytes >> 10)),
             ("pods", max_pods.to_string()),
         ]
+        .into_iter()
         .map(|(name, amount)| (name.to_owned(), Quantity(amount)))
-        .into();
+        .collect_by_insert();
         resources.extend(
             self.huge_pages.iter().map(|(name, bytes)| (name.clone(), Quantity(bytes.to_string()))),
         );

@@ -5,7 +5,7 @@
 //! after the last shortage, so that it does not flap. With a minimum reclaim, a
 //! shortage lasts until that much more is available.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use tokio::time::Instant;
 
@@ -26,15 +26,15 @@ pub(crate) struct Reading {
 pub(crate) struct Watch {
     thresholds: Thresholds,
     /// Time at which a threshold was crossed; `true` marks hard ones.
-    crossed: BTreeMap<(Signal, bool), Instant>,
+    crossed: HashMap<(Signal, bool), Instant>,
     /// Time of the last shortage, by node condition.
-    short_at: BTreeMap<&'static str, Instant>,
+    short_at: HashMap<&'static str, Instant>,
 }
 
 impl Watch {
     /// A watch without readings.
     pub(crate) fn new(thresholds: Thresholds) -> Self {
-        Self { thresholds, crossed: BTreeMap::new(), short_at: BTreeMap::new() }
+        Self { thresholds, crossed: HashMap::new(), short_at: HashMap::new() }
     }
 
     /// The pressure after these readings. Signals without a reading are ignored.

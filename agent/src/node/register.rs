@@ -16,6 +16,7 @@ use skiff_client::Change;
 use skiff_files::Access;
 use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::pod_cidrs;
+use skiff_sort::CollectByInsert;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -146,8 +147,9 @@ impl NodeAgent {
             ("beta.kubernetes.io/os", "linux"),
             ("beta.kubernetes.io/arch", arch),
         ]
+        .into_iter()
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .into();
+        .collect_by_insert();
         labels.extend(hardware.clone());
         // Configured labels take precedence.
         labels.extend(self.config.node_labels.clone());

@@ -196,7 +196,8 @@ where
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.spawn(subtask(Work::Request, || "a plug-in".into(), serve(stream)));
+                let serving = subtask(Work::Request, || "a plug-in".into(), serve(stream));
+                connections.spawn(serving.boxed());
             }
             Err(error) => {
                 warn!(%error, "connection of a plug-in not accepted");

@@ -7,7 +7,7 @@
 
 pub(crate) mod grpc;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -51,7 +51,7 @@ pub(crate) trait Handler: Send + Sync {
 }
 
 /// Handlers by type: `CSIPlugin` or `DevicePlugin`.
-pub(crate) type Handlers = BTreeMap<&'static str, Arc<dyn Handler>>;
+pub(crate) type Handlers = HashMap<&'static str, Arc<dyn Handler>>;
 
 /// Registers the plug-ins below `registry` until cancelled.
 pub(crate) async fn watch(registry: PathBuf, handlers: Handlers, cancel: CancellationToken) {

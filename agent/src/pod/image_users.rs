@@ -7,7 +7,7 @@
 //! none of them without one (`supplementalGroupsPolicy`). Then the agent reads the
 //! files itself, once per image, from a container that is never started.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::OnceCell;
@@ -72,7 +72,7 @@ impl ImageUsers {
 /// Cache of users and groups by image.
 #[derive(Default)]
 pub struct ImageUsersCache {
-    known: Mutex<BTreeMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
+    known: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
 }
 
 impl ImageUsersCache {
@@ -131,6 +131,8 @@ async fn read(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::runtime::fake::FakeRuntime;
 

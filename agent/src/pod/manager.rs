@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
@@ -32,6 +32,7 @@ use super::inbox::Inbox;
 use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
 use super::worker::Worker;
 use super::workers::PodWorkers;
+use crate::blocking;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
 
 /// Time without changes after which the allocator returns memory to the system.
@@ -358,12 +359,13 @@ impl Manager {
             }
             _ => {
                 let ctx = self.ctx.clone();
-                self.tasks.spawn(async move {
+                let delete = async move {
                     if let Err(error) = api::delete_object(&ctx.client, &pod).await {
                         warn!(error, name = pod.metadata.name, "mirror not deleted");
                     }
                     String::new()
-                });
+                };
+                self.tasks.spawn(delete.boxed());
             }
         }
     }
@@ -442,7 +444,7 @@ impl Manager {
             worker.run(cancel).await;
             uid
         };
-        self.tasks.spawn(work.instrument(span));
+        self.tasks.spawn(work.instrument(span).boxed());
     }
 
     /// A worker has finished.
@@ -487,7 +489,7 @@ impl Manager {
         let mut left: BTreeSet<String> = self.containers.keys().cloned().collect();
         left.extend(self.ctx.cgroups.pods());
         let ctx = self.ctx.clone();
-        let with_files = tokio::task::spawn_blocking(move || ctx.config.pods_with_files());
+        let with_files = blocking::spawn(move || ctx.config.pods_with_files());
         left.extend(with_files.await.unwrap_or_default());
         left.retain(|uid| !uid.is_empty() && self.workers.get(uid).is_none());
         left.into_iter().for_each(|uid| self.remove_left(uid));

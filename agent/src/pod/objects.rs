@@ -4,10 +4,11 @@
 //! node may not read others. The watch starts with the first pod that needs the object
 //! and ends with the last. Changes wake the pods that use it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service};
 use kube::runtime::watcher;
@@ -109,7 +110,7 @@ fn selects(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool
 pub struct Watched<K> {
     client: Client,
     wake: Wake,
-    entries: Mutex<BTreeMap<(String, String), Entry<K>>>,
+    entries: Mutex<HashMap<(String, String), Entry<K>>>,
 }
 
 struct Entry<K> {
@@ -170,10 +171,11 @@ where
         let api = Api::<K>::namespaced(self.client.clone(), namespace);
         let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
         let (watchers, wake, stop) = (users.clone(), self.wake.clone(), cancel.clone());
-        tokio::spawn(async move {
+        let task = async move {
             let follow = follow(api, config, newest_tx, &watchers, &wake);
             tokio::select! { () = stop.cancelled() => {} () = follow => {} }
-        });
+        };
+        tokio::spawn(task.boxed());
         Entry { newest_rx, users, _stop: cancel.drop_guard() }
     }
 

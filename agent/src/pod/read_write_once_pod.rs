@@ -4,7 +4,7 @@
 //! it: as in the kubelet, the first one on the node keeps the claim until it has ended,
 //! and the others wait.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolume, Pod};
@@ -16,7 +16,7 @@ use skiff_api::volume::claim_name;
 #[derive(Debug, Default)]
 pub struct ReadWriteOncePodClaims {
     /// Pod UIDs by namespace and name of the claim.
-    holders: Mutex<BTreeMap<(String, String), String>>,
+    holders: Mutex<HashMap<(String, String), String>>,
 }
 
 impl ReadWriteOncePodClaims {

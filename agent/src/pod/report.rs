@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::pod::{is_terminal_phase, spec};
 use skiff_api::shape::equal;
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::model::{DEADLINE_EXCEEDED, Work, waits_until};
 use super::worker::{JobResult, Worker};
@@ -246,7 +246,7 @@ fn new_back_offs(
             matches!(reason.as_str(), "CrashLoopBackOff" | "ImagePullBackOff")
                 .then(|| (container.name.clone(), (key, message)))
         })
-        .collect()
+        .collect_by_insert()
     };
     let before = known.map(waiting).unwrap_or_default();
     let now = waiting(computed);

@@ -19,6 +19,7 @@ use sha2::{Digest, Sha256};
 use skiff_api::catalogue;
 use skiff_api::pod::{CONFIG_MIRROR, CONFIG_SOURCE, uid};
 use skiff_api::untyped::Place as _;
+use skiff_sort::Order;
 use tokio::net::unix::pipe;
 use tracing::warn;
 
@@ -81,17 +82,19 @@ impl ManifestDir {
         pods
     }
 
-    /// Files that are not hidden. Editors use hidden names for incomplete files.
-    fn files(&self) -> BTreeMap<PathBuf, io::Result<Vec<u8>>> {
+    /// Files that are not hidden, by name. Editors use hidden names for incomplete files.
+    fn files(&self) -> Vec<(PathBuf, io::Result<Vec<u8>>)> {
         let entries = match std::fs::read_dir(&self.path) {
             Ok(entries) => entries,
-            Err(error) => return [(self.path.clone(), Err(error))].into(),
+            Err(error) => return vec![(self.path.clone(), Err(error))],
         };
         let files = entries.filter_map(Result::ok).filter(|entry| {
             let hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
             !hidden && entry.path().is_file()
         });
-        files.map(|file| (file.path(), std::fs::read(file.path()))).collect()
+        let mut files = Vec::from_iter(files.map(|file| (file.path(), std::fs::read(file.path()))));
+        files.order_by(|(a, _), (b, _)| a.cmp(b));
+        files
     }
 }
 

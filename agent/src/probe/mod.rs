@@ -14,7 +14,7 @@ pub mod http;
 mod state;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::Rng;
 use skiff_clock::after;
 use skiff_panics::{Work, catch, guard};
+use skiff_sort::CollectByInsert;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -109,7 +110,7 @@ impl Probes {
             runtime,
             recorder,
             report,
-            targets: BTreeMap::new(),
+            targets: HashMap::new(),
             due: BinaryHeap::new(),
             running: JoinSet::new(),
             next_token: 0,
@@ -151,7 +152,7 @@ struct Task {
     runtime: Arc<dyn Runtime>,
     recorder: Recorder,
     report: Report,
-    targets: BTreeMap<String, Entry>,
+    targets: HashMap<String, Entry>,
     due: BinaryHeap<Reverse<(Instant, u64, String, Kind)>>,
     running: JoinSet<Asked>,
     next_token: u64,
@@ -217,7 +218,7 @@ impl Task {
             .filter_map(|(kind, probe)| {
                 Some((kind, Machine::new(probe.as_ref()?, initial(kind, &target.known))))
             })
-            .collect();
+            .collect_by_insert();
         self.next_token += 1;
         let token = self.next_token;
         let id = target.id.clone();

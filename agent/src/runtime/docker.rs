@@ -23,7 +23,6 @@ use bollard::query_parameters as query;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, future};
 use jiff::Timestamp;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
@@ -42,6 +41,7 @@ use super::{
     Image, Limits, LogOptions, Output, Progress, Result, Runtime, RuntimeError, Session, State,
     Stats, Tar, Terminal, TerminalSize, User, Version,
 };
+use crate::blocking;
 use crate::layout::Layout;
 use crate::metrics::operations;
 
@@ -133,7 +133,8 @@ impl Docker {
         };
         let State::Running { pid, .. } = found.state else { return Err(none()) };
         let socket = self.socket.clone();
-        let read = spawn_blocking(move || stats::of_container(&socket, pid, &found.id, read)).await;
+        let read =
+            blocking::spawn(move || stats::of_container(&socket, pid, &found.id, read)).await;
         read.ok().flatten().ok_or_else(none)
     }
 
@@ -341,7 +342,7 @@ impl Runtime for Docker {
     async fn kill_now(&self, container: &Container) {
         let State::Running { pid, .. } = container.state else { return };
         let id = container.id.clone();
-        let killed = spawn_blocking(move || processes::kill_first(pid, &id)).await;
+        let killed = blocking::spawn(move || processes::kill_first(pid, &id)).await;
         if let Err(error) = killed.unwrap_or_else(|error| Err(error.into())) {
             debug!(%error, pid, "cannot kill the process, leaving it to Docker");
             return;
@@ -662,7 +663,7 @@ impl Runtime for Docker {
         let found = found.map_err(from_docker)?;
         let log = found.log_path.unwrap_or_default();
         // A missing or unreadable log counts as empty.
-        let log_bytes = tokio::task::spawn_blocking(move || log_bytes(Path::new(&log)));
+        let log_bytes = blocking::spawn(move || log_bytes(Path::new(&log)));
         Ok(DiskUse {
             layer_bytes: found.size_rw.and_then(|bytes| bytes.try_into().ok()).unwrap_or_default(),
             log_bytes: log_bytes.await.ok().and_then(std::io::Result::ok).unwrap_or_default(),

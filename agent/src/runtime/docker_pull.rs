@@ -1,6 +1,6 @@
 //! Pulls an image with Docker: credentials, progress and the time-out of a stalled pull.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ async fn follow(
     told: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<()> {
     let mut messages = pin!(messages);
-    let (mut layers, mut last) = (Layers::default(), BTreeMap::new());
+    let (mut layers, mut last) = (Layers::default(), HashMap::new());
     let mut moved = Instant::now();
     while let Ok(said) = timeout(SILENCE.saturating_sub(moved.elapsed()), messages.try_next()).await
     {
@@ -76,7 +76,7 @@ async fn follow(
 
 /// Progress of a pull by layer id.
 #[derive(Debug, Default)]
-struct Layers(BTreeMap<String, (u64, u64)>);
+struct Layers(HashMap<String, (u64, u64)>);
 
 impl Layers {
     /// Applies a progress message. Returns the total over all layers if it changed.

@@ -12,6 +12,7 @@ use tracing::warn;
 
 use super::labels::{ATTEMPT, CONTAINER, POD_NAME, POD_NAMESPACE, POD_UID, SANDBOX};
 use super::{Container, State};
+use crate::blocking;
 use crate::layout::{Layout, logs};
 
 /// The containers of one node.
@@ -111,7 +112,7 @@ impl Inspected {
     async fn change_links(&self, change: impl FnOnce(&Layout) -> io::Result<()> + Send + 'static) {
         let layout = self.layout.clone();
         let work = move || change(&layout);
-        let done = skiff_panics::spawn_blocking(skiff_panics::Work::Pod, "links to logs", work);
+        let done = blocking::guarded(skiff_panics::Work::Pod, "links to logs", work);
         if let Ok(Err(error)) = done.await {
             warn!(%error, dir = %self.layout.log_dir().display(), "links to logs not updated");
         }

@@ -21,6 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::sandbox_image::{append, architecture, hex, remove_unused_of};
 use super::{Image, Result, Runtime, RuntimeError};
+use crate::blocking;
 
 /// Repository of all images of the program.
 pub(super) const REPOSITORY: &str = "skiff/gateway:";
@@ -132,7 +133,7 @@ type Variant = (Vec<String>, Value);
 async fn load(runtime: &dyn Runtime, content: Content, variants: Vec<Variant>) -> Result<()> {
     // When the channel is full, the writer waits for the runtime.
     let (pieces_tx, pieces_rx) = mpsc::channel(4);
-    let writer = tokio::task::spawn_blocking(move || {
+    let writer = blocking::spawn(move || {
         let send = |piece: &[u8]| {
             let sent = pieces_tx.blocking_send(Ok(Bytes::copy_from_slice(piece)));
             sent.map_err(|_| io::ErrorKind::BrokenPipe.into())

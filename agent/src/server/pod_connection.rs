@@ -14,9 +14,9 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use hyper_util::rt::TokioIo;
-use skiff_panics::{Work, guard};
 
 use super::Node;
+use super::upgrade::spawn_connection;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer size per direction.
@@ -45,9 +45,7 @@ pub(super) async fn serve(
         Err(_) => return (StatusCode::BAD_GATEWAY, "timed out").into_response(),
     };
     let client = hyper::upgrade::on(&mut request);
-    // Ends with the connection, which the server closes.
-    let name = || "a connection to a pod".to_owned();
-    tokio::spawn(guard(Work::Connection, name, async move {
+    spawn_connection("a connection to a pod", async move {
         let moved = async {
             stream.set_nodelay(true)?;
             let client = client.await.map_err(std::io::Error::other)?;
@@ -57,7 +55,7 @@ pub(super) async fn serve(
         if let Err(error) = moved.await {
             tracing::debug!(%error, "no connection to a pod");
         }
-    }));
+    });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -2,7 +2,7 @@
 //!
 //! Everything is read on request, and no packet is sent. `skiff_observability::facts` is the reader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use axum::Json;
 use axum::extract::{Query, State as Shared};
@@ -11,11 +11,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skiff_api::untyped::{items, text};
 use skiff_api::{conditions, mesh, meta};
-use skiff_panics::{Work, spawn_blocking};
+use skiff_panics::Work;
+use skiff_sort::CollectByInsert;
 
 use super::Node;
 use super::backend::BackendError;
 use super::sockets::{self, Sockets};
+use crate::blocking;
 use crate::images::access::Access;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Container, State, labels};
@@ -53,7 +55,7 @@ fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     items(&pod["spec"]["initContainers"]).iter().chain(items(&pod["spec"]["containers"]))
 }
 
-async fn facts(pod: &Value, running: &[Container], tags: &BTreeMap<&str, Tagged>) -> Value {
+async fn facts(pod: &Value, running: &[Container], tags: &HashMap<&str, Tagged>) -> Value {
     let own =
         Vec::from_iter(running.iter().filter(|it| it.label(labels::POD_UID) == meta::uid(pod)));
     let named = |name: &str| own.iter().copied().find(|one| one.label(labels::CONTAINER) == name);
@@ -61,11 +63,12 @@ async fn facts(pod: &Value, running: &[Container], tags: &BTreeMap<&str, Tagged>
         Ok(sockets) => (Some(sockets), String::new()),
         Err(reason) => (None, reason),
     };
-    let images = BTreeMap::from_iter(containers(pod).filter_map(|spec| {
+    let images = containers(pod).filter_map(|spec| {
         let (name, (tagged, others)) = (text(&spec["name"]), tags.get(text(&spec["image"]))?);
         let running = named(name).map(|one| &one.image_id);
         Some((name, json!({"running": running, "tagged": tagged, "otherTags": others})))
-    }));
+    });
+    let images: BTreeMap<_, _> = images.collect_by_insert();
     let ages = own.iter().filter_map(|one| match one.state {
         State::Running { started, .. } => {
             Some(skiff_clock::now().duration_since(started).as_secs())
@@ -83,7 +86,8 @@ async fn listening(pod: &Value, sandbox: Option<&Container>) -> Result<Sockets, 
     if labels::has_own_network_stack(handler) {
         return Err(format!("the runtime {handler} hides its sockets from the node"));
     }
-    let read = spawn_blocking(Work::Request, "a pod's sockets", move || sockets::read(pid)).await;
+    let read =
+        blocking::guarded(Work::Request, "a pod's sockets", move || sockets::read(pid)).await;
     let read = read.map_err(|error| error.to_string())?;
     let mut sockets = read.map_err(|error| format!("the node cannot list its sockets: {error}"))?;
     sockets.of_node = pod["spec"]["hostNetwork"] == true;
@@ -96,7 +100,7 @@ async fn listening(pod: &Value, sandbox: Option<&Container>) -> Result<Sockets, 
 }
 
 /// Leaves out the names for which the runtime gives no answer.
-async fn look_up<'a>(node: &Node, names: BTreeSet<&'a str>) -> BTreeMap<&'a str, Tagged> {
+async fn look_up<'a>(node: &Node, names: BTreeSet<&'a str>) -> HashMap<&'a str, Tagged> {
     let questions = Vec::from_iter(names.iter().map(|name| node.runtime().image(name)));
     let found = join_all(questions).await;
     let mut public = Vec::new();

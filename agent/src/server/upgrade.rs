@@ -6,6 +6,8 @@ use axum::{
     http::{HeaderMap, StatusCode, header, request::Parts},
     response::{IntoResponse, Response},
 };
+use futures::{FutureExt, future::BoxFuture};
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use skiff_panics::{Work, guard};
 
@@ -70,28 +72,46 @@ async fn websocket(parts: &mut Parts, web: &[&'static str]) -> Result<Asked, Ref
     Ok(Asked::WebSocket(Box::new(upgrade.max_frame_size(MESSAGE_BYTES)), protocol))
 }
 
+/// Serves an upgraded connection in a guarded task. It ends with the connection, which the server
+/// closes. `object` names it in the log.
+pub(super) fn spawn_connection(
+    object: &'static str,
+    serve: impl Future<Output = ()> + Send + 'static,
+) {
+    tokio::spawn(guard(Work::Connection, move || object.to_owned(), serve).map(drop).boxed());
+}
+
+type WebHandler = Box<dyn FnOnce(WebSocket, &'static str) -> BoxFuture<'static, ()> + Send>;
+type SpdyHandler = Box<dyn FnOnce(TokioIo<Upgraded>) -> BoxFuture<'static, ()> + Send>;
+
 impl Asked {
     /// Responds with status 101 and runs one of the two handlers on the connection.
     pub(super) fn answer<W, S, WF, SF>(self, web: W, spdy: S) -> Response
     where
         W: FnOnce(WebSocket, &'static str) -> WF + Send + 'static,
-        S: FnOnce(TokioIo<hyper::upgrade::Upgraded>) -> SF + Send + 'static,
+        S: FnOnce(TokioIo<Upgraded>) -> SF + Send + 'static,
         WF: Future<Output = ()> + Send + 'static,
         SF: Future<Output = ()> + Send + 'static,
     {
-        let name = || "a stream to a container".to_owned();
+        self.answer_boxed(
+            Box::new(|socket, protocol| web(socket, protocol).boxed()),
+            Box::new(|connection| spdy(connection).boxed()),
+        )
+    }
+
+    fn answer_boxed(self, web: WebHandler, spdy: SpdyHandler) -> Response {
+        const OBJECT: &str = "a stream to a container";
         match self {
             Self::WebSocket(upgrade, protocol) => upgrade.on_upgrade(move |socket| async move {
-                let _ = guard(Work::Connection, name, web(socket, protocol)).await;
+                let _ = guard(Work::Connection, || OBJECT.to_owned(), web(socket, protocol)).await;
             }),
             Self::Spdy(upgrade, protocol) => {
-                // Ends with the connection, which the server closes.
-                tokio::spawn(guard(Work::Connection, name, async move {
+                spawn_connection(OBJECT, async move {
                     match upgrade.await {
                         Ok(upgraded) => spdy(TokioIo::new(upgraded)).await,
                         Err(error) => tracing::debug!(%error, "upgrade failed"),
                     }
-                }));
+                });
                 let mut response = Response::new(Body::empty());
                 *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
                 let headers = response.headers_mut();

@@ -20,10 +20,10 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use skiff_api::volume_transfer::Report;
-use skiff_panics::{Work, guard};
 use tokio::io::AsyncWriteExt;
 use tokio_util::io::ReaderStream;
 
+use super::upgrade::spawn_connection;
 use crate::tls::{Caller, CallingNode};
 use crate::volume::transfer::{Progress, Transfers};
 
@@ -116,13 +116,11 @@ async fn import(
         return (StatusCode::BAD_REQUEST, "Upgrade request required").into_response();
     }
     let upgrade = hyper::upgrade::on(&mut request);
-    // Ends with the connection.
-    let object = || "an import into a volume".to_owned();
-    tokio::spawn(guard(Work::Connection, object, async move {
+    spawn_connection("an import into a volume", async move {
         if let Ok(connection) = upgrade.await {
             receive(volumes, name, asked, connection).await;
         }
-    }));
+    });
     let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
     (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }

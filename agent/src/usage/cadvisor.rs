@@ -7,7 +7,7 @@
 //!
 //! Left out: sockets, and all cgroups but those of containers.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::Path;
 
 use futures::StreamExt;
@@ -123,7 +123,7 @@ fn disks(used: &[Used], partitions: &str) -> [Family; 4] {
         [major, minor, _, name] => Some((format!("{major}:{minor}"), format!("/dev/{name}"))),
         _ => None,
     };
-    let names: BTreeMap<_, _> = partitions.lines().filter_map(named).collect();
+    let names: HashMap<_, _> = partitions.lines().filter_map(named).collect();
     let mut families = ["reads_bytes", "writes_bytes", "reads", "writes"]
         .map(|name| Family::counter(&format!("container_fs_{name}_total"), "Block I/O."));
     for one in used {

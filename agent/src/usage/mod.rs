@@ -12,7 +12,7 @@ mod network;
 mod tree;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,7 +165,7 @@ impl Meter {
         let volumes = futures::future::join_all(pods.iter().map(|pod| self.volume_summary(pod)));
         let (summary, volumes) = tokio::join!(self.short_summary(dir), volumes);
         let (mut summary, running) = (summary?, self.runtime.running(&self.wanted).await?);
-        let mut volumes: BTreeMap<_, _> = pods.iter().map(|pod| uid(pod)).zip(volumes).collect();
+        let mut volumes: HashMap<_, _> = pods.iter().map(|pod| uid(pod)).zip(volumes).collect();
         if let Some(network) = network::summary(&network::of_node(&running)) {
             summary.put(&["node", "network"], network);
         }

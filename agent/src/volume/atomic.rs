@@ -32,8 +32,11 @@ pub(super) fn is_written(dir: &Path) -> bool {
 
 /// Updates `dir` to contain exactly `files`. Does nothing if they are unchanged.
 pub(super) fn write(dir: &Path, files: &Files, group: Option<i64>) -> io::Result<()> {
-    let cleaned = files.iter().map(|(path, file)| Ok((clean(path)?, file.clone())));
-    let files = &cleaned.collect::<io::Result<Files>>()?;
+    let mut cleaned = Files::new();
+    for (path, file) in files {
+        cleaned.insert(clean(path)?, file.clone());
+    }
+    let files = &cleaned;
     // A pod's set-up and a refresh may overlap, and each would remove the other's version.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);

@@ -4,7 +4,7 @@
 //! its pod is adopted from the [`Record`], and the driver is asked afterwards. After a reboot
 //! no volume is intact.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -31,7 +31,7 @@ use crate::selinux;
 const GROUP: &str = "pv.beta.kubernetes.io/gid";
 
 /// Times of the next set-up by pod UID and volume. A volume without an entry is due.
-type Due = BTreeMap<(String, String), Timestamp>;
+type Due = HashMap<(String, String), Timestamp>;
 
 /// The volume drivers of a node.
 pub(crate) struct Drivers {

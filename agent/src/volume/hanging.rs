@@ -4,12 +4,12 @@
 //! of its own, which the caller leaves behind at its deadline. Tokio's pool has a limit, and
 //! other pods need it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -62,8 +62,8 @@ async fn run_in_turn<T: Send + 'static>(
 }
 
 fn turn_of(path: &Path) -> Arc<tokio::sync::Mutex<()>> {
-    static TURNS: Mutex<BTreeMap<PathBuf, Arc<tokio::sync::Mutex<()>>>> =
-        Mutex::new(BTreeMap::new());
+    type Turns = HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>;
+    static TURNS: LazyLock<Mutex<Turns>> = LazyLock::new(Mutex::default);
     let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
     turns.retain(|_, turn| Arc::strong_count(turn) > 1);
     turns.entry(path.to_owned()).or_default().clone()

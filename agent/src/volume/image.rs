@@ -8,7 +8,7 @@
 //! The image is untrusted: nothing is written outside the directory, set-user-id bits
 //! are dropped, and entries other than files, directories and links are skipped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::ErrorKind::{InvalidInput, NotFound};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -126,14 +126,14 @@ fn wrong(what: &str) -> io::Error {
 
 /// Positions of a tar's entries by name.
 struct Parts {
-    places: BTreeMap<PathBuf, (u64, u64)>,
+    places: HashMap<PathBuf, (u64, u64)>,
     /// Layers that are links to other entries.
-    links: BTreeMap<PathBuf, PathBuf>,
+    links: HashMap<PathBuf, PathBuf>,
 }
 
 impl Parts {
     fn of(file: &mut File) -> io::Result<Self> {
-        let (mut places, mut links) = (BTreeMap::new(), BTreeMap::new());
+        let (mut places, mut links) = (HashMap::new(), HashMap::new());
         for entry in tar::Archive::new(file).entries_with_seek()? {
             let entry = entry?;
             let path = entry.path()?.into_owned();

@@ -471,8 +471,6 @@ pub(crate) async fn open_beneath(root: &Path, sub: &str) -> std::io::Result<std:
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    // Boxed, so that Tokio's code for a task is compiled once for each type of result.
-    let work: Box<dyn FnOnce() -> std::io::Result<T> + Send> = Box::new(work);
-    let done = skiff_panics::spawn_blocking(skiff_panics::Work::Pod, "files of a volume", work);
+    let done = crate::blocking::guarded(skiff_panics::Work::Pod, "files of a volume", work);
     done.await.map_err(std::io::Error::other)?
 }

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume, VolumeProjection,
 };
 use skiff_api::pod::spec;
+use skiff_sort::CollectByInsert;
 
 use super::Lookup;
 use crate::env::{Sources, field_value, resource_value};
@@ -135,11 +136,16 @@ fn config_map_data(map: &ConfigMap) -> Data {
         map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
     let binary =
         map.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
-    text.chain(binary).collect()
+    text.chain(binary).collect_by_insert()
 }
 
 fn secret_data(secret: &Secret) -> Data {
-    secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
+    secret
+        .data
+        .iter()
+        .flatten()
+        .map(|(key, value)| (key.clone(), value.0.clone()))
+        .collect_by_insert()
 }
 
 /// Selects the keys in `items`, or all.

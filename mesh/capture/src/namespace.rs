@@ -8,12 +8,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpSocket;
+use tokio::sync::oneshot;
 
 use crate::rules::{MESH_TTL, OWN_MARK};
 
@@ -64,10 +66,18 @@ impl Namespace {
         &self,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
+        let (output_tx, output_rx) = oneshot::channel();
+        self.run_boxed(Box::pin(async { drop(output_tx.send(work.await)) })).await?;
+        output_rx.await.map_err(io::Error::other)?
+    }
+
+    /// The part of [`Self::run`] that is compiled once, not for each caller.
+    async fn run_boxed(&self, work: Pin<Box<dyn Future<Output = ()> + Send>>) -> io::Result<()> {
         let namespace = self.clone();
         let inside = move || {
             let _visit = namespace.enter()?;
-            tokio::runtime::Handle::current().block_on(work)
+            tokio::runtime::Handle::current().block_on(work);
+            Ok(())
         };
         tokio::task::spawn_blocking(inside).await?
     }

@@ -38,6 +38,7 @@ use skiff_hostnet::flows::Judged;
 use skiff_hostnet::nft::expr::{dnat, fib, header, ip, jump, matches};
 use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_ip::Family;
+use skiff_sort::Order;
 
 use super::TABLE;
 
@@ -185,7 +186,7 @@ pub(super) fn plan_forwards(family: Family, forwards: &Forwards) -> Vec<Value> {
 
 fn plan_rules(forwards: &Forwards) -> impl Iterator<Item = Value> {
     let mut all: Vec<&Forward> = forwards.values().flatten().collect();
-    all.sort_by_key(|forward| (forward.port.address.is_none(), *forward));
+    all.order_by_key(|forward| (forward.port.address.is_none(), *forward));
     all.into_iter().map(rule)
 }
 

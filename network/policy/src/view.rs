@@ -3,10 +3,11 @@
 //! Pods come from the API and from the agent. The agent knows a pod's address earlier,
 //! and still runs a pod for a moment after its forced deletion from the API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use serde_json::Value;
+use skiff_sort::Order;
 
 use crate::name::Name;
 use crate::pod::{Pod, addresses, is_gateway};
@@ -17,7 +18,7 @@ use crate::selector::Labels;
 const RECORDED: usize = 256;
 
 /// The kinds in a view.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// NetworkPolicy.
     Policy,
@@ -31,12 +32,12 @@ pub enum Kind {
 #[derive(Debug, Default)]
 pub struct View {
     policies: BTreeMap<Name, Policy>,
-    namespaces: BTreeMap<Box<str>, Labels>,
+    namespaces: HashMap<Box<str>, Labels>,
     pods: BTreeMap<Name, Pod>,
     /// The pods that this node's agent has announced, by UID.
     attached: BTreeMap<Box<str>, Pod>,
     /// The gateway's pods, with the addresses of their nodes.
-    gateways: BTreeMap<Name, Box<[IpAddr]>>,
+    gateways: HashMap<Name, Box<[IpAddr]>>,
     pub(crate) changes: Changes,
 }
 
@@ -147,7 +148,7 @@ impl View {
         let mut listed: Vec<_> = self.pods.values().filter(|pod| &*pod.node == node).collect();
         // Later entries win. A mirror's UID is only an annotation, which must not
         // replace the rules of another pod.
-        listed.sort_by_key(|pod| !pod.is_mirror);
+        listed.order_by_key(|pod| !pod.is_mirror);
         let mut by_uid = BTreeMap::new();
         by_uid.extend(listed.into_iter().chain(self.attached.values()).map(|pod| (&pod.uid, pod)));
         by_uid.into_values().collect()

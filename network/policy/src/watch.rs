@@ -1,7 +1,7 @@
 //! Feeds the view from watches. Pods and namespaces are watched only while a policy
 //! exists.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use futures::FutureExt;
 use kube::Client;
@@ -30,7 +30,7 @@ pub(crate) struct Watches {
     /// Pods and namespaces.
     peers: Option<[Watch; 2]>,
     /// Kinds that the API server is too old to serve to nodes.
-    refused: BTreeSet<Kind>,
+    refused: HashSet<Kind>,
     /// The revision of the newest policy that was received.
     newest_policy: u64,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Watches {
 impl Watches {
     pub(crate) fn new(client: Client) -> Self {
         let policies = watch(&client, Kind::Policy);
-        Self { client, policies, peers: None, refused: BTreeSet::new(), newest_policy: 0 }
+        Self { client, policies, peers: None, refused: HashSet::new(), newest_policy: 0 }
     }
 
     /// Waits for an event, and applies it and all that are available. Cancel-safe.

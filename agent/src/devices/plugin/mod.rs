@@ -25,6 +25,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::uid;
 use skiff_panics::Work;
+use skiff_sort::CollectByInsert;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
@@ -36,6 +37,7 @@ use state::{Request, State};
 
 use super::allocate::{Short, asked};
 use super::{Devices, Offers};
+use crate::blocking;
 use crate::config::Config;
 
 /// Wait for a plug-in that restarts or a pod that ends, before a container reports the problem.
@@ -163,7 +165,7 @@ impl Plugins {
 
     async fn save(&self) -> Result<(), String> {
         let (file, state_rx) = (self.file.clone(), self.state.subscribe());
-        let saved = skiff_panics::spawn_blocking(Work::Pod, "device assignments", move || {
+        let saved = blocking::guarded(Work::Pod, "device assignments", move || {
             // The state is read under the lock, so an older one never replaces a newer one.
             let file = file.lock().unwrap_or_else(PoisonError::into_inner);
             let write = || {
@@ -204,6 +206,6 @@ impl Devices {
     fn holders(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
         let held = self.held();
         let all = held.iter().map(|(uid, held)| (uid.clone(), held.allocation.ids_of(resource)));
-        all.filter(|(_, ids)| !ids.is_empty()).collect()
+        all.filter(|(_, ids)| !ids.is_empty()).collect_by_insert()
     }
 }

@@ -3,7 +3,7 @@
 //! A plug-in calls `kubelet.sock`, or has a socket in the plug-in registry. It counts until its
 //! `ListAndWatch` ends, or another one registers for its resource.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -127,7 +127,7 @@ impl Plugins {
     /// Keeps one task for each plug-in, ends grace periods, and saves changes.
     async fn keep(self: Arc<Self>, changed: impl Fn()) {
         let mut state_rx = self.state.subscribe();
-        let mut tasks = BTreeMap::<String, (Arc<Connection>, AbortOnDropHandle<()>)>::new();
+        let mut tasks = HashMap::<String, (Arc<Connection>, AbortOnDropHandle<()>)>::new();
         loop {
             let mut former = std::mem::take(&mut tasks);
             for (name, resource) in &self.state.borrow().resources {
@@ -135,7 +135,7 @@ impl Plugins {
                 let known = former.remove(name).filter(|(known, _)| Arc::ptr_eq(known, &plugin));
                 let task = known.unwrap_or_else(|| {
                     let follow = self.clone().follow(name.clone(), plugin.clone());
-                    (plugin, AbortOnDropHandle::new(tokio::spawn(follow)))
+                    (plugin, AbortOnDropHandle::new(tokio::spawn(follow.boxed())))
                 });
                 tasks.insert(name.clone(), task);
             }

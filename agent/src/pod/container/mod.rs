@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile, SecurityContext};
 use skiff_api::pod::{spec, uid};
+use skiff_sort::CollectByInsert;
 
 use super::admit::sysctl_name;
 use super::image_users::ImageUsers;
@@ -161,7 +162,7 @@ pub fn sandbox(
             .into_iter()
             .flatten()
             .map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()))
-            .collect(),
+            .collect_by_insert(),
         read_only_rootfs: true,
         ..ContainerSpec::default()
     }

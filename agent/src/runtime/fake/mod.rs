@@ -5,7 +5,7 @@
 
 mod control;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -38,11 +38,11 @@ pub struct FakeRuntime {
 #[derive(Default)]
 struct Inner {
     containers: BTreeMap<String, Container>,
-    specs: BTreeMap<String, ContainerSpec>,
-    logs: BTreeMap<String, Vec<Output>>,
+    specs: HashMap<String, ContainerSpec>,
+    logs: HashMap<String, Vec<Output>>,
     images: BTreeMap<String, Image>,
     remote: BTreeMap<String, Image>,
-    exec_codes: BTreeMap<String, i64>,
+    exec_codes: HashMap<String, i64>,
     failing_starts: BTreeMap<String, String>,
     failing_updates: Option<String>,
     refuses_security_options: bool,
@@ -50,9 +50,9 @@ struct Inner {
     create_time: Duration,
     disk_use_time: Duration,
     throttled: bool,
-    files: BTreeMap<(String, String), Vec<u8>>,
+    files: HashMap<(String, String), Vec<u8>>,
     memory_use: BTreeMap<String, u64>,
-    disk_use: BTreeMap<String, DiskUse>,
+    disk_use: HashMap<String, DiskUse>,
     drivers: Vec<String>,
     devices: Vec<String>,
     calls: Vec<String>,

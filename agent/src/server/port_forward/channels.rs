@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::extract::ws::{Message, WebSocket};
 use bytes::{Bytes, BytesMut};
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, StreamExt};
 use skiff_panics::{Work, subtask};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -70,7 +70,7 @@ pub(super) async fn serve(
         inward.push(bytes_tx);
         let outward = Outward { framing, data, frames: frames_tx.clone() };
         let forwarding = connect(port, outward, bytes_rx, Arc::clone(&node), Arc::clone(&target));
-        connections.spawn(subtask(Work::Connection, || "port-forward".into(), forwarding));
+        connections.spawn(subtask(Work::Connection, || "port-forward".into(), forwarding).boxed());
     }
     drop(frames_tx);
     let read = async {

@@ -13,6 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::BytesMut;
+use futures::FutureExt;
 use skiff_panics::{Work, subtask};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -118,7 +119,8 @@ async fn pairs(mut accepted: mpsc::Receiver<Stream>, node: Arc<dyn Backend>, tar
         match join(&mut waiting, stream) {
             Ok(Some(pair)) => {
                 let forwarding = connect(pair, Arc::clone(&node), Arc::clone(&target));
-                connections.spawn(subtask(Work::Connection, || "port-forward".into(), forwarding));
+                let task = subtask(Work::Connection, || "port-forward".into(), forwarding);
+                connections.spawn(task.boxed());
             }
             Ok(None) => {}
             Err(why) => {

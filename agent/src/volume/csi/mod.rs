@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use async_trait::async_trait;
+use futures::FutureExt;
 use kube::runtime::watcher;
 use serde::de::DeserializeOwned;
 use skiff_client::{Api, Key, Reflector, chain};
@@ -287,7 +288,7 @@ impl Csi {
             let stop = CancellationToken::new();
             let following = expander.follow(user.lock.clone(), stop.clone());
             user.expanding = Some(stop.drop_guard());
-            self.spawn(place, futures::FutureExt::map(following, Ok));
+            self.spawn(place, following.map(Ok));
         });
     }
 
@@ -300,7 +301,7 @@ impl Csi {
         let (name, work) =
             (place.name.clone(), self.cancel.clone().run_until_cancelled_owned(Box::pin(work)));
         let work = async { work.await.context("the agent stops")? };
-        tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work))
+        tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work).boxed())
     }
 
     async fn tell_if_slow<F: Future>(

@@ -5,7 +5,7 @@
 //! The agent checks each success against the disk, and never unmounts or deletes in the
 //! driver's place.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
@@ -20,7 +20,7 @@ use super::proto::{Feature, Publish, Stage, VolumeAt};
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The paths that are certainly staged, and whether that made a mount.
-    staged: BTreeMap<PathBuf, bool>,
+    staged: HashMap<PathBuf, bool>,
     /// The size that the volume has on this node.
     pub(super) size_bytes: Option<i64>,
 }

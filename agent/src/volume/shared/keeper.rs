@@ -16,6 +16,7 @@ use skiff_api::volume::size_limit;
 use skiff_api::volume_transfer::{Transfer, blocked};
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::TableNotices;
+use skiff_sort::CollectByInsert;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
@@ -120,7 +121,7 @@ impl Keeper {
         let report = desired.held.iter().map(|(name, held)| {
             (name.clone(), self.answer(name, held, paths.get(name), failures.get(name)))
         });
-        Ok(report.collect())
+        Ok(report.collect_by_insert())
     }
 
     /// The access of each client of a volume. Those that have to wait are left out.
@@ -156,7 +157,9 @@ impl Keeper {
             ))
         };
         let clients = held.clients.iter();
-        clients.filter_map(|(node, client)| Some((node.clone(), access(node, *client)?))).collect()
+        clients
+            .filter_map(|(node, client)| Some((node.clone(), access(node, *client)?)))
+            .collect_by_insert()
     }
 
     /// Ends the exports that `next` lacks, and stores it.
@@ -187,7 +190,7 @@ impl Keeper {
             Err(error) => Err(error.to_string()),
         };
         if let Err(why) = started {
-            return exports.keys().map(|name| (name.clone(), why.clone())).collect();
+            return exports.keys().map(|name| (name.clone(), why.clone())).collect_by_insert();
         }
         if self.granted.is_empty() {
             server::order_shutdown().await;

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 use skiff_api::shared_volume::{Assignment, Client, Held, Used};
+use skiff_sort::CollectByInsert;
 
 /// The address of the server, and of its client, on a volume's own node.
 pub(super) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -54,7 +55,7 @@ impl Export {
             Client::Unconfirmed(ip) if self.clients.contains_key(node) => Some((node.clone(), *ip)),
             Client::Unconfirmed(_) | Client::SameDisk => None,
         });
-        Self { clients: admitted.collect(), ..self.clone() }
+        Self { clients: admitted.collect_by_insert(), ..self.clone() }
     }
 }
 
@@ -77,14 +78,14 @@ impl State {
         retired.extend(gone.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
         let owned = |(name, held): (&String, &Held)| Some((name.clone(), self.owner(name, held)?));
-        let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect();
+        let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect_by_insert();
         let exports = self
             .exports
             .iter()
             .filter_map(|(name, export)| {
                 Some((name.clone(), export.admit(desired.held.get(name)?, owners.get(name))))
             })
-            .collect();
+            .collect_by_insert();
         let direct = self.direct.iter().filter(|name| desired.held.contains_key(*name));
         Self {
             servers: desired.servers.clone(),

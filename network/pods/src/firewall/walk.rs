@@ -2,7 +2,7 @@
 //!
 //! The walk takes both branches of an unknown match, so a packet can have several fates.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use serde_json::{Value, json};
 use skiff_hostnet::nft::objects;
@@ -17,9 +17,9 @@ const DEPTH: usize = 32;
 
 /// The chains and sets of a table.
 pub(super) struct Chains<'a> {
-    rules: BTreeMap<&'a str, Vec<&'a [Value]>>,
+    rules: HashMap<&'a str, Vec<&'a [Value]>>,
     /// Named sets and maps by `@NAME`, in the form of anonymous ones.
-    sets: BTreeMap<String, Value>,
+    sets: HashMap<String, Value>,
 }
 
 /// The possible ends of a packet.
@@ -40,7 +40,7 @@ impl<'a> Chains<'a> {
             let elements = set["elem"].as_array().cloned().unwrap_or_default();
             Some((format!("@{}", set["name"].as_str()?), json!({"set": elements})))
         });
-        let mut chains = Self { rules: BTreeMap::new(), sets: sets.collect() };
+        let mut chains = Self { rules: HashMap::new(), sets: sets.collect() };
         for (chain, statements) in rules {
             chains.rules.entry(chain).or_default().push(statements);
         }
