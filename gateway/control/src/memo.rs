@@ -25,9 +25,11 @@ fn read_hash(kind: Kind, namespace: &str, name: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((kind, namespace, name))
 }
 
+type Reads = HashSet<u64, foldhash::fast::RandomState>;
+
 /// The reads that would have another result now.
 #[derive(Default)]
-pub(crate) struct Dirty(HashSet<u64, foldhash::fast::RandomState>);
+pub(crate) struct Dirty(Reads);
 
 impl Dirty {
     pub(crate) fn add(&mut self, key: &Key) {
@@ -44,7 +46,7 @@ pub(crate) struct Reader<'a> {
     /// The object that is being translated.
     pub(crate) subject: &'a Key,
     objects: &'a Objects,
-    reads: RefCell<BTreeSet<u64>>,
+    reads: RefCell<Reads>,
     missing: RefCell<Vec<Key>>,
 }
 

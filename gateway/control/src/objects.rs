@@ -1,6 +1,6 @@
 //! The watched objects, kept as JSON text: parsed, 5,000 routes would take 50 MB.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 use skiff_api::gateway::NAMESPACE;
@@ -23,7 +23,7 @@ pub(crate) struct Objects {
     all: BTreeMap<Key, Object>,
     /// Pairs of a Service and one of its EndpointSlices.
     slices: BTreeSet<(Key, Key)>,
-    listed: BTreeSet<Kind>,
+    listed: HashSet<Kind>,
     pub(crate) changes: Changes,
     pub(crate) settings: Settings,
     pub(crate) issued: HostCertificates,

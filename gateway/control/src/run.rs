@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt, StreamExt as _, stream};
 use jiff::Timestamp;
 use kube::Client;
 use skiff_api::gateway::ADMIN_PORT;
@@ -69,7 +69,7 @@ pub async fn run(
     }
     info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
-    tasks.spawn(crate::scale::run(client.clone(), scale_rx));
+    tasks.spawn(crate::scale::run(client.clone(), scale_rx).boxed());
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| watch(&client, kind)));
     // Events that arrive together share one new table.
     let mut batches = watches.ready_chunks(128);

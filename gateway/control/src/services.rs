@@ -1,12 +1,13 @@
 //! Resolves ports of Services to endpoints, and keeps those current without a new table.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use serde_json::Value;
 use skiff_gateway::table::{Address, Endpoint, Endpoints, Fence, Upstream};
+use skiff_sort::Order;
 
 use crate::isolation::{Isolation, has_selector, is_generated};
 use crate::json::Json as _;
@@ -117,7 +118,7 @@ pub(crate) fn find_port<'a>(
 
 /// Lists the ready endpoints of a port; without any, those that still serve while they terminate.
 pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
-    let (mut ready, mut serving) = (BTreeMap::new(), BTreeMap::new());
+    let (mut ready, mut serving) = (HashMap::new(), HashMap::new());
     for slice in slices {
         let port = slice["ports"].list().iter().find(|port| port["name"].text() == port_name);
         let Some(port) = port.and_then(|port| port["port"].number()) else { continue };
@@ -131,8 +132,9 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
             }
         }
     }
-    let by_pod = |found: BTreeMap<SocketAddr, &str>| {
-        let sorted = BTreeSet::from_iter(found.into_iter().map(|(ip, pod)| (pod.to_owned(), ip)));
+    let by_pod = |found: HashMap<SocketAddr, &str>| {
+        let mut sorted = Vec::from_iter(found.into_iter().map(|(ip, pod)| (pod.to_owned(), ip)));
+        sorted.order_by(Ord::cmp);
         Vec::from_iter(
             sorted.into_iter().map(|(pod, ip)| Endpoint { address: Address::Ip(ip), pod }),
         )

@@ -1,6 +1,6 @@
 //! Sends planned writes to the API server, a few objects at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use kube::Client;
@@ -28,7 +28,7 @@ pub(crate) struct Writer {
     pub(crate) queue: BTreeSet<Key>,
     /// Objects that are being written, or are postponed.
     busy: BTreeSet<Key>,
-    failures: BTreeMap<Key, u32>,
+    failures: HashMap<Key, u32>,
     writes: JoinSet<(Key, bool)>,
     pauses: JoinSet<Key>,
     events: BTreeSet<String>,

@@ -53,7 +53,8 @@ impl<'a> Cluster<'a> {
     pub(super) fn read(input: &'a Input, report: &mut Report) -> Self {
         let mark = json!({NGINX_DEFAULTS: (!input.is_upgraded).to_string()});
         let system = json!({"metadata": {"annotations": mark}});
-        let mut objects = BTreeMap::from([(Key::new(Kind::Namespace, "", NAMESPACE), system)]);
+        let mut objects = BTreeMap::new();
+        objects.insert(Key::new(Kind::Namespace, "", NAMESPACE), system);
         for (created, object) in (input.now..).zip(&input.objects) {
             let (name, group) =
                 (Name::of(object), meta::split_api_version(object["apiVersion"].text()).0);

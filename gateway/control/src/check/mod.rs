@@ -86,7 +86,7 @@ pub enum Effect {
 }
 
 /// Identifies an object of any kind.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name {
     /// Such as `Ingress`.
     pub kind: String,

@@ -3,10 +3,11 @@
 //! ingress-nginx knows no owners of hosts. So the same Ingresses in one namespace, with its
 //! defaults, stand for it. Requests at the edges of each path go through both tables.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use http::StatusCode;
 use skiff_gateway::table::{Filter, Route};
+use skiff_sort::CollectByInsert;
 
 use super::advice::USE_DEFAULTS;
 use super::cluster::{Cluster, Translation, paths};
@@ -27,10 +28,11 @@ pub(super) fn compare(mut cluster: Cluster<'_>, actual: &Translation, report: &m
         Kind::Ingress => Key::new(key.kind, MERGED, &format!("{}/{}", key.namespace, key.name)),
         _ => key,
     };
-    cluster.objects = cluster.objects.into_iter().map(|(key, it)| (merge(key), it)).collect();
+    cluster.objects =
+        cluster.objects.into_iter().map(|(key, it)| (merge(key), it)).collect_by_insert();
     let original = cluster.translate();
 
-    let (head, mut reported) = (http::Request::new(()).into_parts().0, BTreeSet::new());
+    let (head, mut reported) = (http::Request::new(()).into_parts().0, HashSet::new());
     for (host, path) in requests {
         let routes = [&original, actual, &with_defaults].map(|translation| {
             let route: &Route = translation.routes.as_ref()?.find(&host, &path, &head)?.route;

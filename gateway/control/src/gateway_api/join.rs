@@ -3,7 +3,7 @@
 //! An invalid listener or rule keeps its place and refuses. Left out, it would hand its requests
 //! to a wider one, which may lack its guards or belong to another namespace.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
@@ -33,7 +33,7 @@ pub(super) fn ports(
     routes: &[Vec<Attached<'_>>],
     warnings: &mut Warnings,
 ) -> [Vec<Arc<Port>>; 2] {
-    let (mut protocols, mut open) = (BTreeMap::new(), BTreeSet::new());
+    let (mut protocols, mut open) = (BTreeMap::new(), HashSet::new());
     let mut all = Vec::from_iter(gateway.listeners.iter().zip(routes));
     // Of listeners with the same host name the first counts.
     all.order_by_key(|(listener, _)| listener.problem().is_some());

@@ -35,7 +35,7 @@ pub(crate) struct Listener {
 }
 
 /// Protocols that can share a port.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Family {
     Http,
     Tls,

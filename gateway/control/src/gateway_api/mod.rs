@@ -9,7 +9,7 @@ mod filters;
 mod join;
 pub(super) mod rules;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use self::gateway::Gateway;
 use self::join::Attached;
@@ -27,9 +27,9 @@ pub(super) struct GatewayApi {
     pub(super) gateways: Memos<Gateway>,
     pub(super) routes: Memos<Vec<Parent>>,
     /// The number of routes on each listener of a Gateway.
-    pub(super) attached: BTreeMap<Key, Vec<usize>>,
+    pub(super) attached: HashMap<Key, Vec<usize>>,
     /// The Gateways whose routes lead to the target of a BackendTLSPolicy.
-    pub(super) ancestors: BTreeMap<Key, BTreeSet<Key>>,
+    pub(super) ancestors: HashMap<Key, BTreeSet<Key>>,
     /// The ports without a valid listener. They serve nothing, but keep their hosts.
     pub(super) closed: Vec<Frontend>,
 }
@@ -55,7 +55,7 @@ impl GatewayApi {
         self.attached.clear();
         self.ancestors.clear();
         self.closed.clear();
-        let mut by_listener: BTreeMap<(&Key, usize), Vec<Attached<'_>>> = BTreeMap::new();
+        let mut by_listener: HashMap<(&Key, usize), Vec<Attached<'_>>> = HashMap::new();
         for (key, parents) in self.routes.oldest_first() {
             for Parent { gateway, listeners, rules, .. } in parents {
                 for (listener, hosts) in listeners {

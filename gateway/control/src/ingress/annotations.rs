@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_gateway::table::snippet::{Compiler, Text};
 use skiff_gateway::table::{Policy, Route, Template};
+use skiff_sort::CollectByInsert;
 
 use super::defaults::Defaults;
 use crate::foreign;
@@ -56,7 +57,9 @@ impl<'a> Annotations<'a> {
         let all = ingress["metadata"]["annotations"].as_object().into_iter().flatten();
         let meant = all.filter(|(name, _)| foreign::is_for_controller(name));
         Self {
-            unread: meant.map(|(name, value)| (name.as_str(), value.text().trim())).collect(),
+            unread: meant
+                .map(|(name, value)| (name.as_str(), value.text().trim()))
+                .collect_by_insert(),
             defaults: None,
             dialect: Dialect::Skiff,
             variables: Rc::default(),

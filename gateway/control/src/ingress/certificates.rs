@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_gateway::table::{Certificate, ServerTls};
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::sites::{Conflicts, Site, Sites, is_wide, warn, wildcard_of};
 use super::translate::Plan;
@@ -217,7 +217,8 @@ fn prefer_default<'a>(default: &'a Arc<Loaded>, sites: &Sites<'a>, chosen: &mut 
 /// wildcard several labels above, or of an Ingress without a host.
 fn uncovered<'a>(hosts: impl Iterator<Item = &'a str>, chosen: &Chosen<'_>) -> Vec<String> {
     let wide = chosen.iter().filter(|(name, _)| is_wide(name));
-    let wide = BTreeMap::from_iter(wide.map(|(&name, &own)| (name.trim_start_matches('*'), own)));
+    let wide: Chosen<'_> =
+        wide.map(|(&name, &own)| (name.trim_start_matches('*'), own)).collect_by_insert();
     if wide.is_empty() {
         return Vec::new();
     }

@@ -4,7 +4,7 @@
 //! host reach the Ingresses of their own namespace; only the owner's guards and TLS reach all.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use skiff_gateway::table::{
@@ -137,9 +137,9 @@ fn choose<'a>(host: &str, site: &Site<'a>, conflicts: &mut Conflicts) -> Vec<Ser
     let is_guest = |key: &Key| !host.is_empty() && !site.is_owned_by(key);
     paths.order_by_key(|(one, path)| (path.role == Role::Implied, is_guest(one.key), one.rank));
 
-    let mut taken: BTreeMap<&str, Vec<(&Key, &Path)>> = BTreeMap::new();
+    let mut taken: HashMap<&str, Vec<(&Key, &Path)>> = HashMap::new();
     let mut served = Vec::with_capacity(paths.len());
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     for (member, path) in paths {
         let may_reserve = is_wide(host)
             && seen.insert((&member.key.namespace, &path.text, path.role == Role::Exact));
@@ -189,7 +189,7 @@ fn collide((old_key, old): (&Key, &Path), (key, new): (&Key, &Path)) -> bool {
 fn spread_regex(host: &str, site: &Site<'_>, served: &mut [Served<'_>], conflicts: &mut Conflicts) {
     let is_nginx = |member: &Member<'_>| member.plan.dialect == Dialect::Nginx;
     let users = site.members.iter().filter(|member| is_nginx(member) && member.host.uses_regex);
-    let users = BTreeSet::from_iter(users.map(|member| &member.key.namespace));
+    let users: HashSet<_> = users.map(|member| &member.key.namespace).collect();
     for Served { member, path, route, .. } in served.iter_mut() {
         if is_nginx(member) && users.contains(&member.key.namespace) {
             *route = path.as_regex().clone();
@@ -209,7 +209,7 @@ fn spread_regex(host: &str, site: &Site<'_>, served: &mut [Served<'_>], conflict
 
 /// Adds the policies for the whole host, and the redirect for another Ingress's certificate.
 fn spread_guards(host: &str, site: &Site<'_>, served: &mut [Served<'_>]) {
-    let (mut secure, mut policies) = (BTreeSet::<&Arc<str>>::new(), BTreeMap::new());
+    let (mut secure, mut policies) = (HashSet::<&Arc<str>>::new(), BTreeMap::new());
     for member in &site.members {
         secure.extend(member.host.has_tls.then_some(&member.key.namespace));
         for (meaning, policy) in &member.plan.host_policies {

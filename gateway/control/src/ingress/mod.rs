@@ -24,7 +24,7 @@ mod external_auth;
 mod mutual_tls;
 mod options;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use skiff_gateway::table::{Listener, Port, Protocol, Serves};
@@ -46,7 +46,7 @@ pub(super) struct Ingresses {
     plans: Memos<Plan>,
     pub(super) conflicts: Conflicts,
     /// Ingresses that have moved to another controller, with their revision at that time.
-    pub(super) released: BTreeMap<Key, Box<str>>,
+    pub(super) released: HashMap<Key, Box<str>>,
     tls: Tls,
     /// Gateways use the frontend's address, so it exists even without an Ingress.
     is_shared: bool,

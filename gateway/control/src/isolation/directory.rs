@@ -4,7 +4,7 @@
 //! namespaces from the slices of Services with a selector, or from an annotation that the
 //! gateway's controller writes. Any other address in those ranges is refused.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -45,7 +45,7 @@ pub(super) struct Node {
     /// Each with the namespace of its pod.
     host_ports: Vec<(u16, String)>,
     /// By namespace, on all nodes.
-    unselected_pods: BTreeMap<String, BTreeSet<IpAddr>>,
+    unselected_pods: BTreeMap<String, HashSet<IpAddr>>,
 }
 
 pub(crate) fn has_selector(service: &Value) -> bool {

@@ -1,6 +1,6 @@
 //! The addresses that lead to pods: the nodes' ranges, and cluster IPs. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -14,9 +14,9 @@ use crate::services::fill;
 
 #[derive(Default)]
 pub(super) struct Addresses {
-    pod_ranges: BTreeMap<Key, Vec<IpNet>>,
+    pod_ranges: HashMap<Key, Vec<IpNet>>,
     /// The Service and its endpoints, by cluster IP and TCP port.
-    services: BTreeMap<SocketAddr, (Key, Vec<SocketAddr>)>,
+    services: HashMap<SocketAddr, (Key, Vec<SocketAddr>)>,
 }
 
 impl Addresses {

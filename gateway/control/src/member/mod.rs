@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use kube::Client;
 use skiff_api::gateway::{NAME, NAMESPACE};
@@ -74,8 +75,8 @@ impl Membership {
             addresses: watch::Sender::new(Addresses::new(objects)),
         };
         let mut listed = member.directory.changes();
-        tasks.spawn(certificates.run(self.client.clone()));
-        tasks.spawn(member.directory.clone().run(self.client.clone()));
+        tasks.spawn(certificates.run(self.client.clone()).boxed());
+        tasks.spawn(member.directory.clone().run(self.client.clone()).boxed());
         self.joined = Some((member.clone(), tasks));
         Box::pin(async move {
             while !member.directory.is_synced() {

@@ -1,6 +1,5 @@
 //! The gateway's membership, with a master that never answers and a directory filled by hand.
 
-use futures::FutureExt as _;
 use serde_json::json;
 use skiff_client::Change;
 

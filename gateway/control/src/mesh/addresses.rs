@@ -1,6 +1,6 @@
 //! Finds the Service behind a cluster IP, a node port, or an external address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -20,10 +20,10 @@ const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ran
 #[derive(Default)]
 pub(super) struct Addresses {
     cluster_ips: BTreeMap<IpAddr, Vec<Arc<Front>>>,
-    nodes: BTreeSet<IpAddr>,
-    pub(super) tunnel_ends: BTreeSet<IpAddr>,
-    node_ports: BTreeMap<u16, Arc<Front>>,
-    external: BTreeMap<SocketAddr, External>,
+    nodes: HashSet<IpAddr>,
+    pub(super) tunnel_ends: HashSet<IpAddr>,
+    node_ports: HashMap<u16, Arc<Front>>,
+    external: HashMap<SocketAddr, External>,
 }
 
 struct External {

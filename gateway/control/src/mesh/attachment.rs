@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_gateway::table::{Policy, Route, StreamRoute};
 use skiff_mesh_identity::directory::Workload;
+use skiff_sort::CollectByInsert;
 
 use crate::json::Json as _;
 use crate::kind::Key;
@@ -42,7 +43,7 @@ impl Attachment {
 
 pub(crate) fn selector(labels: &Value) -> Selector {
     let all = labels.as_object().into_iter().flatten();
-    all.map(|(name, value)| (name.clone(), value.text().to_owned())).collect()
+    all.map(|(name, value)| (name.clone(), value.text().to_owned())).collect_by_insert()
 }
 
 pub(crate) fn selects(selector: &Selector, pod: &Workload) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Only the routes of one namespace compete, because no client uses those of two.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::attachment::Attachment;
@@ -15,7 +15,7 @@ pub(super) type Conflicts = BTreeMap<(Key, usize), Key>;
 
 /// Returns the attachments that count, the oldest of a port first.
 pub(super) fn settle(routes: &Memos<Vec<Parent>>) -> (Vec<&Arc<Attachment>>, Conflicts) {
-    let (mut kept, mut conflicts, mut holders) = (Vec::new(), Conflicts::new(), BTreeMap::new());
+    let (mut kept, mut conflicts, mut holders) = (Vec::new(), Conflicts::new(), HashMap::new());
     let routes = routes.oldest_first();
     let by_kind = [Kind::GrpcRoute, Kind::HttpRoute, Kind::TcpRoute]
         .map(|kind| routes.iter().filter(move |(key, _)| key.kind == kind));

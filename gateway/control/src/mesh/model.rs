@@ -1,6 +1,6 @@
 //! Translates the changed objects, and joins the results into a table. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use skiff_mesh_identity::directory::Directory;
@@ -26,7 +26,7 @@ use crate::translation::Scope;
 pub(super) struct Model {
     here: Locality,
     directory: Directory,
-    nodes: BTreeMap<Key, Node>,
+    nodes: HashMap<Key, Node>,
     /// Fences the servers that policies call.
     fenced: Services,
     lists: Lists,
@@ -35,7 +35,7 @@ pub(super) struct Model {
     pub(super) routes: Memos<Vec<Parent>>,
     pub(super) conflicts: Conflicts,
     pub(super) istio: Istio,
-    fronts: BTreeMap<(Key, u16), Arc<Front>>,
+    fronts: HashMap<(Key, u16), Arc<Front>>,
     /// A new `Arc` after each change.
     pub(super) table: Arc<Table>,
     /// Filled by translations, and emptied by the caller when it stops waiting.
@@ -123,7 +123,7 @@ impl Model {
     }
 
     fn assemble(&mut self, objects: &Objects) -> Table {
-        let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut by_port: HashMap<_, Vec<_>> = HashMap::new();
         let attachments;
         (attachments, self.conflicts) = conflicts::settle(&self.routes);
         for attachment in attachments.into_iter().chain(self.istio.attachments()) {
@@ -133,7 +133,7 @@ impl Model {
                 .push(attachment.clone());
         }
         let mut previous = std::mem::take(&mut self.fronts);
-        let (mut addresses, mut services) = (Addresses::default(), BTreeMap::<_, Vec<_>>::new());
+        let (mut addresses, mut services) = (Addresses::default(), HashMap::<_, Vec<_>>::new());
         for (key, service) in self.services.oldest_first() {
             let Some(stored) = objects.get(key) else { continue };
             let fronts = Vec::from_iter(service.ports.iter().map(|port| {

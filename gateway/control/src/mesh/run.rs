@@ -2,7 +2,7 @@
 //!
 //! The oldest ready process writes. All would write the same, so two for a moment do no harm.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures::stream::{AbortHandle, SelectAll, abortable};
@@ -56,7 +56,7 @@ pub async fn run(
     let mut pods_rx = directory.changes();
     let mut state = State {
         watches: KINDS.iter().map(|&kind| watch(&client, kind)).collect(),
-        optional: BTreeMap::new(),
+        optional: HashMap::new(),
         objects: Objects::default(),
         model: Model::new(&config.node, directory.clone()),
         writer: Writer::new(client.clone()),
@@ -93,7 +93,7 @@ pub async fn run(
 struct State {
     watches: SelectAll<Watch>,
     /// The running watches of Istio's kinds.
-    optional: BTreeMap<Kind, AbortHandle>,
+    optional: HashMap<Kind, AbortHandle>,
     objects: Objects,
     model: Model,
     writer: Writer,

@@ -1,6 +1,6 @@
 //! The mesh's table: routes for the connections that leave a pod, guards for those that enter.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::policies::MeshGuards;
 pub struct Table {
     pub(super) addresses: Arc<Addresses>,
     /// By namespace.
-    pub(super) services: Arc<BTreeMap<Arc<str>, Vec<Arc<Service>>>>,
+    pub(super) services: Arc<HashMap<Arc<str>, Vec<Arc<Service>>>>,
     pub(super) guards: MeshGuards,
     pub(super) istio: IstioGuards,
     pub(super) extra: Vec<SocketAddr>,

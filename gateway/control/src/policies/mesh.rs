@@ -3,7 +3,7 @@
 //! Such a policy has two halves. Clients obey the one that shapes their calls. The other is
 //! enforced at the pods, so a client that dials a pod's address evades no guard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
@@ -40,7 +40,7 @@ pub(crate) struct Attachment {
 
 /// The server halves of all policies by namespace: the closest first, then the oldest.
 #[derive(Clone, Default)]
-pub(crate) struct MeshGuards(Arc<BTreeMap<Arc<str>, Vec<Arc<Guard>>>>);
+pub(crate) struct MeshGuards(Arc<HashMap<Arc<str>, Vec<Arc<Guard>>>>);
 
 struct Guard {
     pods: Pods,
@@ -102,7 +102,7 @@ pub(super) fn attach(
 
 impl Policies {
     pub(crate) fn mesh_guards(&self) -> MeshGuards {
-        let mut all: BTreeMap<_, Vec<Arc<Guard>>> = BTreeMap::new();
+        let mut all: HashMap<_, Vec<Arc<Guard>>> = HashMap::new();
         for (key, plan) in self.traffic.oldest_first() {
             for guard in plan.mesh.iter().flat_map(|attachment| &attachment.guards) {
                 all.entry(key.namespace.clone()).or_default().push(guard.clone());

@@ -4,7 +4,7 @@
 //! its EndpointSlices, which tenants cannot write. That record goes first, so all pods come to
 //! agree, and a new pod continues where the old one stopped.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::BuildHasher as _;
 
 use foldhash::fast::RandomState;
@@ -29,12 +29,12 @@ struct Election {
     /// copies of their names would take most of its time.
     granted: HashSet<u64, RandomState>,
     /// The part that the leader records.
-    recorded: BTreeMap<Key, BTreeSet<String>>,
+    recorded: HashMap<Key, BTreeSet<String>>,
 }
 
 #[derive(Default)]
 pub(crate) struct Holders {
-    records: BTreeMap<Key, Record>,
+    records: HashMap<Key, Record>,
     last: Election,
     next: Election,
     hasher: RandomState,

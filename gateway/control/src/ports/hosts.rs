@@ -5,7 +5,7 @@
 //! Gateway can be set up beside the Ingresses before any host moves. A host that a namespace
 //! gives up in one frontend goes to that namespace in another, not to a guest.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use skiff_gateway::table::{Listener, Serves, Share, Source, host_patterns};
 use skiff_sort::Order;
@@ -63,7 +63,7 @@ impl<'a> Hosts<'a> {
                     object.clone(),
                 )
             });
-            let mut seen = BTreeSet::new();
+            let mut seen = HashSet::new();
             claims.retain(|claim| seen.insert((claim.frontend, claim.object.namespace.clone())));
             let (holder, is_contested) = (&claims[0], frontends.len() > 1);
             holders.grant(holder.frontend, &item, is_contested);
@@ -159,7 +159,7 @@ impl<'a> Hosts<'a> {
     fn receiver(&self, members: &[Member<'_>], pattern: &str, is_deep: bool) -> Option<usize> {
         let (held, holder) = self.covering(pattern, is_deep).next()?;
         // A frontend would serve it by its most specific claim.
-        let mut seen = BTreeSet::new();
+        let mut seen = HashSet::new();
         let is_kin = |claim: &Claim<'_>| claim.object.namespace == holder.object.namespace;
         let mut stand_ins = self.covering(pattern, is_deep).filter(|&(wider, claim)| {
             let mut own = self.0[wider].iter().filter(|it| it.frontend == claim.frontend);

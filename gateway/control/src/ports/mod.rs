@@ -11,7 +11,7 @@ mod hosts;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::mem::discriminant;
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub(crate) const BALANCED: &str = "the load balancer of the Ingresses serves it"
 pub(crate) struct NodePorts {
     pub(crate) holders: Holders,
     /// By frontend and port name: the node's port, or the reason why it leads elsewhere.
-    outcomes: BTreeMap<(Key, String), Result<Arc<Port>, String>>,
+    outcomes: HashMap<(Key, String), Result<Arc<Port>, String>>,
 }
 
 /// A frontend that asks for a port.

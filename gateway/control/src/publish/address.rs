@@ -13,6 +13,7 @@ use skiff_api::gateway::{MANAGED_BY, NAME, NAMESPACE, SLICE_MANAGED_BY, short_ha
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_gateway::table::Port;
+use skiff_sort::CollectByInsert;
 
 use super::{Pod, View, Write};
 use crate::json::{Json as _, contains};
@@ -232,11 +233,12 @@ impl View<'_> {
             Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), bound.unavailable.clone()?))
         });
         let held = self.leads().then(|| self.model.node_ports.holders.record(frontend));
-        let reasons = reasons.chain([(HOLDS.to_owned(), held.unwrap_or_default())]);
+        let annotations: BTreeMap<String, String> =
+            reasons.chain([(HOLDS.to_owned(), held.unwrap_or_default())]).collect_by_insert();
         json!({
             "metadata": {
                 "labels": {SERVICE_LABEL: meta::name(service), SLICE_MANAGED_BY: NAME},
-                "annotations": Value::from_iter(reasons),
+                "annotations": annotations,
                 "ownerReferences": [owner_reference(Kind::Service, service)],
             },
             "addressType": if address.is_ipv4() { "IPv4" } else { "IPv6" },

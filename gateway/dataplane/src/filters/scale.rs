@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -91,8 +92,8 @@ impl Sleepers {
                     requested: Notify::new(),
                 }),
             };
-            let timer =
-                runtime.spawn(sleep_when_idle(state.clone(), name.clone(), idle, activity.clone()));
+            let sleeping = sleep_when_idle(state.clone(), name.clone(), idle, activity.clone());
+            let timer = runtime.spawn(sleeping.boxed());
             observed.insert(
                 name.clone(),
                 Sleeper { activity, idle, _timer: AbortOnDropHandle::new(timer) },

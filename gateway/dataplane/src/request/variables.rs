@@ -3,7 +3,7 @@
 //! The request has those of templates. `Variables` adds the state of snippets, and nginx's
 //! reading where it differs: a decoded `$uri`, a raw `$arg_NAME`, and the client's `$http_NAME`.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -36,7 +36,7 @@ pub(crate) struct Variables {
     pub(super) asked: Uri,
     /// The client's headers with the edits of input lines, and without the gateway's own.
     pub(crate) headers: HeaderMap,
-    assigned: BTreeMap<String, String>,
+    assigned: HashMap<String, String>,
     used_bytes: usize,
 }
 
@@ -138,7 +138,7 @@ impl Variables {
             sent: request.sent.clone(),
             asked: request.target.clone(),
             headers: request.head.headers.clone(),
-            assigned: BTreeMap::new(),
+            assigned: HashMap::new(),
             used_bytes: 0,
         }
     }

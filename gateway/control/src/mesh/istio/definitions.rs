@@ -5,7 +5,8 @@
 
 use std::sync::LazyLock;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+use skiff_sort::CollectByInsert;
 
 use super::fields::{ROOT_NAMESPACE, entries};
 use crate::json::Json as _;
@@ -120,7 +121,8 @@ fn schema(shape: &Value) -> Value {
         }
         Some(values) => json!({"type": "string", "enum": Value::from_iter(values.split('|'))}),
         None => {
-            let fields: Value = entries(shape).map(|(name, it)| (name, schema(it))).collect();
+            let fields: Map<_, _> =
+                entries(shape).map(|(name, it)| (name.clone(), schema(it))).collect_by_insert();
             json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true})
         }
     }

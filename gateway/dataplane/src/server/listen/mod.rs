@@ -24,6 +24,7 @@ use std::time::Duration;
 
 pub(super) use admission::Admission;
 pub(super) use connection::{Busy, Connection};
+use futures::FutureExt;
 pub(super) use hop::Entrance;
 pub use hop::{Hop, Side};
 use role::Role;
@@ -123,7 +124,7 @@ impl Sockets {
         socket.set_nonblocking(true)?;
         crate::socket::tune(&socket)?;
         let (role, stop) = (Role::Hop(entrance), self.stop.child_token());
-        shared.tasks.spawn(accept(shared.clone(), register(socket)?, role, stop.clone()));
+        shared.tasks.spawn(accept(shared.clone(), register(socket)?, role, stop.clone()).boxed());
         Ok(Serving { _stop: stop.drop_guard() })
     }
 }
@@ -134,8 +135,8 @@ pub(super) fn serve_admin(shared: &Arc<Shared>, bind: SocketAddr) -> io::Result<
     let (socket, offering) = handover::bind_or_take(secret, (bind, false), || listen(bind))?;
     let listener = register(socket)?;
     let address = listener.get_ref().local_addr()?;
-    tokio::spawn(accept(shared.clone(), listener, Role::Admin, CancellationToken::new()));
-    tokio::spawn(offering);
+    tokio::spawn(accept(shared.clone(), listener, Role::Admin, CancellationToken::new()).boxed());
+    tokio::spawn(offering.boxed());
     Ok(address)
 }
 
@@ -145,8 +146,6 @@ fn key(socket: &Socket) -> Key {
 }
 
 fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
-    use futures::FutureExt;
-
     let _runtime = shared.workers[0].enter();
     let (port_tx, port_rx) = watch::channel(socket.port.clone());
     let (closed_tx, closed_rx) = mpsc::channel();
@@ -167,10 +166,11 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
             accept(shared.clone(), listener, Role::Traffic(port_rx), stop.clone()).boxed(),
         )
     };
-    shared.tasks.spawn(async move {
+    let serving = async move {
         futures::future::select(serve, offering.boxed()).await;
         drop(closed_tx);
-    });
+    };
+    shared.tasks.spawn(serving.boxed());
     Ok(Open { address, port_tx, _stop: stop.drop_guard(), closed_rx })
 }
 

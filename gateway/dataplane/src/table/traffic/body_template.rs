@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 use serde_json::Value;
+use skiff_sort::CollectByInsert;
 
 use crate::message::{json_field, json_text, xml};
 use crate::table::template::Name;
@@ -186,7 +187,8 @@ impl Node {
             },
             Self::List(items) => items.iter().map(|item| item.fill(values)).collect(),
             Self::Object(fields) => {
-                fields.iter().map(|(name, node)| (name.clone(), node.fill(values))).collect()
+                let filled = fields.iter().map(|(name, node)| (name.clone(), node.fill(values)));
+                Value::Object(filled.collect_by_insert())
             }
         }
     }
