@@ -1,6 +1,6 @@
 //! The writes at which an object changed or reached a milestone.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use jiff::Timestamp;
 
@@ -16,7 +16,7 @@ pub struct Mark {
 }
 
 /// A state that an object reaches.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(PartialEq, Eq, Hash)]
 pub(crate) enum Milestone {
     Scheduled,
     /// The container of this name has started, with its restart count.
@@ -44,7 +44,7 @@ pub(crate) struct Marks {
     /// The last write that changed the ready endpoints of a slice.
     pub(crate) rerouted: Mark,
     /// Milestones that hold now. `None`: reached before the first known version.
-    pub(crate) reached: BTreeMap<Milestone, Option<Mark>>,
+    pub(crate) reached: HashMap<Milestone, Option<Mark>>,
 }
 
 impl Marks {

@@ -3,7 +3,7 @@
 //! Each request is the root span of one trace. A later step is its child and lasts from
 //! the step before it. Ids are hashes, so that a step has the same ones in each export.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ pub fn spans(
 ) -> BTreeMap<String, Value> {
     let mut spans = BTreeMap::new();
     let (mut request, mut previous) = (None, None);
-    let mut previous_of = BTreeMap::new();
+    let mut previous_of = HashMap::new();
     for step in &trace.steps {
         let end = match (step.state, step.time) {
             (State::Done, Some(time)) => time,

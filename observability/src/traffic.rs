@@ -1,6 +1,6 @@
 //! Reports of nodes about their service rules, counted packets, and requests of routes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
@@ -101,7 +101,7 @@ impl Report {
 
     /// Takes the times of known passes from `earlier`: each answer has another delay.
     pub(crate) fn keep_times(&mut self, earlier: &Self) {
-        let known: BTreeMap<_, _> =
+        let known: HashMap<_, _> =
             earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();
         for pass in &mut self.passes {
             pass.time =
@@ -116,11 +116,11 @@ impl Report {
 
 /// The flows of all nodes by port and address. Only the first node on a connection's
 /// path translates it, so no packet counts twice.
-pub(crate) struct Flows<'a>(BTreeMap<i64, BTreeMap<&'a str, Vec<&'a Flow>>>);
+pub(crate) struct Flows<'a>(HashMap<i64, HashMap<&'a str, Vec<&'a Flow>>>);
 
 impl<'a> Flows<'a> {
     pub(crate) fn new(reports: &'a Reports) -> Self {
-        let mut flows = Self(BTreeMap::new());
+        let mut flows = Self(HashMap::new());
         for flow in reports.values().flatten().flat_map(|report| report.flows.iter().flatten()) {
             flows.0.entry(flow.port).or_default().entry(&flow.address).or_default().push(flow);
         }
@@ -139,14 +139,14 @@ impl<'a> Flows<'a> {
             .map(String::as_str)
             .chain(balancers)
             .collect();
-        let (ports, node_ports): (BTreeSet<_>, BTreeSet<_>) =
+        let (ports, node_ports): (HashSet<_>, HashSet<_>) =
             spec.ports.iter().map(|one| (one.port, one.node_port)).unzip();
         let on_port = |port| self.0.get(port);
         let direct = ports
             .difference(&node_ports)
             .filter_map(on_port)
             .flat_map(|flows| addresses.iter().filter_map(|address| flows.get(*address)));
-        let through_nodes = node_ports.iter().filter_map(on_port).flat_map(BTreeMap::values);
+        let through_nodes = node_ports.iter().filter_map(on_port).flat_map(HashMap::values);
         let mut sums = BTreeMap::<&str, u64>::new();
         for flow in direct.chain(through_nodes).flatten() {
             let sum = sums.entry(&flow.endpoint).or_default();
@@ -180,8 +180,8 @@ pub(crate) fn recent(
 }
 
 /// All requests and those with a server error, by kind, namespace and name of their route.
-pub(crate) fn requests(reports: &Reports) -> BTreeMap<(&str, &str, &str), (u64, u64)> {
-    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+pub(crate) fn requests(reports: &Reports) -> HashMap<(&str, &str, &str), (u64, u64)> {
+    let mut sums = HashMap::<_, (u64, u64)>::new();
     for route in reports.values().flatten().flat_map(|report| &report.routes) {
         let (all, failed) =
             sums.entry((&*route.kind, &*route.namespace, &*route.name)).or_default();

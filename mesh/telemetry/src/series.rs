@@ -35,7 +35,7 @@ pub(crate) struct Table(Mutex<Entries>);
 struct Entries {
     /// By a randomly seeded hash of the key, so that a request copies no names.
     all: HashMap<u64, Box<Entry>, foldhash::quality::RandomState>,
-    by_namespace: BTreeMap<String, usize>,
+    by_namespace: HashMap<String, usize>,
     pruned: Option<Instant>,
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use skiff_sort::CollectByInsert;
 
 /// Bookkeeping that would bury the decision.
 const NOISE: [&str; 8] = [
@@ -40,10 +41,12 @@ pub fn between(old: &Value, new: &Value) -> Vec<String> {
 fn without_noise(value: &Value) -> Value {
     match value {
         Value::Array(items) => items.iter().map(without_noise).collect(),
-        Value::Object(fields) => (fields.iter())
-            .filter(|(key, value)| !NOISE.contains(&key.as_str()) && !value.is_null())
-            .map(|(key, value)| (key.clone(), without_noise(value)))
-            .collect(),
+        Value::Object(fields) => Value::Object(
+            (fields.iter())
+                .filter(|(key, value)| !NOISE.contains(&key.as_str()) && !value.is_null())
+                .map(|(key, value)| (key.clone(), without_noise(value)))
+                .collect_by_insert(),
+        ),
         scalar => scalar.clone(),
     }
 }

@@ -7,7 +7,7 @@
 
 mod workload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -45,8 +45,8 @@ struct Pods {
     by_name: BTreeMap<Key, Arc<Workload>>,
     /// By host port, and by pod address with port 0. A pod's status may still name an address that
     /// a newer pod has, so each has a list, with the latest claim last.
-    by_address: BTreeMap<SocketAddr, Vec<Arc<Workload>>>,
-    processes: BTreeMap<Key, Process>,
+    by_address: HashMap<SocketAddr, Vec<Arc<Workload>>>,
+    processes: HashMap<Key, Process>,
 }
 
 impl Directory {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use skiff_sort::CollectByInsert;
+
 use super::{Answers, Scope, Stage, Step, all, home, is_live, listed};
 use crate::kind::Kind;
 use crate::names::nearest;
@@ -60,7 +62,8 @@ fn explain(scope: &Scope<'_>, service: &Object, answers: &Answers) -> (String, S
     }
     let namespace = &service.metadata.namespace;
     let advice = format!("Set spec.selector to the labels of pods in namespace {namespace}.");
-    let wanted = Strings::from_iter(service.selector().map(|(key, it)| (key.clone(), it.into())));
+    let wanted: Strings =
+        service.selector().map(|(key, it)| (key.clone(), it.to_owned())).collect_by_insert();
     let score = |pod: &Object| {
         similarity(&wanted, pod) + usize::from(owner(scope, pod).name() == service.name())
     };

@@ -1,6 +1,6 @@
 //! Steps of Services: endpoints, rules on each node, and packets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use super::{Answers, Scope, Stage, Step, count, exposure, selected, selector, sockets};
 use crate::cluster::Cluster;
@@ -127,7 +127,7 @@ fn packets(service: &Object, slices: &[&Object], reports: &Reports) -> Step {
         .iter()
         .flat_map(|slice| slice.ready_endpoints())
         .filter(|one| !one.target_ref.name.is_empty());
-    let pods: BTreeMap<&str, &str> = endpoints
+    let pods: HashMap<&str, &str> = endpoints
         .filter_map(|one| Some((one.addresses.first()?.as_str(), one.target_ref.name.as_str())))
         .collect();
     let shares =
