@@ -23,7 +23,7 @@ const OTHER_NUMBERS: [u64; 26] = [
 ];
 
 /// The place in a lab to which a loopback port leads.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) namespace: String,
     pub(crate) service: String,
@@ -33,7 +33,7 @@ pub(crate) struct Target {
 }
 
 /// A host name of an Ingress or Gateway.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Site {
     pub(crate) host: String,
     pub(crate) tls: bool,

@@ -1,6 +1,5 @@
 //! Starts a node: the agent for pods, and the proxy for services.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use kube::Client;
 use skiff_agent::NamespaceLock;
 use skiff_agent::config::ContainerOptions;
 use skiff_ip::{Family, Ips};
+use skiff_sort::CollectByInsert;
 use tokio::sync::watch;
 
 use super::args::{CommonArgs, NodeArgs};
@@ -56,8 +56,8 @@ pub(super) fn start(
         cluster_domain: cluster.info.cluster_domain.clone(),
         cluster_cidr: cluster.info.cluster_cidr,
         static_pods: node.static_pods.clone(),
-        node_labels: node.node_labels.iter().cloned().collect::<BTreeMap<_, _>>(),
-        extended_resources: node.resources.extended_resource.iter().cloned().collect(),
+        node_labels: node.node_labels.iter().cloned().collect_by_insert(),
+        extended_resources: node.resources.extended_resource.iter().cloned().collect_by_insert(),
         hardware_root: node.resources.hardware_root.clone(),
         thresholds: node.resources.thresholds(),
         image_gc: node.resources.image_gc(),

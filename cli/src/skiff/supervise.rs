@@ -238,11 +238,12 @@ impl Supervisor {
             self.tasks.abort_all();
         }
         let mut signals = self.signals;
-        tokio::spawn(async move {
+        let ending = async move {
             signals.next().await;
             warn!("another signal, ending at once");
             std::process::exit(ENDED_EARLY);
-        });
+        };
+        tokio::spawn(ending.boxed());
         if !failed.is_empty() {
             bail!("not stopped cleanly: {}", failed.join("; "));
         }

@@ -123,13 +123,13 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
 }
 
 fn labels(text: &str) -> anyhow::Result<Map<String, Value>> {
-    text.split(',')
-        .map(|pair| {
-            let (key, value) =
-                pair.split_once('=').with_context(|| format!("{pair:?} is not key=value"))?;
-            Ok((key.to_owned(), value.into()))
-        })
-        .collect()
+    let mut labels = Map::new();
+    for pair in text.split(',') {
+        let (key, value) =
+            pair.split_once('=').with_context(|| format!("{pair:?} is not key=value"))?;
+        labels.insert(key.to_owned(), value.into());
+    }
+    Ok(labels)
 }
 
 /// Returns a pod's own labels, or the selector of a workload or service.

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
+use futures::FutureExt;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -75,11 +76,12 @@ pub(super) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
                 let (stream, _) = listener.accept().await?;
                 eprintln!("Handling connection for {}", listener.local_addr()?.port());
                 let (api, name) = (api.clone(), name.to_owned());
-                tokio::spawn(async move {
+                let forwarding = async move {
                     if let Err(error) = forward(&api, &name, remote, stream).await {
                         eprintln!("error: forwarding to port {remote} of pod {name}: {error:#}");
                     }
-                });
+                };
+                tokio::spawn(forwarding.boxed());
             }
         }
     });

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 
 use anyhow::Context;
 use clap::Args;
-use futures::TryStreamExt;
+use futures::{FutureExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Either, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
@@ -68,12 +68,13 @@ pub(super) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()
             let client = client.clone();
             async move { Ok::<_, Infallible>(answer(&client, filters, request).await) }
         });
-        tokio::spawn(async move {
+        let serving = async move {
             // An error here means that the client went away.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
-        });
+        };
+        tokio::spawn(serving.boxed());
     }
 }
 

@@ -253,13 +253,13 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
         bail!("--image is required");
     }
     let map = |pairs: &mut dyn Iterator<Item = &str>| {
-        pairs
-            .map(|pair| {
-                pair.split_once('=')
-                    .map(|(key, value)| (key.to_owned(), value.into()))
-                    .with_context(|| format!("{pair:?} is not key=value"))
-            })
-            .collect::<anyhow::Result<Map<String, Value>>>()
+        let mut map = Map::new();
+        for pair in pairs {
+            let (key, value) =
+                pair.split_once('=').with_context(|| format!("{pair:?} is not key=value"))?;
+            map.insert(key.to_owned(), value.into());
+        }
+        anyhow::Ok(map)
     };
     let labels = match args.labels.as_ref().filter(|text| !text.is_empty()) {
         Some(text) => map(&mut text.split(','))?,

@@ -10,6 +10,7 @@ use futures::{AsyncBufReadExt, StreamExt};
 use jiff::tz::TimeZone;
 use skiff_observability::kind::Kind;
 use skiff_observability::trace::{Stage, State, Step, Trace};
+use skiff_sort::CollectByInsert;
 
 use super::FAILED;
 use super::connect::Session;
@@ -156,7 +157,8 @@ impl Printer {
     }
 
     fn render(&mut self, trace: &Trace) -> String {
-        let current = trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect();
+        let current =
+            trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect_by_insert();
         let earlier = std::mem::replace(&mut self.printed, current);
         if trace.steps.is_empty() {
             return format!("{}\n", escape_controls(&trace.summary));

@@ -233,13 +233,29 @@ pub(super) async fn watch<T>(
     follow(session, path, once, decide).await
 }
 
-/// Lists and watches a collection. After its first answer the server may go and come back.
+/// Follows a collection until `decide` has a result.
 async fn follow<T>(
     session: &Session,
     path: String,
     once: bool,
     mut decide: impl FnMut(Option<&Value>) -> Option<T>,
 ) -> anyhow::Result<Option<T>> {
+    let mut decided = None;
+    let mut is_done = |object: Option<&Value>| {
+        decided = decide(object);
+        decided.is_some()
+    };
+    list_and_watch(session, path, once, &mut is_done).await?;
+    Ok(decided)
+}
+
+/// Lists and watches a collection. After its first answer the server may go and come back.
+async fn list_and_watch(
+    session: &Session,
+    path: String,
+    once: bool,
+    is_done: &mut dyn FnMut(Option<&Value>) -> bool,
+) -> anyhow::Result<()> {
     let is_passing = |error: &anyhow::Error| {
         status(error).is_none_or(|status| matches!(status.code, 410 | 429 | 500..))
     };
@@ -254,11 +270,8 @@ async fn follow<T>(
         };
         is_first = false;
         let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
-        if let Some(decided) = decide(target::items(list).first()) {
-            return Ok(Some(decided));
-        }
-        if once {
-            return Ok(None);
+        if is_done(target::items(list).first()) || once {
+            return Ok(());
         }
         let mut lines = match session.watch(&path, &version, "application/json").await {
             Err(error) if is_passing(&error) => continue,
@@ -266,15 +279,15 @@ async fn follow<T>(
         };
         while let Ok(Some(line)) = lines.try_next().await {
             let Ok(event) = serde_json::from_str::<Value>(&line) else { break };
-            let decided = match event["type"].as_str() {
-                Some("DELETED") => decide(None),
+            let done = match event["type"].as_str() {
+                Some("DELETED") => is_done(None),
                 // The watch's revision is too old; list again.
                 Some("ERROR") => break,
-                Some("BOOKMARK") => None,
-                _ => decide(Some(&event["object"])),
+                Some("BOOKMARK") => false,
+                _ => is_done(Some(&event["object"])),
             };
-            if decided.is_some() {
-                return Ok(decided);
+            if done {
+                return Ok(());
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Checks of a cluster: masters, nodes, certificates, pods, services, claims.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -186,7 +186,7 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
 
 /// Running nodes with the address of another one.
 fn shared_addresses(nodes: &[Node]) -> Vec<Finding> {
-    let mut owners = BTreeMap::new();
+    let mut owners = HashMap::new();
     let running = nodes.iter().filter(|node| is_ready(node) && !is_hollow(node));
     let found = running.filter_map(|node| {
         let (name, address) = (node.metadata.name.as_ref()?, internal_ips(node)?.primary());

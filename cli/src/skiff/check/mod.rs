@@ -27,6 +27,7 @@ use skiff_hostnet::local;
 use skiff_hostnet::survey::Used;
 use skiff_ip::{Cidrs, Family, Ips};
 use skiff_pod_network::internal_ips;
+use skiff_sort::CollectByInsert;
 use tokio::time::timeout;
 
 use super::args::CheckArgs;
@@ -259,7 +260,7 @@ async fn state(args: &CheckArgs, group: Group) -> anyhow::Result<Cluster> {
     });
     let silent_agents: BTreeMap<_, _> = (join_all(agents).await.into_iter())
         .filter_map(|(error, name)| Some((name, error?)))
-        .collect();
+        .collect_by_insert();
     Ok(Cluster {
         now: Timestamp::now(),
         group: Some(group),

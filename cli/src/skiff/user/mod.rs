@@ -12,8 +12,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
 use kube::Client;
+use serde_json::{Map, Value};
 use skiff_api::quantity::Quantity;
 use skiff_api::validation::names::dns1123_label;
+use skiff_sort::CollectByInsert;
 
 use super::{access, cluster_dir, kubeconfig};
 use file::File;
@@ -102,9 +104,9 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
         None => kubeconfig::advertised_url(dir).await?.to_string(),
     };
     let amounts = [args.pods.map(|pods| pods.to_string()), args.cpu, args.memory, args.storage];
-    let hard = (objects::AMOUNTS.into_iter().zip(amounts))
-        .filter_map(|(resource, amount)| Some((resource.to_owned(), amount?.into())))
-        .collect();
+    let hard: Map<_, _> = (objects::AMOUNTS.into_iter().zip(amounts))
+        .filter_map(|(resource, amount)| Some((resource.to_owned(), Value::from(amount?))))
+        .collect_by_insert();
     for (user, file) in args.names.iter().zip(files) {
         account::add(client, user, &hard).await.with_context(|| format!("cannot add {user}"))?;
         let token = account::token(client, user, args.days).await?;

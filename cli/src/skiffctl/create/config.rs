@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::super::connect::{Session, warn};
 use super::super::kustomize::append_hash;
@@ -139,7 +139,7 @@ pub(in super::super) fn config_map(values: Vec<(String, Vec<u8>)>) -> Value {
 /// A Secret with encoded values.
 pub(in super::super) fn secret(kind: &str, values: Vec<(String, Vec<u8>)>) -> Value {
     let data: Map<String, Value> =
-        values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect();
+        values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect_by_insert();
     let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "type": kind});
     if !data.is_empty() {
         secret.put(&["data"], data);

@@ -144,17 +144,25 @@ pub(super) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<(
 
 /// Generates an object, and creates or shows it.
 async fn make<T: Args + Generator>(session: &Session, named: &Named<T>) -> anyhow::Result<()> {
-    let mut object = named.flags.object(session, &named.name).await?;
+    let object = named.flags.object(session, &named.name).await?;
+    create_generated(session, &named.write, named.save_config, object).await
+}
+
+async fn create_generated(
+    session: &Session,
+    args: &WriteArgs,
+    save_config: bool,
+    mut object: Value,
+) -> anyhow::Result<()> {
     let kind = session.kind_of(&object, true).await?;
     if let Some(namespace) = session.global.given_namespace().filter(|_| kind.namespaced) {
         object.put(&["metadata", "namespace"], namespace);
     }
-    if named.save_config {
+    if save_config {
         super::apply::annotate(&mut object)?;
     }
-    let report = Report::new(&named.write)?;
-    let created =
-        write::create(session, &named.write, "create", &kind, &session.namespace, object).await;
+    let report = Report::new(args)?;
+    let created = write::create(session, args, "create", &kind, &session.namespace, object).await;
     let during = || During(format!("failed to create {}", kind.singular));
     report.show(&kind, created.with_context(during)?, "created")
 }

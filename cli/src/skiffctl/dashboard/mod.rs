@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
+use futures::FutureExt;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -105,7 +106,7 @@ pub(super) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
                 _ = interrupt.recv() => return Ok(()),
                 _ = terminate.recv() => return Ok(()),
                 stream = accept(&listener) => {
-                    tokio::task::spawn_local(Rc::clone(&relay).serve(stream));
+                    tokio::task::spawn_local(Rc::clone(&relay).serve(stream).boxed_local());
                 }
             }
         }
@@ -197,11 +198,12 @@ impl Relay {
             && let Some(browser) = parts.extensions.remove::<OnUpgrade>()
         {
             let server = hyper::upgrade::on(&mut response);
-            tokio::spawn(async move {
+            let tunnel = async move {
                 if let Ok((browser, server)) = tokio::try_join!(browser, server) {
                     skiff_client::tunnel(TokioIo::new(browser), TokioIo::new(server), BUFFER).await;
                 }
-            });
+            };
+            tokio::spawn(tunnel.boxed());
         }
         *response.version_mut() = http::Version::default();
         let headers = response.headers_mut();

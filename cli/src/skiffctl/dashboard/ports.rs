@@ -3,11 +3,12 @@
 //! Each Service gets a port, and so an origin, of its own. Under the dashboard's origin
 //! its scripts could read the token.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
 use anyhow::Context;
+use futures::FutureExt;
 use serde_json::Value;
 use skiff_api::{conditions, meta};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,7 +19,7 @@ use super::super::{port_forward, streams, target};
 
 /// The open ports, by namespace, Service and its port. They close with the program.
 #[derive(Default)]
-pub(super) struct Ports(Mutex<BTreeMap<(String, String, u16), SocketAddr>>);
+pub(super) struct Ports(Mutex<HashMap<(String, String, u16), SocketAddr>>);
 
 impl Ports {
     /// The local address for a Service in the session's namespace.
@@ -41,7 +42,7 @@ impl Ports {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let address = listener.local_addr()?;
         open.insert(key, address);
-        tokio::task::spawn_local(backend.serve(listener));
+        tokio::task::spawn_local(backend.serve(listener).boxed_local());
         Ok(address)
     }
 }
@@ -56,11 +57,12 @@ impl Backend {
     async fn serve(self: Rc<Self>, listener: TcpListener) {
         for turn in 0.. {
             let (stream, backend) = (super::accept(&listener).await, Rc::clone(&self));
-            tokio::task::spawn_local(async move {
+            let forwarding = async move {
                 if let Err(error) = backend.forward(turn, stream).await {
                     warn(&format!("forwarding to Service {}: {error:#}", backend.service));
                 }
-            });
+            };
+            tokio::task::spawn_local(forwarding.boxed_local());
         }
     }
 

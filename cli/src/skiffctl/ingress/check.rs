@@ -1,6 +1,6 @@
 //! `ingress check`: reads manifests or a cluster, and prints the differences from ingress-nginx.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
 use std::sync::Once;
 
@@ -64,7 +64,7 @@ pub(super) async fn run(session: &Session, args: CheckArgs) -> anyhow::Result<Ex
 }
 
 async fn perform(session: &Session, mut args: CheckArgs) -> anyhow::Result<ExitCode> {
-    let (mut input, mut files) = (Input::default(), BTreeMap::new());
+    let (mut input, mut files) = (Input::default(), HashMap::new());
     input.now = jiff::Timestamp::now().as_second();
     input.nginx_defaults = args.ingress_nginx_defaults;
     input.config_map = args.configmap.as_deref().map(|path| {
@@ -185,7 +185,7 @@ async fn check_with_named(session: &Session, input: &mut Input) -> anyhow::Resul
     }
 }
 
-fn as_json(report: &Report, files: &BTreeMap<Name, String>) -> Value {
+fn as_json(report: &Report, files: &HashMap<Name, String>) -> Value {
     let findings = report.findings.iter().map(|Finding { object, effect, reason, message, .. }| {
         json!({
             "kind": object.kind, "namespace": object.namespace, "name": object.name,
@@ -196,7 +196,7 @@ fn as_json(report: &Report, files: &BTreeMap<Name, String>) -> Value {
     json!({"ingresses": report.ingresses, "findings": Vec::from_iter(findings), "absent": absent})
 }
 
-fn print_findings(report: &Report, files: &BTreeMap<Name, String>) {
+fn print_findings(report: &Report, files: &HashMap<Name, String>) {
     let mut last = None;
     for Finding { object, effect, message, .. } in &report.findings {
         if last.replace(object) != Some(object) {

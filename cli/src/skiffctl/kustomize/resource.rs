@@ -2,7 +2,7 @@
 //!
 //! This history is kept beside the object, where no patch can overwrite it.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use anyhow::bail;
 use serde_json::Value;
@@ -26,7 +26,7 @@ pub(super) struct Resource {
     pub(super) hashed: bool,
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Id {
     pub(super) kind: String,
     /// Empty for cluster-wide objects; otherwise `default` if the object names none.
@@ -125,7 +125,7 @@ pub(super) fn find(resources: &[Resource], wanted: &Value) -> anyhow::Result<Opt
 
 /// Refuses objects without a name, and two objects with one identity.
 pub(super) fn check_unique(resources: &[Resource]) -> anyhow::Result<()> {
-    let mut seen = BTreeSet::new();
+    let mut seen = HashSet::new();
     for resource in resources {
         let Id { kind, namespace, name } = resource.id();
         if name.is_empty() {

@@ -6,7 +6,7 @@
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
+use skiff_sort::{CollectByInsert, Order};
 
 use super::super::apply::LAST_APPLIED;
 use super::super::args::{DryRun, WriteArgs};
@@ -176,7 +176,7 @@ fn annotations(deployment: &Value, replica_set: &Value) -> Value {
         let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
         all.into_iter().filter(move |(key, _)| MAINTAINED.contains(&key.as_str()) == maintained)
     };
-    of(deployment, true).chain(of(replica_set, false)).collect()
+    Value::Object(of(deployment, true).chain(of(replica_set, false)).collect_by_insert())
 }
 
 /// Finds `to_revision`, or for 0 the one before the current.

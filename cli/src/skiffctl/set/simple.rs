@@ -50,16 +50,14 @@ pub(super) fn set_images(object: &mut Value, images: &[(String, String)]) -> any
 
 /// Parses `key=value,…`.
 pub(super) fn labels(words: &[String]) -> anyhow::Result<Map<String, Value>> {
-    let terms = words.iter().flat_map(|word| word.split(','));
-    let labels = terms
-        .map(|term| {
-            let (key, value) = term
-                .split_once("==")
-                .or(term.split_once('='))
-                .with_context(|| format!("{term:?} is not KEY=VALUE"))?;
-            Ok((key.to_owned(), value.into()))
-        })
-        .collect::<anyhow::Result<Map<String, Value>>>()?;
+    let mut labels = Map::new();
+    for term in words.iter().flat_map(|word| word.split(',')) {
+        let (key, value) = term
+            .split_once("==")
+            .or(term.split_once('='))
+            .with_context(|| format!("{term:?} is not KEY=VALUE"))?;
+        labels.insert(key.to_owned(), value.into());
+    }
     if labels.is_empty() {
         bail!("one selector is required, as KEY=VALUE");
     }

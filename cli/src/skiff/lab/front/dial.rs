@@ -4,7 +4,7 @@
 //! Each connection reads the Service anew. While the API is down the last answer holds, because
 //! Services work without it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -41,7 +41,7 @@ pub(super) struct Dialler {
     api: SocketAddr,
     /// Made on demand: the front proxy starts before the kubeconfig exists.
     client: OnceCell<Client>,
-    known: Mutex<BTreeMap<Target, Found>>,
+    known: Mutex<HashMap<Target, Found>>,
 }
 
 /// A port of a Service.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures::FutureExt;
 use skiff_lab::{Lab, netns};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
@@ -103,7 +104,7 @@ where
     loop {
         while connections.try_join_next().is_some() {}
         match accept().await {
-            Ok((stream, _)) => drop(connections.spawn(serve(stream))),
+            Ok((stream, _)) => drop(connections.spawn(serve(stream).boxed())),
             // Usually out of file descriptors: wait until others close.
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
@@ -174,7 +175,8 @@ impl Ports {
         let (number, listener) = (listener.local_addr()?.port(), TcpListener::from_std(listener)?);
         let (dialler, target) = (Arc::clone(&self.dialler), target.clone());
         let serve = move |client| forward(client, Arc::clone(&dialler), target.clone());
-        let task = tokio::spawn(async move { serve_each(|| listener.accept(), serve).await });
+        let task =
+            tokio::spawn(async move { serve_each(|| listener.accept(), serve).await }.boxed());
         Ok((number, AbortOnDropHandle::new(task)))
     }
 }

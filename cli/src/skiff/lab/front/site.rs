@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 
+use futures::FutureExt;
 use http::header::{CONNECTION, HOST, LOCATION, ORIGIN, REFERER};
 use http::{HeaderMap, HeaderName, Request, Response, StatusCode};
 use http_body_util::Either;
@@ -63,10 +64,11 @@ async fn relay(
     }
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let both = futures::future::try_join(client, hyper::upgrade::on(&mut response));
-        tokio::spawn(async move {
+        let tunnel = async move {
             let Ok((client, server)) = both.await else { return };
             skiff_client::tunnel(TokioIo::new(client), TokioIo::new(server), BUFFER).await;
-        });
+        };
+        tokio::spawn(tunnel.boxed());
     } else {
         response.headers_mut().remove(CONNECTION);
     }
