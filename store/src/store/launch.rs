@@ -1,6 +1,7 @@
 //! Starts the driver's thread, and reports its end.
 
 use std::fs::File;
+use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -13,6 +14,7 @@ use super::keys::{Medium, unusable};
 use super::{Inner, Store, StoreConfig};
 use crate::checkpointer::{self, Checkpointer, MemoryCheckpointer};
 use crate::core::{Core, CoreParts, TICK};
+use crate::disk;
 use crate::driver::{Driver, QUEUE, Request};
 use crate::encryption::Cipher;
 use crate::history::History;
@@ -47,7 +49,7 @@ pub(crate) type StartCheckpointer = Box<
         + Send,
 >;
 
-pub(super) fn in_memory(
+fn in_memory(
     member: u64,
     members: Members,
     config: &StoreConfig,
@@ -127,6 +129,25 @@ impl Launch {
             }),
         }
     }
+}
+
+/// A store that is starting. Boxed, or each crate that opens one would compile the Raft core.
+type Starting = Pin<Box<dyn Future<Output = Result<Store, StoreError>> + Send>>;
+
+/// Starts a store in `config.dir`.
+pub(super) fn start_on_disk(launch: Launch, config: StoreConfig) -> Starting {
+    let cipher = launch.cipher.clone();
+    Box::pin(start(launch, move || disk::open(&config, cipher)))
+}
+
+/// Starts a `member` of a group without a disk.
+pub(super) fn start_in_memory(
+    launch: Launch,
+    member: u64,
+    members: Members,
+    config: StoreConfig,
+) -> Starting {
+    Box::pin(start(launch, move || in_memory(member, members, &config)))
 }
 
 /// Starts the driver's thread. The thread itself opens the files, because that

@@ -17,7 +17,6 @@ use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::backup::Backup;
-use crate::disk;
 use crate::driver::{QUEUE, Request};
 use crate::encryption::Cipher;
 use crate::etcd::{self, EtcdConfig};
@@ -32,7 +31,7 @@ use crate::watch::Watch;
 use crate::wire;
 pub use config::StoreConfig;
 use keys::Medium;
-use launch::{Launch, in_memory, start};
+use launch::{Launch, start_in_memory, start_on_disk};
 pub(crate) use launch::{Parts, StartCheckpointer};
 
 /// A revisioned key-value store. Clones share one store, which closes on
@@ -76,8 +75,7 @@ impl Store {
             launch.streams = Some(streams.clone());
             launch.transport = streams;
         }
-        let cipher = launch.cipher.clone();
-        start(launch, move || disk::open(&config, cipher)).await
+        start_on_disk(launch, config).await
     }
 
     /// Opens a store on an external etcd cluster. When this returns, everything
@@ -112,7 +110,7 @@ impl Store {
     /// Creates a store in memory, for tests: the same code without a disk.
     pub async fn memory() -> Result<Self, StoreError> {
         let config = StoreConfig::new("", [0; 32]);
-        start(launch(&config)?, move || in_memory(1, Members::single(1), &config)).await
+        start_in_memory(launch(&config)?, 1, Members::single(1), config).await
     }
 
     /// Creates a group of `size` stores in memory over `network`, for tests.
@@ -126,7 +124,7 @@ impl Store {
             launch.transport = network.end(id);
             let members =
                 Members { voters: (1..=size).collect(), last_id: size, ..Members::default() };
-            stores.push(start(launch, move || in_memory(id, members, &config)).await?);
+            stores.push(start_in_memory(launch, id, members, config).await?);
         }
         Ok(stores)
     }

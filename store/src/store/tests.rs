@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
+use super::launch::start;
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
 use crate::history::History;
