@@ -1,6 +1,6 @@
 //! JSON schemas of the built-in types.
 //!
-//! `k8s-openapi` builds them with 1.3 MB of code; `schemas.txt` holds its results instead.
+//! `k8s-openapi` builds them with 2 MB of code; `schemas.txt` holds its results instead.
 //! A test compares the two, and rewrites the file when `SKIFF_UPDATE_SCHEMAS` is set.
 
 use std::collections::HashMap;
@@ -55,6 +55,8 @@ fn references<'a>(name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Patch;
+
     use super::*;
     use crate::TYPES;
 
@@ -64,8 +66,9 @@ mod tests {
 ";
 
     fn generated() -> impl Iterator<Item = Value> {
-        TYPES.iter().map(|of| {
-            let mut schema = (of.schema)();
+        // `Patch` has no decoder, so it is not among the types.
+        let patch = schemars::schema_for!(Patch);
+        TYPES.iter().map(|of| (of.schema)()).chain([patch]).map(|mut schema| {
             schema.remove("$schema");
             schema.to_value()
         })

@@ -30,8 +30,8 @@ pub use outline::Outline;
 pub use prepare::{InitialStatus, Rules};
 pub use resource::{ALL_VERBS, Legacy, Resource, ScalePaths, Subresource};
 pub use strict::{duplicate_field, duplicate_fields, field_problems, unknown_field};
-pub(crate) use typed::Validate;
 pub use typed::{Typed, ValidateUpdate};
+pub(crate) use typed::{Validate, schema_of};
 
 /// Group, version, and plural name or kind.
 type Name = (&'static str, &'static str, &'static str);

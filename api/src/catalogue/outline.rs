@@ -55,8 +55,7 @@ impl Outline {
     /// The fields of its type, for strategic merge patches.
     pub fn shape(&self) -> Option<&'static Struct> {
         let (group, version, kind) = self.type_name;
-        let package = if group.is_empty() { "core" } else { group.split('.').next()? };
-        Struct::named(&format!("{package}.{version}.{kind}"))
+        Struct::of_kind(group, version, kind)
     }
 
     /// [`Resource::decode`] for an Ingress and the kinds that it refers to. Refuses others.

@@ -111,7 +111,7 @@ impl<T> Typed<T> {
 
 impl<T> Behaviour for Typed<T>
 where
-    T: k8s_openapi::Resource + Serialize + DeserializeOwned + schemars::JsonSchema,
+    T: k8s_openapi::Resource + Serialize + DeserializeOwned,
 {
     fn normalize(&self, object: &mut Value) -> Result<Vec<String>, String> {
         normalize(T::KIND, self.shape(), object, |object| encode(&decode::<T>(object)?))
@@ -180,11 +180,11 @@ where
     }
 
     fn shape(&self) -> Option<&'static Struct> {
-        Struct::named(&T::schema_name())
+        Struct::of_kind(T::GROUP, T::VERSION, T::KIND)
     }
 
     fn schema(&self) -> Value {
-        schemas::root(&T::schema_name())
+        schema_of(self.shape())
     }
 }
 
@@ -206,6 +206,11 @@ fn normalize(
         shape::canonicalize(object, shape)?;
     }
     Ok(unknown)
+}
+
+/// [`Behaviour::schema`] of a built-in type.
+pub(crate) fn schema_of(shape: Option<&Struct>) -> Value {
+    shape.map_or(Value::Null, |shape| schemas::root(&shape.full_name()))
 }
 
 /// The broken rules, or the reason why an object is not of its type.
@@ -251,6 +256,9 @@ pub(crate) fn create_meta(object: &Value) -> Vec<FieldError> {
 }
 
 pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
+    if object["metadata"] == old["metadata"] {
+        return Vec::new();
+    }
     match (read::<ObjectMeta>(&object["metadata"]), read::<ObjectMeta>(&old["metadata"])) {
         (Ok(new), Ok(old)) => {
             let errors = validation::generic_update(&new, &old);

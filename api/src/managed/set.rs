@@ -23,7 +23,11 @@ impl FieldSet {
 
     /// Creates a node from children in any order; empty ones are left out.
     pub(super) fn node(member: bool, children: impl Iterator<Item = (Element, Self)>) -> Self {
-        let mut children: Vec<_> = children.filter(|(_, child)| !child.is_empty()).collect();
+        Self::sorted(member, children.filter(|(_, child)| !child.is_empty()).collect())
+    }
+
+    /// The part of [`Self::node`] that is compiled once, not for each iterator.
+    fn sorted(member: bool, mut children: Vec<(Element, Self)>) -> Self {
         if !children.is_sorted_by(|a, b| a.0 < b.0) {
             children.sort_by(|a, b| a.0.cmp(&b.0));
             children.dedup_by(|later, first| {

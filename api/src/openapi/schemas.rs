@@ -3,12 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::{
-    authentication::v1::TokenRequest, autoscaling::v1::Scale, policy::v1::Eviction,
-};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ListMeta, Patch, Status};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use schemars::JsonSchema as _;
 use serde_json::{Map, Value, json};
 
 use super::{Dialect, legacy};
@@ -119,26 +113,22 @@ pub(super) fn name_of_kind(group: &str, version: &str, kind: &str) -> Option<Str
     if let Some(resource) = crate::catalogue::find_kind(group, version, kind) {
         return Some(name_of(resource));
     }
-    let group = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
-    Struct::named(&format!("{group}.{version}.{kind}")).map(Struct::full_name)
+    Struct::of_kind(group, version, kind).map(Struct::full_name)
 }
 
 /// Schemas in every document: the kinds of subresources, deletions and errors.
 fn common() -> Map<String, Value> {
-    let names = [
-        DeleteOptions::schema_name(),
-        Status::schema_name(),
-        ListMeta::schema_name(),
-        Scale::schema_name(),
-        Eviction::schema_name(),
-        TokenRequest::schema_name(),
+    skiff_codec::schemas::definitions([
+        DELETE_OPTIONS,
+        PATCH,
+        STATUS,
+        "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta",
+        "io.k8s.api.autoscaling.v1.Scale",
+        "io.k8s.api.policy.v1.Eviction",
+        "io.k8s.api.authentication.v1.TokenRequest",
         // The port of an old ingress.
-        IntOrString::schema_name(),
-    ];
-    let mut schemas = skiff_codec::schemas::definitions(names.iter().map(|name| &**name));
-    // `Patch` has no decoder, so it is not among the codec's types.
-    schemas.insert(PATCH.to_owned(), Patch::json_schema(&mut Default::default()).to_value());
-    schemas
+        "io.k8s.apimachinery.pkg.util.intstr.IntOrString",
+    ])
 }
 
 fn list_of(resource: &Resource, schema: &Value, name: &str) -> Value {

@@ -1,6 +1,7 @@
 //! JSON merge patch (RFC 7386).
 
 use serde_json::{Map, Value};
+use skiff_sort::CollectByInsert as _;
 
 /// Applies a merge patch: objects are merged, `null` removes, everything else
 /// replaces.
@@ -23,7 +24,8 @@ fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
             let fields = map.iter().filter(|(_, value)| !value.is_null());
-            fields.map(|(key, value)| (key.clone(), without_nulls(value))).collect()
+            let fields = fields.map(|(key, value)| (key.clone(), without_nulls(value)));
+            Value::Object(fields.collect_by_insert())
         }
         Value::Array(items) => items.iter().map(without_nulls).collect(),
         plain => plain.clone(),

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde_json::Value;
+use skiff_sort::CollectByInsert as _;
 
 use crate::quantity::Quantity;
 
@@ -58,12 +59,13 @@ pub fn parse(amounts: &Value) -> Usage {
             };
             Some((key.clone(), amount))
         })
-        .collect()
+        .collect_by_insert()
 }
 
 /// Writes a map of quantities.
 pub fn render(usage: &Usage) -> Value {
-    usage.iter().map(|(key, amount)| (key.clone(), Value::from(amount.to_string()))).collect()
+    let amounts = usage.iter().map(|(key, amount)| (key.clone(), amount.to_string().into()));
+    Value::Object(amounts.collect_by_insert())
 }
 
 /// The kind that a name of `spec.hard` belongs to; `None` for unknown names.
@@ -100,7 +102,10 @@ pub fn kinds(hard: &Usage) -> BTreeSet<Kind> {
 pub fn relevant(hard: &Usage, group: &str, resource: &str) -> Usage {
     let about =
         |name: &str| kind_of(name).is_some_and(|kind| kind.0 == group && kind.1 == resource);
-    hard.iter().filter(|(name, _)| about(name)).map(|(name, hard)| (name.clone(), *hard)).collect()
+    hard.iter()
+        .filter(|(name, _)| about(name))
+        .map(|(name, hard)| (name.clone(), *hard))
+        .collect_by_insert()
 }
 
 /// The usage of one object under every name that it counts for. A pod that has
@@ -173,7 +178,7 @@ pub fn total<'a>(
     objects: impl IntoIterator<Item = &'a Value>,
     now: Timestamp,
 ) -> Usage {
-    let mut sum: Usage = hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
+    let mut sum: Usage = hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect_by_insert();
     for object in objects {
         if !matches(spec, group, resource, object) {
             continue;

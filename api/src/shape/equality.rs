@@ -4,9 +4,9 @@
 //! `536870912` are equal, and each is stored as written. Comparisons use the
 //! spelling of one side for both.
 
+use std::any::type_name;
 use std::borrow::Cow;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -18,11 +18,11 @@ use crate::quantity::Quantity;
 ///
 /// Needed to compare a desired object with one from the API, which omits some
 /// empty values and adds others.
-pub fn equal<T: PartialEq + Serialize + JsonSchema>(one: &T, other: &T) -> bool {
+pub fn equal<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
     if one == other {
         return true;
     }
-    let Some(shape) = Struct::named(&T::schema_name()) else { return false };
+    let Some(shape) = shape_of(type_name::<T>()) else { return false };
     let canonical = |value: &T| {
         let mut value = skiff_codec::encode(value).ok()?;
         canonicalize(&mut value, shape).ok()?;
@@ -32,6 +32,14 @@ pub fn equal<T: PartialEq + Serialize + JsonSchema>(one: &T, other: &T) -> bool 
         (Some(one), Some(other)) => same(&one, &other, Shape::Struct(shape)),
         _ => false,
     }
+}
+
+/// The shape of a type of `k8s-openapi`, whose path ends like `core::v1::pod_spec::PodSpec`.
+fn shape_of(path: &str) -> Option<&'static Struct> {
+    let is_version = |part: &str| matches!(part.as_bytes(), [b'v', b'1'..=b'9', ..]);
+    let mut parts = path.rsplit("::");
+    let (name, version) = (parts.next()?, parts.find(|part| is_version(part))?);
+    Struct::of_kind(parts.next()?, version, name)
 }
 
 /// Whether two values in canonical form are semantically equal.
@@ -112,6 +120,23 @@ mod tests {
     use k8s_openapi::api::core::v1::{Container, PodSpec};
 
     use super::*;
+
+    #[test]
+    fn a_type_has_the_shape_of_its_path() {
+        use k8s_openapi::api::{autoscaling::v2, core::v1};
+        use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+        let cases = [
+            (type_name::<v1::Volume>(), Some("core.v1.Volume")),
+            (type_name::<&v1::PodStatus>(), Some("core.v1.PodStatus")),
+            (type_name::<v2::MetricSpec>(), Some("autoscaling.v2.MetricSpec")),
+            (type_name::<ObjectMeta>(), Some("meta.v1.ObjectMeta")),
+            (type_name::<Vec<v1::Volume>>(), None),
+            (type_name::<String>(), None),
+        ];
+        for (path, expected) in cases {
+            assert_eq!(shape_of(path).map(|shape| shape.name), expected, "{path}");
+        }
+    }
 
     #[test]
     fn typed_values_are_compared_semantically() {

@@ -99,6 +99,16 @@ impl Struct {
         TYPES.get(short)
     }
 
+    /// The type of a kind. `group` may also be its first label, or `core`.
+    pub(crate) fn of_kind(group: &str, version: &str, kind: &str) -> Option<&'static Struct> {
+        static BY_PARTS: LazyLock<HashMap<[&str; 3], &Struct>> = LazyLock::new(|| {
+            let parts = |name: &'static str| Vec::from_iter(name.split('.')).try_into().ok();
+            types().filter_map(|shape| Some((parts(shape.name)?, shape))).collect()
+        });
+        let package = if group.is_empty() { "core" } else { group.split('.').next()? };
+        BY_PARTS.get(&[package, version, kind]).copied()
+    }
+
     /// The name in upstream's OpenAPI documents.
     pub fn full_name(&self) -> String {
         let prefix = match self.name.split('.').next() {

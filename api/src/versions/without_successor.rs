@@ -6,8 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use schemars::JsonSchema as _;
 use serde_json::{Map, Value, json};
 
 use crate::catalogue::prepare::{self, Rules};
@@ -110,7 +108,9 @@ impl Behaviour for Kept {
 
 /// Schema definitions of metadata, which all kinds of a document share.
 fn metadata() -> BTreeMap<String, Value> {
-    skiff_codec::schemas::definitions([&*ObjectMeta::schema_name()]).into_iter().collect()
+    skiff_codec::schemas::definitions(["io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"])
+        .into_iter()
+        .collect()
 }
 
 /// JSON schema of a type. Adds the types that it refers to to the definitions.

@@ -4,14 +4,12 @@
 //! stay JSON. The server computes accepted names and conditions with the write
 //! ([`crate::custom::conditions`]), since they depend on the other definitions.
 
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use schemars::JsonSchema as _;
 use serde_json::{Map, Value, json};
 
 use super::validate;
 use crate::catalogue::prepare::{self, Rules};
 use crate::catalogue::subresources::status;
-use crate::catalogue::{Behaviour, Column, FieldError, Part, Resource, shaped};
+use crate::catalogue::{Behaviour, Column, FieldError, Part, Resource, schema_of, shaped};
 use crate::custom::{CLEANUP, conditions};
 use crate::meta::metadata_mut;
 use crate::shape::{self, Struct};
@@ -113,7 +111,7 @@ impl Behaviour for Definitions {
     }
 
     fn schema(&self) -> Value {
-        skiff_codec::schemas::root(&CustomResourceDefinition::schema_name())
+        schema_of(self.shape())
     }
 }
 
