@@ -3,6 +3,8 @@
 
 use std::any::type_name;
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kube::Client;
 use skiff_store::Leadership;
 use tokio::sync::watch;
@@ -11,9 +13,20 @@ use tokio_util::sync::CancellationToken;
 /// Runs `work` whenever this master leads, until cancelled or done. At the end of a
 /// term its work is dropped. The server refuses pending writes of its client from
 /// then on, because `client_of` binds it to the term. After a panic it starts anew.
-pub(crate) async fn while_leading<W: Future<Output = ()>>(
-    client_of: impl Fn(u64) -> Client,
-    work: impl Fn(Client) -> W,
+pub(crate) fn while_leading<W: Future<Output = ()> + Send + 'static>(
+    client_of: impl Fn(u64) -> Client + Send + Sync + 'static,
+    work: impl Fn(Client) -> W + Send + Sync + 'static,
+    leadership: watch::Receiver<Leadership>,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    let in_term = Box::new(move |term| work(client_of(term)).boxed());
+    run_in_each_term(type_name::<W>(), in_term, leadership, cancel).boxed()
+}
+
+/// The part of [`while_leading`] that is compiled once, not for each caller.
+async fn run_in_each_term(
+    name: &'static str,
+    work: Box<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>,
     mut leadership: watch::Receiver<Leadership>,
     cancel: CancellationToken,
 ) {
@@ -22,7 +35,7 @@ pub(crate) async fn while_leading<W: Future<Output = ()>>(
         while let Ok(now) = leadership.wait_for(|now| now.is_leader).await.map(|now| *now) {
             let term = now.term;
             tokio::select! {
-                () = skiff_panics::keep_running(type_name::<W>(), || work(client_of(term))) => return,
+                () = skiff_panics::keep_running(name, || work(term)) => return,
                 _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
             }
         }

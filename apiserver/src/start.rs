@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use kube::core::Status;
 use skiff_panics::keep_running;
 use tokio::net::TcpListener;
@@ -231,9 +232,9 @@ pub async fn serve_with(
     // The last requests still need roles and kinds.
     let follow = shutdown.drained.clone();
     let followed = Arc::clone(&policy_cache);
-    tasks.spawn(async move { followed.follow(follow).await });
+    tasks.spawn(async move { followed.follow(follow).await }.boxed());
     let (follow, followed) = (shutdown.drained.clone(), Arc::clone(&kinds));
-    tasks.spawn(async move { followed.follow(follow).await });
+    tasks.spawn(async move { followed.follow(follow).await }.boxed());
     let (leadership, leading) = (service.0.registry.store.leadership(), service.clone());
     let client_of = move |term| leading.client(UserInfo::loopback().in_term(term));
     let aggregate = move |client| role_aggregation::run(Arc::clone(&policy_cache), client);
@@ -259,14 +260,18 @@ pub async fn serve_with(
     tasks.spawn(while_leading(client_of.clone(), aggregate, leads.clone(), until.clone()));
     tasks.spawn(while_leading(client_of.clone(), control, leads, until.clone()));
     tasks.spawn(while_leading(client_of, sign, leadership, until));
-    tasks.spawn(server::run(listener, tls, service.clone(), Arc::clone(&pki), timeouts, shutdown));
+    tasks.spawn(
+        server::run(listener, tls, service.clone(), Arc::clone(&pki), timeouts, shutdown).boxed(),
+    );
     let (store, dir) = (service.0.registry.store.clone(), service.0.config.data_dir.clone());
     let rotate = move || Master::new(store.clone(), &dir, advertise).run();
-    tasks.spawn(cancel.clone().run_until_cancelled_owned(keep_running("key rotation", rotate)));
+    let rotation = keep_running("key rotation", rotate).boxed();
+    tasks.spawn(cancel.clone().run_until_cancelled_owned(rotation));
     let (fresh, renewing) = (Arc::clone(&pki), cancel.clone());
-    tasks.spawn(async move {
+    let renewal = async move {
         keep_running("certificates", || fresh.keep_fresh(local_addr, renewing.clone())).await;
-    });
+    };
+    tasks.spawn(renewal.boxed());
 
     let store = service.0.registry.store.clone();
     let successor_tx = tokio::sync::watch::Sender::default();
@@ -310,7 +315,7 @@ impl ApiServer {
             keep_running("used tokens", || authenticator.label_used_tokens(client.clone())).await;
         });
         self.service.0.health.set_bootstrapped();
-        self.tasks.spawn(self.keep_masters());
+        self.keep_masters();
         self.keep_cluster_info();
         self.spawn(async {
             tokio::time::sleep(SETTLING).await;
@@ -321,7 +326,7 @@ impl ApiServer {
 
     /// Runs a task until it ends or the server stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<Option<()>> {
-        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(task))
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(task.boxed()))
     }
 
     /// Installs the bundled objects. The cluster works without them, so a failure is logged.
@@ -376,7 +381,7 @@ impl ApiServer {
 
     /// Restores the Service `default/kubernetes` and its endpoints whenever they are
     /// changed or deleted, while this master leads.
-    fn keep_masters(&self) -> impl Future<Output = ()> + use<> {
+    fn keep_masters(&self) {
         let (service, masters) = (self.service.clone(), self.masters.clone());
         let leadership = masters.store.leadership();
         let leader = service.clone();
@@ -385,7 +390,7 @@ impl ApiServer {
             let (service, masters) = (service.clone(), masters.clone());
             async move { bootstrap::kubernetes_service::keep(&masters, &service.0.config, client).await }
         };
-        while_leading(client_of, work, leadership, self.cancel.clone())
+        self.tasks.spawn(while_leading(client_of, work, leadership, self.cancel.clone()));
     }
 
     /// Sets the scheduler that explains its decisions, while this master leads.

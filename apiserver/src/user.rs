@@ -16,6 +16,8 @@ pub const AUTHENTICATED: &str = "system:authenticated";
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// User of clients without credentials.
 pub const ANONYMOUS: &str = "system:anonymous";
+/// User of the controllers.
+pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 
 /// An authenticated user, as Kubernetes' `user.Info`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]

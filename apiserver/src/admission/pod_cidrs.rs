@@ -17,6 +17,7 @@ use skiff_api::untyped::items;
 use super::{Attributes, Plugin};
 use crate::error::ApiError;
 use crate::stored::parsed::ParsedObjects;
+use crate::user::CONTROLLER_MANAGER;
 
 /// Names and CIDRs of the stored Nodes; thousands are not parsed for each new one.
 static NODES: LazyLock<ParsedObjects<(String, Vec<IpNet>)>> = LazyLock::new(|| {
@@ -60,7 +61,7 @@ fn hides_a_master(request: &Attributes<'_>, range: IpNet) -> bool {
     let masters = request.objects.get("", "endpoints", "default", "kubernetes").unwrap_or_default();
     let addresses = items(&masters["subsets"][0]["addresses"]).iter();
     let mut addresses = addresses.filter_map(|one| one["ip"].as_str()?.parse::<IpAddr>().ok());
-    request.user.name != "system:kube-controller-manager" && addresses.any(|ip| range.contains(&ip))
+    request.user.name != CONTROLLER_MANAGER && addresses.any(|ip| range.contains(&ip))
 }
 
 pub(super) fn cidrs(node: &Value) -> Vec<IpNet> {

@@ -2,7 +2,8 @@
 //! controller acts on.
 //!
 //! Changes of metadata or status alone are skipped: they cause no new warnings,
-//! and controllers make many of them.
+//! and controllers make many of them. So are the controllers' pods, because the author
+//! of their template has had the same warnings.
 
 use serde_json::Value;
 use skiff_api::catalogue;
@@ -10,6 +11,7 @@ use skiff_api::warnings::Warnings;
 
 use super::{Attributes, Plugin};
 use crate::error::ApiError;
+use crate::user::CONTROLLER_MANAGER;
 
 pub(super) struct ObjectWarnings;
 
@@ -17,7 +19,8 @@ impl Plugin for ObjectWarnings {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         let is_ephemeral = request.is("", "pods/ephemeralcontainers");
         let is_checked = is_ephemeral || request.info.subresource.is_empty();
-        if !request.is_write() || !is_checked {
+        let is_replica = request.creates("", "pods") && request.user.name == CONTROLLER_MANAGER;
+        if !request.is_write() || !is_checked || is_replica {
             return Ok(());
         }
 

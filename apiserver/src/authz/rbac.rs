@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skiff_sort::CollectByInsert as _;
 
 use super::Attributes;
 use crate::user::UserInfo;
@@ -334,7 +335,7 @@ fn read_cluster_role(object: &Value) -> ClusterRole {
         .into_iter()
         .flatten()
         .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-        .collect();
+        .collect_by_insert();
     let selectors = object["aggregationRule"]["clusterRoleSelectors"].as_array().cloned();
     ClusterRole { rules: read_rules(object), labels, selectors: selectors.unwrap_or_default() }
 }

@@ -15,6 +15,7 @@ use serde_json::json;
 use skiff_observability::kind::Kind;
 use skiff_observability::picture;
 use skiff_observability::trace::Answers;
+use skiff_sort::CollectByInsert as _;
 use tokio::sync::mpsc;
 
 use super::Observability;
@@ -82,7 +83,9 @@ async fn follow(
 
 fn changes(mirror: &mut Mirror) -> Option<String> {
     let changed = std::mem::take(&mut mirror.changed);
-    let items: BTreeMap<_, _> =
-        changed.iter().map(|key| (picture::id(key), picture::item(&mirror.cluster, key))).collect();
+    let items: BTreeMap<_, _> = changed
+        .iter()
+        .map(|key| (picture::id(key), picture::item(&mirror.cluster, key)))
+        .collect_by_insert();
     Some(format!("{{\"items\":{}}}", serde_json::to_string(&items).ok()?))
 }

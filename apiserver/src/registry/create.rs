@@ -20,6 +20,7 @@ use crate::definitions;
 use crate::error::ApiError;
 use crate::request_info::RequestInfo;
 use crate::stored::{Objects, object, workload};
+use crate::user::CONTROLLER_MANAGER;
 
 /// Time that a refusal waits for the newest roles.
 const CATCH_UP: Duration = Duration::from_millis(500);
@@ -171,7 +172,7 @@ impl Registry {
 
 /// Validates a new object by the rules of its kind. `sent` is the object before admission.
 fn check_new(call: &Call, objects: &Objects, object: &Value, sent: Value) -> Result<(), ApiError> {
-    let is_controller = call.user.name == "system:kube-controller-manager";
+    let is_controller = call.user.name == CONTROLLER_MANAGER;
     let mut errors = call.stored.behaviour.validate_create(object);
     // Controllers copy stored templates, and nodes mirror their static pods. Both may be older
     // than a rule, but that does not excuse the changes of a LimitRange or a webhook.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skiff_sort::CollectByInsert as _;
 
 use super::hook::ReviewVersion;
 
@@ -83,7 +84,9 @@ impl Verdict {
             allowed,
             status: response.status,
             patch,
-            annotations: annotations.map(|(key, text)| (key, text.unwrap_or_default())).collect(),
+            annotations: annotations
+                .map(|(key, text)| (key, text.unwrap_or_default()))
+                .collect_by_insert(),
             warnings: response.warnings.into_iter().flatten().flatten().map(one_line).collect(),
         })
     }
