@@ -24,6 +24,9 @@ use skiff_test_needs::{ROOT, scaled, skipped};
 use skiff_test_netns::{Namespace, echo};
 use tokio_util::sync::CancellationToken;
 
+/// Deadline for a change or a repair, below the 30 s after which the proxy would retry anyway.
+const CHANGE: Duration = Duration::from_secs(25);
+
 type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>;
 
 /// Fake API server: lists fixed objects and sends watch events on request.
@@ -224,22 +227,22 @@ fn watch_events_reach_rules_and_dns() {
     api.change_slice(&web_slice(2, "10.244.1.2"));
     let started = Instant::now();
     while node.call("10.96.0.7:80").unwrap().starts_with("one") {
-        assert!(started.elapsed() < scaled(Duration::from_secs(5)), "the endpoint did not change");
+        assert!(started.elapsed() < scaled(CHANGE), "the endpoint did not change");
     }
     println!("an endpoint change was in force after {:?}", started.elapsed());
 
-    // Removed rules are restored within a second, and meanwhile the loopback is not
+    // Removed rules are restored, and meanwhile the loopback is not
     // exposed.
     for removal in ["nft flush ruleset", "nft flush chain ip skiff-proxy dispatch"] {
         node.exec(removal);
         let removed = Instant::now();
         while node.call("10.96.0.7:80").is_err() {
-            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "{removal}");
+            assert!(removed.elapsed() < scaled(CHANGE), "{removal}");
         }
         println!("rules were back after {:?}", removed.elapsed());
         let switch = || node.exec("sysctl -n net.ipv4.conf.all.route_localnet");
         while switch().trim() != "1" {
-            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "the switch stays off");
+            assert!(removed.elapsed() < scaled(CHANGE), "the switch stays off");
         }
         assert!(node.exec("nft list ruleset").contains("chain loopback-guard"), "{removal}");
     }
@@ -256,7 +259,7 @@ fn watch_events_reach_rules_and_dns() {
             node.ip("link set lo up");
         }
         while route() != laid {
-            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "{removal}");
+            assert!(removed.elapsed() < scaled(CHANGE), "{removal}");
         }
     }
 

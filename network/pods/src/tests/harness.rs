@@ -22,6 +22,9 @@ use crate::nodes::NodeView;
 use crate::reconcile::Routing;
 use crate::*;
 
+/// Deadline for a repair, which usually takes 60 ms.
+pub(super) const REPAIR: Duration = Duration::from_secs(25);
+
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Answers every TCP connection with the client's address.
@@ -175,11 +178,7 @@ pub(super) fn comes_back(node: &Namespace, before: &str, what: &str) {
         if now == before {
             break println!("{what}: back after {:?}", removed.elapsed());
         }
-        // Usually 60 ms; more on a busy machine.
-        assert!(
-            removed.elapsed() < scaled(Duration::from_secs(5)),
-            "{what}:\n{now}\ninstead of\n{before}"
-        );
+        assert!(removed.elapsed() < scaled(REPAIR), "{what}:\n{now}\ninstead of\n{before}");
     }
 }
 

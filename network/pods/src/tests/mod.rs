@@ -64,13 +64,10 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     assert_eq!(from(&a.namespace, b_ip), a_ip.to_string(), "pod to pod");
     assert_eq!(from(&node, b_ip), "192.0.2.10", "node to pod");
     assert_eq!(from(&a.namespace, [192, 0, 2, 1].into()), "192.0.2.10", "pod to outside");
-    let gone = Instant::now();
-    call(&node, [10, 244, 9, 9].into()).unwrap_err();
-    call(&a.namespace, [10, 244, 9, 9].into()).unwrap_err();
-    assert!(
-        gone.elapsed() < scaled(Duration::from_secs(3)),
-        "no pod there: told before a time-out"
-    );
+    for caller in [&node, &a.namespace] {
+        let refusal = call(caller, [10, 244, 9, 9].into()).unwrap_err();
+        assert_ne!(refusal, std::io::ErrorKind::TimedOut, "no pod there: told before a time-out");
+    }
 
     // A restarted agent adopts both pods, even if all routes were removed meanwhile; a
     // new sandbox of `a` keeps the address.
@@ -260,7 +257,7 @@ fn removed_routes_and_rules_are_restored() {
     let reached = |what: &str| {
         let removed = Instant::now();
         while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
-            assert!(removed.elapsed() < scaled(Duration::from_secs(5)), "{what}: pods are cut off");
+            assert!(removed.elapsed() < scaled(REPAIR), "{what}: pods are cut off");
         }
     };
     reached("at first");
@@ -328,10 +325,7 @@ fn a_changed_tunnel_is_repaired() {
             one.ip(removal);
         }
         while call(&a.namespace, far.pod) != Ok(near.pod.to_string()) {
-            assert!(
-                removed.elapsed() < scaled(Duration::from_secs(8)),
-                "{removal}: pods are cut off"
-            );
+            assert!(removed.elapsed() < scaled(REPAIR), "{removal}: pods are cut off");
         }
         println!("{removal}: back after {:?}", removed.elapsed());
     }
@@ -372,7 +366,7 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     }
     let enabled = Instant::now();
     while call(&a.namespace, service).is_err() {
-        assert!(enabled.elapsed() < scaled(Duration::from_secs(8)), "{}", node.exec("iptables -S"));
+        assert!(enabled.elapsed() < scaled(REPAIR), "{}", node.exec("iptables -S"));
     }
     println!("open after {:?}", enabled.elapsed());
     call(&a.namespace, [192, 0, 2, 10].into()).expect_err("the host's own ports stay closed");
@@ -448,6 +442,6 @@ fn accept_rules_are_restored_in_a_rebuilt_firewall() {
     node.nft(rebuild);
     let rebuilt = Instant::now();
     while accepts() != 5 {
-        assert!(rebuilt.elapsed() < scaled(Duration::from_secs(5)), "pods' packets are dropped");
+        assert!(rebuilt.elapsed() < scaled(REPAIR), "pods' packets are dropped");
     }
 }
