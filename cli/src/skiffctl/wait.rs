@@ -249,7 +249,8 @@ async fn follow<T>(
     Ok(decided)
 }
 
-/// Lists and watches a collection. After its first answer the server may go and come back.
+/// The part of [`follow`] that is compiled once. After its first answer the server may go and
+/// come back.
 async fn list_and_watch(
     session: &Session,
     path: String,

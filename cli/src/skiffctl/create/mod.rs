@@ -148,6 +148,7 @@ async fn make<T: Args + Generator>(session: &Session, named: &Named<T>) -> anyho
     create_generated(session, &named.write, named.save_config, object).await
 }
 
+/// The part of [`make`] that is compiled once, not for each generator.
 async fn create_generated(
     session: &Session,
     args: &WriteArgs,

@@ -120,6 +120,7 @@ impl Addresses {
         let external = self.external.iter().map(|(at, it)| (*at, &it.front));
         let all = on_nodes.chain(external.filter(|(_, front)| is_meshed(front)));
         let served = all.filter(|(at, front)| front.endpoints(way(*at, true)).is_some());
+        // Sorted, because tables are compared.
         BTreeSet::from_iter(served.map(|(at, _)| at)).into_iter().collect()
     }
 
