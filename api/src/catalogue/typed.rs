@@ -256,6 +256,7 @@ pub(crate) fn create_meta(object: &Value) -> Vec<FieldError> {
 }
 
 pub(crate) fn update_meta(object: &Value, old: &Value) -> Vec<FieldError> {
+    // Errors that the stored object has already are excused.
     if object["metadata"] == old["metadata"] {
         return Vec::new();
     }

@@ -36,6 +36,10 @@ pub fn equal<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
 
 /// The shape of a type of `k8s-openapi`, whose path ends like `core::v1::pod_spec::PodSpec`.
 fn shape_of(path: &str) -> Option<&'static Struct> {
+    if let Some((outer, inner)) = path.split_once('<') {
+        let is_pointer = ["Arc", "Box", "Cow", "Rc"].iter().any(|name| outer.ends_with(name));
+        return shape_of(inner.strip_suffix('>').filter(|_| is_pointer)?);
+    }
     let is_version = |part: &str| matches!(part.as_bytes(), [b'v', b'1'..=b'9', ..]);
     let mut parts = path.rsplit("::");
     let (name, version) = (parts.next()?, parts.find(|part| is_version(part))?);
@@ -129,7 +133,7 @@ mod tests {
             (type_name::<v1::Volume>(), Some("core.v1.Volume")),
             (type_name::<&v1::PodStatus>(), Some("core.v1.PodStatus")),
             (type_name::<v2::MetricSpec>(), Some("autoscaling.v2.MetricSpec")),
-            (type_name::<ObjectMeta>(), Some("meta.v1.ObjectMeta")),
+            (type_name::<std::sync::Arc<ObjectMeta>>(), Some("meta.v1.ObjectMeta")),
             (type_name::<Vec<v1::Volume>>(), None),
             (type_name::<String>(), None),
         ];

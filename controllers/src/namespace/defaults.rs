@@ -5,7 +5,6 @@
 //! Reads Namespaces and the objects of those two names. Writes these objects,
 //! nothing else. A deleted object is created again, a changed CA is restored.
 
-use std::iter::once;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
@@ -13,7 +12,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use skiff_client::Api;
-use skiff_sort::CollectByInsert;
 
 use crate::context::Context;
 use crate::error::{Doing, Error, is_already_exists, is_namespace_terminating, is_not_found};
@@ -73,7 +71,7 @@ impl NamespaceDefaults {
         let observed = self.context.caches.root_ca_maps.get(&Key::new(namespace, ROOT_CA));
         match observed {
             None => {
-                let data = once((CA_KEY.to_owned(), desired.clone())).collect_by_insert();
+                let data = [(CA_KEY.to_owned(), desired.clone())].into();
                 let map = ConfigMap {
                     metadata: named(namespace, ROOT_CA),
                     data: Some(data),

@@ -109,7 +109,10 @@ impl View {
         let unscoped = |name: &str| Name { name: name.into(), ..Name::default() };
         match kind {
             Kind::Policy => self.policies.retain(|name, _| listed.contains(name)),
-            Kind::Namespace => self.namespaces.retain(|name, _| listed.contains(&unscoped(name))),
+            Kind::Namespace => {
+                self.namespaces.retain(|name, _| listed.contains(&unscoped(name)));
+                self.namespaces.shrink_to_fit();
+            }
             Kind::Pod => {
                 self.pods.retain(|name, _| listed.contains(name));
                 self.gateways.retain(|name, _| listed.contains(name));

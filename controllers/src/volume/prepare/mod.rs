@@ -8,7 +8,6 @@
 
 pub(super) mod plan;
 
-use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +22,6 @@ use skiff_api::volume::{
 };
 use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
 use skiff_client::Api;
-use skiff_sort::CollectByInsert;
 
 use super::local::Local;
 use super::{bound, claim_uid, write};
@@ -133,8 +131,7 @@ impl VolumePreparer {
         if let Some(why) = blocked(volume) {
             return Err(Error::Unfinished(why));
         }
-        let capacity =
-            Some(once(("storage".to_owned(), Amount(size.to_string()))).collect_by_insert());
+        let capacity = Some([("storage".to_owned(), Amount(size.to_string()))].into());
         let mut grown = volume.clone();
         grown.spec.get_or_insert_default().capacity.clone_from(&capacity);
         let pending = match self.reserve(&grown).await {
