@@ -37,8 +37,9 @@ impl Plugin for UniquePodCidrs {
         for new in cidrs(node).into_iter().filter(|cidr| !before.contains(cidr)) {
             let overlaps = |taken: &IpNet| taken.contains(&new) || new.contains(taken);
             let nodes = NODES.read(&request.objects.store().snapshot());
-            let mut others = nodes.iter().map(AsRef::as_ref).filter(|(other, _)| other != name);
-            let fault = match others.find(|(_, taken)| taken.iter().any(overlaps)) {
+            let mut nodes = nodes.iter().map(AsRef::as_ref);
+            let found = nodes.find(|(owner, taken)| taken.iter().any(overlaps) && owner != name);
+            let fault = match found {
                 Some((owner, _)) => format!("overlaps that of node {owner}"),
                 None if hides_a_master(request, new) => "contains a master's address".to_owned(),
                 None => continue,

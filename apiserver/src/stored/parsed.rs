@@ -40,16 +40,15 @@ impl<T> ParsedObjects<T> {
         }
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let mut old = std::mem::take(&mut *cache).into_iter().peekable();
+        cache.reserve(old.len());
         for entry in entries {
-            while old.next_if(|known| known.0.key < entry.key).is_some() {}
-            let known = old.next_if(|known| known.0.key == entry.key);
-            cache.push(match known.filter(|known| Arc::ptr_eq(&known.0, entry)) {
-                Some(known) => known,
-                None => {
-                    let parsed = decode(entry).map(|object| Arc::new((self.parse)(&object)));
-                    Parsed(Arc::clone(entry), parsed)
-                }
-            });
+            // Most entries are unchanged, and need no comparison of keys.
+            let is_same = |known: &Parsed<T>| Arc::ptr_eq(&known.0, entry);
+            while old.next_if(|known| !is_same(known) && known.0.key < entry.key).is_some() {}
+            cache.push(old.next_if(is_same).unwrap_or_else(|| {
+                let parsed = decode(entry).map(|object| Arc::new((self.parse)(&object)));
+                Parsed(Arc::clone(entry), parsed)
+            }));
         }
         cache.iter().filter_map(|known| known.1.clone()).collect()
     }
