@@ -194,6 +194,17 @@ pub(crate) fn rules_out(pod: &PodInfo, node: &NodeInfo) -> bool {
     !filter(pod, node).iter().all(Refusal::yields_to_preemption)
 }
 
+/// Whether `node` lacks CPU or memory for the pod even without its pod `other`.
+pub(crate) fn stays_short(pod: &PodInfo, node: &NodeInfo, other: &PodInfo) -> bool {
+    let lacks = |amount: fn(&Resources) -> i64| {
+        let used = amount(&node.requested).saturating_sub(amount(&other.requests));
+        amount(&pod.requests) > amount(&node.properties.allocatable).saturating_sub(used).max(0)
+    };
+    // A built-in daemon may share the room of its predecessor.
+    (lacks(|all| all.cpu_milli) || lacks(|all| all.memory_bytes))
+        && built_in_daemon(&pod.namespace, &pod.spec).is_none()
+}
+
 /// All refusals of `node`, for people who want to know what has to change.
 pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     RULES.into_iter().filter_map(|rule| rule(pod, node)).chain(short_of(pod, node)).collect()

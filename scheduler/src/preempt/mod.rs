@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use crate::assessment::Assessment;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::filter::{Refusal, filter, rules_out};
+use crate::filter::{Refusal, filter, rules_out, stays_short};
 use crate::place::{Placer, counted};
 use crate::volumes::Wants;
 
@@ -115,8 +115,7 @@ pub fn plan_preemption(
     reasons.insert(NOT_HELPFUL.to_owned(), nodes.len() - promising.len());
     let mut best = None::<Candidate>;
     for index in promising {
-        let at_best = || Candidate::at_best(index, &nodes[index]);
-        if best.as_ref().is_some_and(|best| best.cost() < at_best().cost()) {
+        if best.as_ref().is_some_and(|best| best.cost() < least_cost(pod, index, &nodes[index])) {
             continue;
         }
         match victims(pod, index, assessment, &wants, cluster) {
@@ -143,18 +142,14 @@ struct Candidate {
     victims: Vec<Arc<PodInfo>>,
 }
 
-impl Candidate {
-    /// A lower bound for the cost of a node: its least important pod, or nothing if one is ending.
-    fn at_best(index: usize, node: &NodeInfo) -> Self {
-        let least = node.pods.iter().max_by_key(|pod| (pod.terminating, importance(pod)));
-        let victims = least.filter(|pod| !pod.terminating).cloned().into_iter().collect();
-        Self { index, violations: 0, victims }
-    }
+/// The cost of a [`Candidate`]. The lowest wins.
+type Cost = (usize, i64, i64, usize, Reverse<i64>, usize);
 
+impl Candidate {
     /// Upstream's order: the fewest violated budgets, the lowest highest priority,
     /// the lowest sum of priorities, the fewest victims, and the most important
     /// victims that started last. Then the first name.
-    fn cost(&self) -> (usize, i64, i64, usize, Reverse<i64>, usize) {
+    fn cost(&self) -> Cost {
         let highest = self.victims.first().map(|pod| pod.priority);
         // Shifted to be positive, so that more victims never cost less.
         let shifted = |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
@@ -168,6 +163,25 @@ impl Candidate {
             self.index,
         )
     }
+}
+
+/// A lower bound for the cost of a node, which spares most nodes the search for victims.
+fn least_cost(pod: &PodInfo, index: usize, node: &NodeInfo) -> Cost {
+    let least = |may_go: &dyn Fn(&PodInfo) -> bool| {
+        node.pods.iter().filter(|other| may_go(other)).max_by_key(|other| importance(other))
+    };
+    let cost = |victims| Candidate { index, violations: 0, victims }.cost();
+    // Pods that are ending may make enough room.
+    let is_ending = node.pods.iter().any(|other| other.terminating);
+    let Some(last) = least(&|_| true).filter(|_| !is_ending) else { return cost(Vec::new()) };
+    if !stays_short(pod, node, last) {
+        return cost(vec![last.clone()]);
+    }
+    // Either one pod goes that is large enough, or at least two.
+    let large = least(&|other| !stays_short(pod, node, other));
+    let second = least(&|other| !std::ptr::eq(other, &**last));
+    let two = cost(second.into_iter().chain([last]).cloned().collect());
+    large.map_or(two, |large| cost(vec![large.clone()]).min(two))
 }
 
 /// Order of importance, which decides who is spared first: priority, then age.

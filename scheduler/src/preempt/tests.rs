@@ -31,6 +31,48 @@ fn plan(pod: PodInfo, cluster: &Cluster) -> Result<(String, Vec<String>), String
 }
 
 #[test]
+fn a_pod_that_frees_too_little_does_not_lower_the_bound() {
+    let pods = vec![(runs("large", 3, 0, 5), "a"), (runs("small", 1, 0, 9), "a")];
+    let cluster = cluster(&[("a", json!({}))], pods);
+    let node = &cluster.nodes()[0];
+    let bound = |cores| least_cost(&runs("new", cores, 1, 0), 0, node);
+    let cost = |pods: &[_]| Candidate { index: 0, violations: 0, victims: pods.to_vec() }.cost();
+    assert_eq!(bound(1), cost(&node.pods[1..]));
+    assert_eq!(bound(3), cost(&node.pods[..1]));
+    assert_eq!(bound(4), cost(&node.pods));
+}
+
+#[test]
+fn a_daemon_that_takes_over_needs_only_its_port() {
+    let ports = json!([{"containerPort": 80, "hostPort": 80}]);
+    let daemon = |name: &str, ports: &serde_json::Value| {
+        let container = json!({"name": "mesh", "image": skiff_api::gateway::IMAGE, "ports": ports,
+            "resources": {"requests": {"cpu": "4"}}});
+        let namespace = skiff_api::gateway::NAMESPACE.to_owned();
+        PodInfo { namespace, priority: 10, ..pod(name, json!({"containers": [container]})) }
+    };
+    let holder = pod("holder", json!({"containers": [{"name": "c", "ports": ports}]}));
+    let bound = vec![(runs("x", 4, 1, 0), "a"), (daemon("old", &json!([])), "b"), (holder, "b")];
+    let cluster = cluster(&[("a", json!({})), ("b", json!({}))], bound);
+    assert_eq!(plan(daemon("new", &ports), &cluster), Ok(("b".into(), vec!["holder".into()])));
+}
+
+#[test]
+fn one_victim_that_frees_exactly_enough_memory_is_found() {
+    let takes = |name: &str, memory: &str, priority, started| {
+        let container = json!({"name": "c", "resources": {"requests": {"memory": memory}}});
+        PodInfo { priority, started, ..pod(name, json!({"containers": [container]})) }
+    };
+    let bound = vec![
+        (takes("x", "8Gi", 0, 0), "a"),
+        (takes("large", "7Gi", 0, 5), "b"),
+        (takes("small", "1Gi", 0, 9), "b"),
+    ];
+    let cluster = cluster(&[("a", json!({})), ("b", json!({}))], bound);
+    assert_eq!(plan(takes("p", "7Gi", 1, 0), &cluster), Ok(("b".into(), vec!["large".into()])));
+}
+
+#[test]
 fn the_node_that_loses_least_is_chosen() {
     let four = |name: &str, priority, started| runs(name, 4, priority, started);
     let guarded = |name: &str| PodInfo {
