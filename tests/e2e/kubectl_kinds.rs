@@ -113,10 +113,14 @@ impl Verbs {
         Self { master: Master::up_for(client), samples, objects, file, titles }
     }
 
-    /// Removes the objects of the test before.
+    /// Removes the objects of the test before. kubectl's own wait checks only five a second.
     fn remove(&self) {
-        let line = "delete -f - --ignore-not-found --timeout=30s";
-        self.master.kubectl_with(line, &self.file).ok();
+        let kubectl = |line| self.master.kubectl_with(line, &self.file).ok();
+        kubectl("delete -f - --ignore-not-found --wait=false");
+        eventually("the objects are gone", LIMIT, || {
+            let left = kubectl("get -f - --ignore-not-found -o name");
+            if left.is_empty() { Ok(()) } else { Err(left) }
+        });
     }
 
     /// Runs a verb and expects this text after the name of each object.
