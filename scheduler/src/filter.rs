@@ -239,7 +239,7 @@ fn port_taken(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
 }
 
 /// Checks the node's free resources. Zero requests fit on an overcommitted
-/// node.
+/// node. [`stays_short`] must have the same exceptions, or preemption skips the best node.
 fn short_of(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut short = Vec::new();
     if takes_over(pod, node) {

@@ -113,7 +113,8 @@ impl Verbs {
         Self { master: Master::up_for(client), samples, objects, file, titles }
     }
 
-    /// Removes the objects of the test before. kubectl's own wait checks only five a second.
+    /// Removes the objects of the test before. kubectl's own wait is limited to five
+    /// requests a second.
     fn remove(&self) {
         let kubectl = |line| self.master.kubectl_with(line, &self.file).ok();
         kubectl("delete -f - --ignore-not-found --wait=false");
