@@ -24,6 +24,7 @@ mod upstream;
 pub mod table;
 
 mod message;
+mod silence;
 mod socket;
 mod stats;
 

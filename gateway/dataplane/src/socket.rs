@@ -14,12 +14,16 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
+use crate::silence::{self, Watchdog};
+
 /// Up to this size, a copy and `send` cost less than `writev`, which passes the file layer.
 const MAX_JOINED_BYTES: usize = 8 << 10;
 /// rustls asks for 4 to 18 KiB at a time, each of which would be a system call.
 const AHEAD_BYTES: usize = 96 << 10;
 /// Lets TLS pass on the largest read of a tunnel in one write.
 pub(crate) const TLS_QUEUE_BYTES: usize = 132 << 10;
+
+type Polled<T> = Poll<io::Result<T>>;
 
 /// A TCP or TLS stream. Boxing it keeps one copy of hyper in the binary.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -29,6 +33,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
     reset: Option<Reset>,
+    watchdog: Option<Watchdog>,
     ahead: Bytes,
     /// The last read has filled its buffer.
     is_behind: bool,
@@ -47,13 +52,31 @@ impl Reset {
 
 impl Socket {
     pub(crate) fn new(stream: TcpStream) -> Self {
-        Self { stream, reset: None, ahead: Bytes::new(), is_behind: false }
+        Self { stream, reset: None, watchdog: None, ahead: Bytes::new(), is_behind: false }
     }
 
-    /// The death of the process resets it too, so that no cut stream looks complete.
-    pub(crate) fn resettable(stream: TcpStream, reset: &Reset) -> io::Result<Self> {
+    /// A socket whose fate another connection shares. It fails when its peer goes silent, and the
+    /// death of the process resets it, so that no cut stream looks complete.
+    pub(crate) fn relayed(stream: TcpStream, reset: &Reset) -> io::Result<Self> {
         SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
-        Ok(Self { stream, reset: Some(reset.clone()), ahead: Bytes::new(), is_behind: false })
+        let mut socket = Self::new(stream);
+        (socket.reset, socket.watchdog) = (Some(reset.clone()), Some(Watchdog::default()));
+        Ok(socket)
+    }
+
+    /// Ends the wait of a read if the peer is lost.
+    fn watch_read<T>(&mut self, cx: &mut Context<'_>, read: Polled<T>) -> Polled<T> {
+        if let Some(watchdog) = self.watchdog.as_mut().filter(|_| read.is_pending()) {
+            watchdog.on_read(cx, &self.stream)?;
+        }
+        read
+    }
+
+    fn watch_write<T>(&mut self, cx: &mut Context<'_>, written: Polled<T>) -> Polled<T> {
+        if let Some(watchdog) = &mut self.watchdog {
+            watchdog.on_write(cx, &self.stream, written.is_pending())?;
+        }
+        written
     }
 
     fn disarm(&mut self) {
@@ -80,6 +103,12 @@ pub(crate) fn tune(socket: &socket2::Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)
 }
 
+/// As [`tune`], for peers in the cluster, whose loss is noticed sooner.
+pub(crate) fn tune_for_cluster(socket: &socket2::Socket) -> io::Result<()> {
+    socket.set_tcp_keepalive(&silence::keepalive())?;
+    socket.set_tcp_nodelay(true)
+}
+
 impl AsyncWrite for Socket {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
@@ -93,7 +122,8 @@ impl AsyncWrite for Socket {
             return self.poll_write(cx, only);
         }
         if parts.iter().map(|part| part.len()).sum::<usize>() > MAX_JOINED_BYTES {
-            return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+            let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+            return self.watch_write(cx, written);
         }
         JOINED.with_borrow_mut(|joined| {
             joined.clear();
@@ -111,7 +141,8 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, data)
+        let written = Pin::new(&mut self.stream).poll_write(cx, data);
+        self.watch_write(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -120,7 +151,8 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.disarm();
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        let written = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.watch_write(cx, written)
     }
 }
 
@@ -132,13 +164,14 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         if self.ahead.is_empty() {
             if !std::mem::take(&mut self.is_behind) || buffer.remaining() > AHEAD_BYTES / 4 {
-                ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+                let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+                ready!(self.watch_read(cx, read))?;
                 self.is_behind = buffer.remaining() == 0;
                 return Poll::Ready(Ok(()));
             }
             let mut ahead = Vec::with_capacity(AHEAD_BYTES);
-            self.is_behind =
-                ready!(pin!(self.stream.read_buf(&mut ahead)).poll(cx))? == AHEAD_BYTES;
+            let read = pin!(self.stream.read_buf(&mut ahead)).poll(cx);
+            self.is_behind = ready!(self.watch_read(cx, read))? == AHEAD_BYTES;
             self.ahead = ahead.into();
         }
         replay(&mut self.ahead, buffer)

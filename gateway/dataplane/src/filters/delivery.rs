@@ -59,6 +59,7 @@ pub(crate) fn call<'a>(
         send_timeout: setting(policies, |of| of.delivery.send_timeout.as_ref()).copied(),
         dialler: &request.dialler,
         origin: request.origin.as_ref(),
+        is_unrouted: matches!(route.source.kind, "Service" | ""),
         interim: request.interim.as_deref(),
         passes_resets: request.head.version == http::Version::HTTP_2,
         ..Call::new(upstream, &request.head, &timeouts)

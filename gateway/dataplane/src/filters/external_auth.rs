@@ -206,7 +206,7 @@ fn denial(
     let passed = [WWW_AUTHENTICATE, LOCATION, RETRY_AFTER, CONTENT_TYPE, CONTENT_ENCODING];
     let headers = response.headers().iter().filter(|(name, _)| passed.contains(name));
     let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
-    Refusal { status, reason, headers, body: Some(response.body().clone()) }
+    Refusal { loss: None, status, reason, headers, body: Some(response.body().clone()) }
 }
 
 impl AuthCache {

@@ -9,6 +9,7 @@ mod interim;
 pub(crate) mod path;
 pub(crate) mod raw_target;
 mod refusal;
+mod spill;
 pub(crate) mod xml;
 
 use std::borrow::Cow;
@@ -16,7 +17,7 @@ use std::borrow::Cow;
 use http::header::{AsHeaderName, CONTENT_TYPE, COOKIE, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 pub(crate) use interim::Interim;
-pub(crate) use refusal::{CLIENT_CLOSED, Refusal};
+pub(crate) use refusal::{CLIENT_CLOSED, Loss, Refusal};
 use sha2::{Digest, Sha256};
 
 /// Limits the head of a request.

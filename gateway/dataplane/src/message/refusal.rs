@@ -23,11 +23,25 @@ pub(crate) struct Refusal {
     pub(crate) reason: String,
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) body: Option<Bytes>,
+    /// Set in a hop. It travels on in the response's extensions.
+    pub(crate) loss: Option<Loss>,
+}
+
+/// The reason why a server's response is missing. A hop lets the client meet the same, since
+/// clients try again after a failed connection, but take a 502 for the server's answer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Loss {
+    /// No server has seen the request.
+    Unsent,
+    Closed,
+    Reset,
+    /// The server has answered with bytes that the hop cannot parse.
+    Unreadable,
 }
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, reason: impl Display) -> Self {
-        Self { status, reason: reason.to_string(), headers: Vec::new(), body: None }
+        Self { status, reason: reason.to_string(), headers: Vec::new(), body: None, loss: None }
     }
 
     pub(crate) fn bad_request(reason: impl Display) -> Self {

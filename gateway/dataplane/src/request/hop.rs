@@ -1,7 +1,7 @@
 //! A request in a hop. It stays as it was sent, unless that form could pass a route or a guard.
 
+use http::Method;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, UPGRADE};
-use http::{Method, StatusCode};
 
 use super::Request;
 use crate::message::{self, Refusal, headers, path};
@@ -30,9 +30,6 @@ impl Request {
     /// The counterpart of [`Self::route`].
     pub(crate) fn route_to<'a>(&mut self, to: &'a Destination) -> Result<Found<'a>, Refusal> {
         let (guards, normalized) = (Guards(&to.policies), self.normalize_path());
-        if guards.judges_requests() && self.offers_http() {
-            return Err(Refusal::new(StatusCode::FORBIDDEN, "a new guard judges each request"));
-        }
         // Authorization tries every reading of a path, but an external service sees only one.
         if guards.asks_for_credentials() {
             normalized?;
@@ -53,7 +50,7 @@ impl Request {
         }
     }
 
-    fn offers_http(&self) -> bool {
+    pub(crate) fn offers_http(&self) -> bool {
         message::items(&self.head.headers, UPGRADE).any(headers::carries_http)
     }
 

@@ -157,7 +157,9 @@ impl Run {
                 self.block(request, location)?;
             }
             // The address list of a block replaces that of the block around it.
-            let mut blocks = self.lines[start..].iter().rev().chain([&snippet.lines]);
+            let is_replaced = snippet.is_server() && is_open_challenge(found, &path);
+            let own = (!is_replaced).then_some(&snippet.lines);
+            let mut blocks = self.lines[start..].iter().rev().chain(own);
             is_denied |= blocks.find_map(|lines| lines.admits(request.client)) == Some(false);
         }
         // `rewrite-target` is the last expression that nginx matches.
@@ -293,6 +295,15 @@ impl Run {
 
 fn snippets<'a>(found: &Found<'a>) -> impl Iterator<Item = &'a Arc<Snippet>> {
     found.route.edits().flat_map(|edits| &edits.snippets)
+}
+
+/// Tests for a rule like that of cert-manager's solver, whose own address list replaces that of
+/// the server. Otherwise a host for the home network would lose its certificate.
+fn is_open_challenge(found: &Found<'_>, path: &str) -> bool {
+    const CHALLENGES: &str = "/.well-known/acme-challenge/";
+    path.starts_with(CHALLENGES)
+        && found.matched.path.stem().starts_with(CHALLENGES.trim_end_matches('/'))
+        && found.route.policies.iter().any(|policy| !policy.allow.is_empty())
 }
 
 fn denial() -> Refusal {

@@ -13,9 +13,9 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode, Version};
 use skiff_panics::{Work, catch, guard};
 
-use super::listen::{Busy, Config, Connection};
-use super::upgrade::{self, Upgrade};
-use super::{admin, forward};
+use super::admitted::Admitted;
+use super::listen::{Busy, Config, Connection, Held};
+use super::{admin, forward, upgrade};
 use crate::filters::compress::Compressor;
 use crate::filters::{Grant, edit, error_page};
 use crate::message::body::{Body, BodyError, Polled};
@@ -32,14 +32,16 @@ pub(super) struct Exchange {
     pub(super) request: Request,
     /// The client's method, which transcoding replaces in the request.
     method: http::Method,
-    route: Option<Arc<Route>>,
+    pub(super) route: Option<Arc<Route>>,
     pub(super) endpoint: Option<Chosen>,
     pub(super) compressor: Option<Compressor>,
     pub(super) naming: Naming,
     status: StatusCode,
     pub(super) reason: Option<String>,
     pub(super) sent_bytes: u64,
-    pub(super) upgrade: Option<Box<Upgrade>>,
+    /// Kept for an upgrade, and for every request that enters a pod.
+    pub(super) admitted: Option<Box<Admitted>>,
+    pub(super) held: Option<Arc<Held>>,
     started: Instant,
     notes: Option<Notes>,
     pub(super) grant: Grant,
@@ -81,7 +83,8 @@ pub(super) async fn serve(
         status: message::CLIENT_CLOSED,
         reason: None,
         sent_bytes: 0,
-        upgrade: None,
+        admitted: None,
+        held: None,
         started: Instant::now(),
         grant: Grant::default(),
         busy,
@@ -90,7 +93,7 @@ pub(super) async fn serve(
     exchange.request.origin = connection.passage().map(|passage| passage.origin.clone());
     let outcome = exchange.route_and_forward(&connection, config, body).await;
     let mut response = exchange.respond(outcome, grpc);
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS && connection.passage().is_none() {
         connection.uploading.store(false, Relaxed);
         let tunnel =
             upgrade::serve(connection.clone(), exchange, response.extensions_mut().remove());
@@ -151,20 +154,39 @@ impl Exchange {
             Config::Port(_) => request.normalize_head()?,
             Config::Destination(to) => request.normalize_for(to)?,
         }
-        let offer = request.head.headers.contains_key(UPGRADE).then(|| request.clone());
+        let is_judged_again = request.head.headers.contains_key(UPGRADE)
+            || connection.passage().is_some_and(|passage| passage.is_inbound());
+        let unrouted = is_judged_again.then(|| request.clone());
         let routed = route(connection, &config, request)?;
         self.route = Some(routed.route.clone());
         if let Some(edge) = &edge {
             edge.add_headers(request, connection);
         }
-        self.upgrade = offer.map(|request| Box::new(Upgrade { request, routed: routed.clone() }));
+        self.admitted = unrouted.map(|request| {
+            Box::new(Admitted { request, routed: routed.clone(), is_tunnel: false })
+        });
         Ok(routed)
+    }
+
+    /// Notes that the request has passed its guards. From now on, a hop ends it if they change.
+    pub(super) fn admit(&mut self) {
+        let Some(admitted) = &mut self.admitted else { return };
+        admitted.request.dialler = self.request.dialler.clone();
+        admitted.request.claims = self.request.claims.clone();
+        let connection = &self.busy.connection;
+        if let Some(passage) = connection.passage() {
+            self.held =
+                Some(passage.hold(connection, self.admitted.take(), self.busy.abort.take()));
+        }
     }
 
     fn respond(&mut self, outcome: Result<Response<Body>, Refusal>, grpc: bool) -> Response<Body> {
         self.status = outcome.as_ref().map_or_else(|refusal| refusal.status, Response::status);
         let mut response = outcome.unwrap_or_else(|refusal| {
-            let response = if grpc { refusal.grpc_response() } else { refusal.response() };
+            let mut response = if grpc { refusal.grpc_response() } else { refusal.response() };
+            if let Some(loss) = refusal.loss {
+                response.extensions_mut().insert(loss);
+            }
             self.reason = Some(refusal.reason);
             response
         });

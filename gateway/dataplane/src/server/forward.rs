@@ -55,6 +55,8 @@ pub(super) async fn forward(
     edit::before_policies(route, request)?;
     snippet::input(request);
     filters::guard(&shared.filters, policies, request, &mut exchange.grant).await?;
+    exchange.admit();
+    let request = &mut exchange.request;
     let (body, upload) = limit(shared, policies, request, body)?;
     for filter in route.filters.iter().chain(backend_filters) {
         match filter {
@@ -204,7 +206,7 @@ impl Leg<'_> {
 
     fn call<'a>(&'a self, request: &'a Request) -> Call<'a> {
         let call = filters::delivery::call(self.route, self.policies, self.upstream, request);
-        Call { upload: self.upload.as_deref(), ..call }
+        Call { upload: self.upload.as_ref(), ..call }
     }
 }
 

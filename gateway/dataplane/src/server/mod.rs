@@ -8,6 +8,7 @@
 //! closes only the sockets that the new table lacks.
 
 mod admin;
+mod admitted;
 mod exchange;
 mod forward;
 mod forwarding;
@@ -22,9 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use forwarding::Edge;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use listen::fuzzing;
 pub use listen::{Hop, Serving, Side};
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use listen::{fuzzing, hop_fuzzing};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -158,6 +159,14 @@ impl Proxy {
             socket.into(),
             listen::Entrance { side, hop, changes },
         )
+    }
+
+    /// Closes the idle connections of a dialler.
+    pub fn forget(&self, dialler: &Dialler) {
+        for worker in &self.shared.workers {
+            let dialler = dialler.clone();
+            worker.spawn(async move { crate::upstream::pool::forget(&dialler) });
+        }
     }
 
     /// Serves metrics to everyone, and explanations and shared counters to holders of the token.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 
-use super::listen::{Changes, Connection};
+use super::listen::{Connection, PortRx};
 use crate::socket::Io;
 use crate::table::{Backend, Fence, Source, Upstream};
 use crate::telemetry::tunnels::Totals;
@@ -45,8 +45,8 @@ pub(super) async fn relay(
 }
 
 /// Waits for the next table. Returns `false` when the tunnel has to end without one.
-pub(super) async fn next_table(connection: &Connection, changes: &mut Changes) -> bool {
-    if changes.next().await {
+pub(super) async fn next_table(connection: &Connection, changes: &mut PortRx) -> bool {
+    if changes.changed().await.is_ok() {
         return true;
     }
     tokio::time::sleep(ORPHAN_GRACE).await;

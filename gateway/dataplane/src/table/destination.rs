@@ -41,6 +41,15 @@ impl Destination {
         self.routes.is_some() || Guards(&self.policies).judges_requests()
     }
 
+    /// Returns the servers, unless a route or policy could answer a request without them.
+    pub(crate) fn only_upstream(&self) -> Option<&Upstream> {
+        let mut settings = self.policies.iter().flat_map(|policy| &policy.traffic);
+        let needs_none = self.routes.is_some()
+            || settings
+                .any(|it| it.waits_for_backend() || it.has_fixed_response() || it.fault.is_some());
+        self.route.backends.first()?.upstream.as_ref().ok().filter(|_| !needs_none)
+    }
+
     /// Forwards everything to one address.
     pub fn direct(to: SocketAddr) -> Self {
         let endpoints =

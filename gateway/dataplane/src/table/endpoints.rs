@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -23,6 +23,8 @@ pub struct Endpoints {
     /// See `StreamRoute::guarded`.
     pub(super) stream_policies: Vec<Arc<Policy>>,
     pub(crate) retry_debts: PerClient<RetryDebt>,
+    /// The token of each client's endpoint, for `Balance::Client`.
+    pub(crate) sessions: PerClient<Option<u64>>,
     pub(crate) loads: Loads,
 }
 
@@ -36,6 +38,8 @@ pub(crate) struct Members {
     /// neighbouring endpoints, but one turn.
     pub(crate) pods: Vec<(usize, usize)>,
     has_ready: bool,
+    /// The endpoints that exist, while none of them is ready or serving.
+    unready: Vec<Endpoint>,
 }
 
 #[derive(Default)]
@@ -70,12 +74,17 @@ impl Endpoints {
 
     /// Replaces the list and wakes the requests that wait for an endpoint.
     pub fn set(&self, list: Vec<Endpoint>) {
-        self.replace(!list.is_empty(), list);
+        self.replace(!list.is_empty(), list, Vec::new());
     }
 
     /// Replaces the list with endpoints that are not ready, but serve while they terminate.
     pub fn set_terminating(&self, list: Vec<Endpoint>) {
-        self.replace(false, list);
+        self.replace(false, list, Vec::new());
+    }
+
+    /// Empties the list. A hop's open connections keep their endpoint if it is among `unready`.
+    pub fn set_unready(&self, unready: Vec<Endpoint>) {
+        self.replace(false, Vec::new(), unready);
     }
 
     /// Puts a fence around a new list. The first one stays.
@@ -123,6 +132,18 @@ impl Endpoints {
         self.wait_for(|members| !members.list.is_empty()).await;
     }
 
+    /// Returns the endpoint with this token, if it exists while none is ready.
+    pub(crate) fn unready_with(&self, token: u64) -> Option<Endpoint> {
+        self.members.borrow().unready.iter().find(|it| it.token() == token).cloned()
+    }
+
+    /// Waits until nothing is left for a client whose last endpoint has this token.
+    pub(crate) async fn deserted(&self, token: &AtomicU64) {
+        let is_other = |it: &Endpoint| it.token() != token.load(Ordering::Relaxed);
+        self.wait_for(|members| members.list.is_empty() && members.unready.iter().all(is_other))
+            .await;
+    }
+
     pub(crate) fn members(&self) -> Arc<Members> {
         self.members.borrow().clone()
     }
@@ -131,11 +152,11 @@ impl Endpoints {
         Arc::new(Self { stream_policies: policies.to_vec(), ..Self::default() })
     }
 
-    async fn wait_for(&self, condition: fn(&Members) -> bool) {
+    async fn wait_for(&self, condition: impl Fn(&Members) -> bool) {
         let _ = self.members.subscribe().wait_for(|members| condition(members)).await;
     }
 
-    fn replace(&self, has_ready: bool, list: Vec<Endpoint>) {
+    fn replace(&self, has_ready: bool, list: Vec<Endpoint>, unready: Vec<Endpoint>) {
         let previous = self.members();
         let known: HashMap<_, _> = previous.states.iter().map(|one| (one.token, one)).collect();
         let state = |token: u64| match known.get(&token) {
@@ -150,7 +171,13 @@ impl Endpoints {
                 _ => pods.push((index, index)),
             }
         }
-        self.members.send_replace(Arc::new(Members { list: list.into(), states, pods, has_ready }));
+        self.members.send_replace(Arc::new(Members {
+            list: list.into(),
+            states,
+            pods,
+            has_ready,
+            unready,
+        }));
     }
 }
 

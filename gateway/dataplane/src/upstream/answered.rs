@@ -41,8 +41,7 @@ mod tests {
     async fn a_stalled_upload_ends_only_after_its_response() {
         let ((near, mut backend), address) = (tokio::io::duplex(64), Address::Name("a".into(), 80));
         let key = pool::Key::new(&Upstream::default(), &address, Dialler::PROCESS, false);
-        let connection =
-            http1::Connection::new(key, crate::upstream::Link::unconnected(), Box::new(near));
+        let connection = http1::Connection::new(key, crate::upstream::Opened::in_memory(near));
         let (head, body) = http::Request::new(Body::Full(vec![0_u8; 9999].into())).into_parts();
         backend.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n").await.unwrap();
         let response = connection.send(&head, body, Limits::default(), None).await.ok().unwrap();

@@ -8,8 +8,9 @@ use http::header::UPGRADE;
 use http::{Response, StatusCode};
 use tokio::time::Instant;
 
+use super::connect::{Purpose, connect};
 use super::pool::{self, Connection, Key};
-use super::{Call, Failure, Opened, connect, http1, http2, until};
+use super::{Call, Failure, Opened, http1, http2, until};
 use crate::message::body::{Body, Limits, Phase, earliest};
 use crate::message::{self, headers};
 use crate::table::Address;
@@ -27,9 +28,10 @@ impl Call<'_> {
     ) -> Result<Response<Body>, Failure> {
         let deadline = earliest(deadline, self.timeouts.backend_request);
         let key = Key::new(self.upstream, address, self.dialler, self.wants_http2());
-        // A spare connection is new. One to a hop may still be refused, which is worth another try.
-        let spare = self.spare(&key).inspect(|it| *reuse = it.link().identity.is_some());
-        let free = spare.or_else(|| reuse.then(|| pool::take(&key))?);
+        // An early connection is new, but a hop may still refuse it, which is worth another try.
+        let is_early = |it: &Connection| !self.is_tied() && it.link().identity.is_some();
+        let own = self.own(&key).inspect(|it| *reuse = is_early(it));
+        let free = own.or_else(|| reuse.then(|| pool::take(&key))?);
         let waiting = ticket.filter(|_| free.is_none());
         let pending = waiting.map(|it| it.pend().ok_or(Failure::QueueFull)).transpose()?;
         let mut connection = match free {
@@ -67,12 +69,16 @@ impl Call<'_> {
         Ok(response)
     }
 
-    /// Takes the connection that a hop opened before the request came, if it fits.
-    fn spare(&self, key: &Key) -> Option<Connection> {
-        let Opened { io, link, .. } = self.origin?.spare.lock().take()?;
-        let fits = key.address == Address::Ip(link.to) && !key.http2 && self.upstream.tls.is_none();
-        (fits && link.is_current(self.dialler))
-            .then(|| Connection::Http1(http1::Connection::new(key.clone(), link, io)))
+    /// Takes the connection that a hop keeps for this client, if it fits.
+    fn own(&self, key: &Key) -> Option<Connection> {
+        let own = self.origin?.own.lock().take()?;
+        let fits = key.address == own.address() && !key.http2 && self.upstream.tls.is_none();
+        (fits && own.early.is_empty() && own.link.is_current(self.dialler))
+            .then(|| Connection::Http1(http1::Connection::new(key.clone(), own)))
+    }
+
+    pub(super) fn is_tied(&self) -> bool {
+        self.origin.is_some_and(|origin| origin.is_tied(self.wants_http2()))
     }
 
     pub(super) fn wants_http2(&self) -> bool {
@@ -94,22 +100,30 @@ impl Call<'_> {
             }
             key.http2 = false;
         }
-        let limit = self.timeouts.connect;
-        let Opened { io, link, .. } =
-            connect(self.upstream, &key.address, self.dialler, Some("http/1.1"), limit).await?;
-        Ok(Some(Connection::Http1(http1::Connection::new(key, link, io))))
+        let opened = self.connect(&key, "http/1.1").await?;
+        Ok(Some(Connection::Http1(http1::Connection::new(key, opened))))
     }
 
-    async fn open_http2(&self, key: &Key, may_share: bool) -> io::Result<Option<Connection>> {
+    pub(super) async fn open_http2(
+        &self,
+        key: &Key,
+        may_share: bool,
+    ) -> io::Result<Option<Connection>> {
         if may_share && let Some(shared) = pool::take_when_open(key).await {
             return Ok(Some(shared));
         }
-        let (_opening, limit) = (pool::announce(key), self.timeouts.connect);
-        let io = connect(self.upstream, &key.address, self.dialler, Some("h2"), limit).await?;
+        let _opening = pool::announce(key);
+        let opened = self.connect(key, "h2").await?;
+        let client = self.origin.filter(|_| self.is_tied()).map(|origin| origin.closing.clone());
         // A busy backend sends its settings as late as a response.
-        let handshake = http2::Connection::handshake(io, self.upstream.tls.is_some());
+        let handshake = http2::Connection::handshake(opened, self.upstream.tls.is_some(), client);
         let shared = until(earliest(None, self.timeouts.idle), handshake).await.transpose()?;
         Ok(shared.inspect(|shared| pool::share(key, shared)).map(Connection::Http2))
+    }
+
+    async fn connect(&self, key: &Key, alpn: &'static str) -> io::Result<Opened> {
+        let purpose = Purpose::Http { alpn, is_shared: !self.is_tied() };
+        connect(self.upstream, &key.address, self.dialler, purpose, self.timeouts.connect).await
     }
 
     /// Waits for a response until the deadline, or until the backend has been idle for too long.

@@ -37,6 +37,10 @@ pub(crate) enum Algorithm {
         key: u64,
         subset: usize,
     },
+    /// The client's last endpoint, or else the one that hashing gives.
+    Client {
+        key: u64,
+    },
 }
 
 #[derive(Clone, Copy)]
@@ -95,13 +99,17 @@ pub(crate) fn next(endpoints: &Endpoints) -> Option<Chosen> {
 
 impl Algorithm {
     pub(crate) fn of(balance: Option<&Balance>, render: &dyn Fn(&Template) -> String) -> Self {
+        let hash = |key: String| message::digest(key.as_bytes()) as u64;
         match balance {
             None | Some(Balance::RoundRobin) => Self::RoundRobin,
             Some(Balance::LeastRequest) => Self::LeastRequest,
             Some(Balance::Random) => Self::Random,
-            Some(Balance::Hash(key, subset)) => {
-                Self::Hash { key: message::digest(render(key).as_bytes()) as u64, subset: *subset }
-            }
+            Some(Balance::Hash(key, subset)) => match render(key) {
+                // Otherwise one endpoint would get all requests that lack the header or cookie.
+                key if key.is_empty() => Self::RoundRobin,
+                key => Self::Hash { key: hash(key), subset: *subset },
+            },
+            Some(Balance::Client(key)) => Self::Client { key: hash(render(key)) },
         }
     }
 }
@@ -115,6 +123,13 @@ impl Choice<'_> {
         dialler: &Dialler,
         failed: &[Address],
     ) -> Option<Chosen> {
+        if let Algorithm::Client { key } = self.algorithm {
+            let session = self.session.or(*endpoints.sessions.of(dialler));
+            let choice = Self { session, algorithm: Algorithm::Hash { key, subset: 1 }, ..*self };
+            let chosen = choice.pick(endpoints, dialler, failed)?;
+            *endpoints.sessions.of(dialler) = Some(chosen.token());
+            return Some(chosen);
+        }
         let members = endpoints.members();
         let Members { list, states, pods, .. } = &*members;
         let flaws = |index: usize| {
@@ -140,7 +155,7 @@ impl Choice<'_> {
             || match self.algorithm {
                 Algorithm::RoundRobin => true,
                 Algorithm::LeastRequest => states[index].open_requests.load(Relaxed) == 0,
-                Algorithm::Random | Algorithm::Hash { .. } => false,
+                Algorithm::Random | Algorithm::Hash { .. } | Algorithm::Client { .. } => false,
             };
         if !is_first_choice || flaws(index).contains(&true) {
             // Starting at the turn spreads ties.
@@ -152,7 +167,7 @@ impl Choice<'_> {
             let fewest = best.iter().min()?.0;
             best.retain(|(flaws, _)| *flaws == fewest);
             match self.algorithm {
-                Algorithm::RoundRobin | Algorithm::Random => {}
+                Algorithm::RoundRobin | Algorithm::Random | Algorithm::Client { .. } => {}
                 Algorithm::LeastRequest => {
                     best.sort_by_cached_key(|&(_, i)| states[i].open_requests.load(Relaxed));
                     best.truncate(1);
@@ -172,7 +187,7 @@ impl Choice<'_> {
     /// Prefers the endpoint that a hop dialled before the request came. With a turn for each,
     /// one of two endpoints would get all connections and the other all requests.
     pub(super) fn preferring(self, endpoints: &Endpoints, dialled: Option<SocketAddr>) -> Self {
-        let is_free = !matches!(self.algorithm, Algorithm::Hash { .. });
+        let is_free = !matches!(self.algorithm, Algorithm::Hash { .. } | Algorithm::Client { .. });
         let token = || {
             let address = Address::Ip(dialled.filter(|_| is_free)?);
             endpoints.get().iter().find(|it| it.address == address).map(Endpoint::token)
@@ -181,11 +196,20 @@ impl Choice<'_> {
     }
 
     pub(super) fn is_sticky(&self) -> bool {
-        self.session.is_some() || matches!(self.algorithm, Algorithm::Hash { subset: 1, .. })
+        self.session.is_some()
+            || matches!(
+                self.algorithm,
+                Algorithm::Hash { subset: 1, .. } | Algorithm::Client { .. }
+            )
     }
 }
 
 impl Chosen {
+    /// As [`Endpoint::token`], without hashing again.
+    pub(crate) fn token(&self) -> u64 {
+        self.0.states[self.1].token
+    }
+
     /// Keeps a place in the connection pool for as long as the endpoint is in use.
     pub(crate) fn hold(&mut self, ticket: Option<Box<Ticket>>) {
         self.2 = ticket;
@@ -339,6 +363,29 @@ mod tests {
             owners.insert(owner);
         }
         assert_eq!(String::from_iter(owners), "abcd");
+    }
+
+    #[test]
+    fn requests_without_the_key_are_spread() {
+        let balance = Balance::Hash(Template::parse("$http_x_user").unwrap(), 1);
+        let endpoints = Endpoints::new(list("a b c"));
+        for (key, pods) in [("", 3), ("jane", 1)] {
+            let algorithm = Algorithm::of(Some(&balance), &|_| key.into());
+            assert_eq!(reached(Choice { algorithm, ..Choice::default() }, &endpoints).len(), pods);
+        }
+    }
+
+    #[test]
+    fn a_client_keeps_its_endpoint_when_others_join() {
+        for key in 0..20 {
+            let choice = Choice { algorithm: Algorithm::Client { key }, ..Choice::default() };
+            let endpoints = Endpoints::new(list("a"));
+            assert_eq!(reached(choice, &endpoints), "a");
+            endpoints.set(list("a b c"));
+            assert_eq!(reached(choice, &endpoints), "a");
+            endpoints.set(list("b c"));
+            assert_eq!(reached(choice, &endpoints).len(), 1);
+        }
     }
 
     #[test]

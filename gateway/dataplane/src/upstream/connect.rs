@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::pool::mark_down;
 use super::wire::Wire;
-use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES, tune};
+use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES, tune_for_cluster};
 use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,9 +17,22 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new stream.
 pub(crate) struct Opened {
     pub(crate) io: Box<dyn Io>,
-    /// Works on a stream without HTTP.
+    /// The bytes that were read from it, and have yet to reach the client.
+    pub(crate) early: Vec<u8>,
     pub(crate) reset: Reset,
     pub(super) link: Link,
+}
+
+/// The content of a new stream.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Purpose {
+    Stream,
+    /// Requests in the protocol with this ALPN name. With `is_shared` they may be those of several
+    /// clients' connections.
+    Http {
+        alpn: &'static str,
+        is_shared: bool,
+    },
 }
 
 /// The decisions of a dialler about one connection.
@@ -32,12 +45,19 @@ pub(super) struct Link {
     pub(super) is_trunk: bool,
 }
 
-impl Link {
+impl Opened {
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(super) fn unconnected() -> Self {
-        Self { to: ([0; 4], 0).into(), identity: None, is_trunk: false }
+    pub(super) fn in_memory(io: impl Io + 'static) -> Self {
+        let link = Link { to: ([0; 4], 0).into(), identity: None, is_trunk: false };
+        Self { io: Box::new(io), early: Vec::new(), reset: Reset::default(), link }
     }
 
+    pub(crate) fn address(&self) -> Address {
+        Address::Ip(self.link.to)
+    }
+}
+
+impl Link {
     /// Tests whether they still hold: the other end may have joined or left the mesh.
     pub(super) fn is_current(self, dialler: &Dialler) -> bool {
         let wanted = dialler.identity(self.to).map(|tls| tls.map(|tls| tls.fingerprint));
@@ -46,22 +66,25 @@ impl Link {
 }
 
 /// Opens a stream. An endpoint that cannot be reached is marked as down.
-pub(crate) async fn connect(
+pub(super) async fn connect(
     upstream: &Upstream,
     address: &Address,
     dialler: &Dialler,
-    alpn: Option<&str>,
+    purpose: Purpose,
     limit: Option<Duration>,
 ) -> io::Result<Opened> {
     let opening = async {
         let addresses = super::resolve::resolve(address, upstream.endpoints.fence()).await?;
         let ((stream, to), reset) = (dial(dialler, &addresses).await?, Reset::default());
-        let mut io: Box<dyn Io> = match alpn {
-            Some(protocol) => Box::new(Wire::new(Socket::new(stream), protocol == "h2")?),
-            None => Box::new(Socket::resettable(stream, &reset)?),
+        let (alpn, is_shared) = match purpose {
+            Purpose::Stream => (None, false),
+            Purpose::Http { alpn, is_shared } => (Some(alpn), is_shared),
         };
+        let socket = Socket::relayed(stream, &reset)?;
+        let mut io: Box<dyn Io> =
+            if alpn == Some("h2") { Box::new(Wire(socket)) } else { Box::new(socket) };
         let identity = dialler.identity(to)?;
-        let is_trunk = identity.is_some() && alpn.is_some() && upstream.tls.is_none();
+        let is_trunk = identity.is_some() && is_shared && upstream.tls.is_none();
         if let Some(identity) = &identity {
             let content = if is_trunk { MESH_HTTP } else { MESH_TCP };
             io = encrypt(io, identity, address, Some(content)).await?;
@@ -70,7 +93,7 @@ pub(crate) async fn connect(
             io = encrypt(io, tls, address, alpn).await?;
         }
         let identity = identity.map(|tls| tls.fingerprint);
-        Ok(Opened { io, reset, link: Link { to, identity, is_trunk } })
+        Ok(Opened { io, early: Vec::new(), reset, link: Link { to, identity, is_trunk } })
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
@@ -92,7 +115,7 @@ async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<(TcpStr
         };
         match connecting.await {
             Ok(stream) => {
-                tune(&socket2::SockRef::from(&stream))?;
+                tune_for_cluster(&socket2::SockRef::from(&stream))?;
                 return Ok((stream, address));
             }
             Err(err) => error = err,

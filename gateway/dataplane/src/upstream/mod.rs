@@ -24,25 +24,26 @@ use std::time::Duration;
 use balance::{Choice, Chosen, Usage};
 use bytes::Bytes;
 use connect::Link;
-pub(crate) use connect::{Opened, connect};
+pub(crate) use connect::Opened;
 use h2::Reason;
 use http::header::{EXPECT, HOST, TRAILER, UPGRADE};
 use http::request::Parts;
-use http::{Request, Response, StatusCode};
+use http::{Request, Response, StatusCode, Version};
 use http_body::Body as _;
 pub(crate) use origin::Origin;
 use retry::{Attempts, Outcome, Rules};
 use tokio::time::{Instant, timeout_at};
 
 use crate::message::Interim;
-use crate::message::body::{Body, BodyError, Progress, earliest};
-use crate::message::{self, Refusal};
+use crate::message::body::{Body, BodyError, Limits, Progress, earliest};
+use crate::message::{self, Loss, Refusal};
 use crate::table::load::Ticket;
 use crate::table::traffic::ConnectionPool;
-use crate::table::{Dialler, Timeouts, Upstream};
+use crate::table::{Address, Dialler, Endpoint, Endpoints, Timeouts, Upstream};
 
 /// A route with retries keeps request bodies up to this size.
 const MAX_REPLAY_BYTES: u64 = 64 << 10;
+const CLOSED: &str = "the backend closed the connection without a response";
 
 /// One request to an upstream.
 pub(crate) struct Call<'a> {
@@ -55,10 +56,12 @@ pub(crate) struct Call<'a> {
     pub(crate) choice: Choice<'a>,
     pub(crate) rules: Rules<'a>,
     pub(crate) buffering: Buffering,
-    pub(crate) upload: Option<&'a Progress>,
+    pub(crate) upload: Option<&'a Arc<Progress>>,
     pub(crate) interim: Option<&'a Interim>,
     /// Present in a hop, which keeps the HTTP version and the hop-by-hop headers.
     pub(crate) origin: Option<&'a Arc<Origin>>,
+    /// The client of a hop has dialled this upstream itself, and no route has chosen it.
+    pub(crate) is_unrouted: bool,
     /// The client speaks HTTP/2, and gets the backend's response without conversion.
     pub(crate) passes_resets: bool,
 }
@@ -70,7 +73,7 @@ pub(crate) enum Buffering {
     Off,
     /// Those without a length, unless they arrive slowly like a stream.
     Brief,
-    /// All that fit in memory.
+    /// All that fit in memory. Larger ones without a length wait in a file.
     Whole,
 }
 
@@ -79,9 +82,9 @@ enum Failure {
     /// Not processed. With a streamed body, if all that was sent of it is at hand.
     Refused(Option<Body>),
     Reset(Reason),
-    Broken(String),
+    Broken(Loss, String),
     /// Broken behind the endpoint's hop, so a stale trunk is not the cause.
-    Unanswered,
+    Unanswered(Loss),
     Malformed(String),
     /// HTTP/2 cannot express the request.
     Invalid(String),
@@ -102,6 +105,34 @@ pub(crate) async fn fetch(
     let call = Call { dialler, ..Call::new(upstream, head, timeouts) };
     let (head, body) = call.send(Body::Full(body), &mut None).await?.into_parts();
     Ok(Response::from_parts(head, body.read().await.map_err(Refusal::bad_gateway)?.0))
+}
+
+/// Ensures an HTTP/2 connection to some endpoint for the client of a hop, before its first request.
+pub(crate) async fn ensure_http2(
+    upstream: &Upstream,
+    dialler: &Dialler,
+    origin: &Arc<Origin>,
+) -> io::Result<()> {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.version = Version::HTTP_2;
+    let call =
+        Call { dialler, origin: Some(origin), ..Call::new(upstream, &head, &Timeouts::default()) };
+    let key = |it: &Endpoint| pool::Key::new(upstream, &it.address, dialler, true);
+    let mut keys = Vec::from_iter(upstream.endpoints.get().iter().map(key));
+    if keys.iter().any(|key| pool::take(key).is_some()) {
+        return Ok(());
+    }
+    // The first request will take this turn.
+    let turn = upstream.endpoints.peek_turn().checked_rem(keys.len());
+    keys.rotate_left(turn.unwrap_or(0));
+    let mut error = io::Error::other(format!("{} has no ready endpoint", upstream.name));
+    for key in keys {
+        match call.open_http2(&key, true).await {
+            Ok(_) => return Ok(()),
+            Err(cause) => error = cause,
+        }
+    }
+    Err(error)
 }
 
 /// Builds the head of a GET to the host that names the upstream.
@@ -128,6 +159,7 @@ impl<'a> Call<'a> {
             upload: None,
             interim: None,
             origin: None,
+            is_unrouted: false,
             passes_resets: false,
         }
     }
@@ -140,7 +172,7 @@ impl<'a> Call<'a> {
     ) -> Result<Response<Body>, Refusal> {
         let deadline = earliest(None, self.timeouts.request);
         if let Some(is_patient) = self.collects(&body) {
-            let collected = until(deadline, Box::pin(body.buffered(is_patient))).await;
+            let collected = until(deadline, Box::pin(self.collect(body, is_patient))).await;
             body = collected.ok_or(Failure::TimedOut)??;
         }
         let recording = self.record(&mut body);
@@ -158,11 +190,7 @@ impl<'a> Call<'a> {
             {
                 until(earliest(deadline, Some(left)), Box::pin(endpoints.serving())).await;
             }
-            let dialled = self.origin.and_then(|it| Some(it.spare.lock().as_ref()?.link.to));
-            let choice = self.choice.preferring(endpoints, dialled);
-            let chosen = choice.pick(endpoints, self.dialler, &failed).ok_or_else(|| {
-                Refusal::unavailable(format!("{} has no ready endpoint", self.upstream.name))
-            })?;
+            let chosen = self.pick(&failed)?;
             let (chosen, mut reused) = (endpoint.insert(chosen), attempts.may_reuse());
             // A stream that was refused may have come back whole.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
@@ -175,9 +203,13 @@ impl<'a> Call<'a> {
             let recorded =
                 recording.as_ref().filter(|_| outcome == Outcome::Refused || self.retries_grpc());
             let copy = copy.or_else(|| recorded?.get().cloned());
-            let again = unsent.or_else(|| copy.map(Body::Full)).and_then(|body| {
+            let is_final = self.is_tied() && outcome == Outcome::Unreachable { timed_out: false };
+            let again = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
+            let again = again.and_then(|body| {
                 // A hop repeats unasked only what its own pooling may have broken.
-                let may_be_stale = reused && outcome != Outcome::Broken { reused: false };
+                let is_tied = self.origin.is_some_and(|origin| origin.is_tied(false));
+                let may_be_stale =
+                    reused && !is_tied && outcome != Outcome::Broken { reused: false };
                 let is_idempotent =
                     self.head.method.is_idempotent() && (may_be_stale || self.origin.is_none());
                 Some((
@@ -203,6 +235,27 @@ impl<'a> Call<'a> {
                 return Err(Failure::TimedOut.into());
             }
         }
+    }
+
+    fn pick(&self, failed: &[Address]) -> Result<Chosen, Refusal> {
+        let Upstream { name, endpoints, .. } = self.upstream;
+        let dialled = self.origin.and_then(|it| Some(it.own.lock().as_ref()?.link.to));
+        let choice = self.choice.preferring(endpoints, dialled);
+        let origin = self.origin.filter(|_| self.is_unrouted && self.rules.wait.is_none());
+        // Without the mesh, an open connection keeps its pod when that turns unready.
+        let unready = || {
+            let last = endpoints.unready_with(origin?.last_endpoint.load(Relaxed))?;
+            balance::next(&Endpoints::new(vec![last]))
+        };
+        let Some(chosen) = choice.pick(endpoints, self.dialler, failed).or_else(unready) else {
+            let loss = (origin.is_some() && endpoints.get().is_empty()).then_some(Loss::Unsent);
+            return Err(Refusal {
+                loss,
+                ..Refusal::unavailable(format!("{name} has no ready endpoint"))
+            });
+        };
+        origin.inspect(|origin| origin.last_endpoint.store(chosen.token(), Relaxed));
+        Ok(chosen)
     }
 
     /// Returns the status that counts for retries and ejection. A gRPC call that fails before
@@ -277,6 +330,16 @@ impl<'a> Call<'a> {
         }
     }
 
+    async fn collect(&self, body: Body, is_patient: bool) -> Result<Body, BodyError> {
+        let body = body.buffered(is_patient).await?;
+        if self.buffering != Buffering::Whole || body.size_hint().exact().is_some() {
+            return Ok(body);
+        }
+        // The backend is not idle while it takes the file.
+        let limits = Limits { progress: self.upload.cloned(), ..Limits::default() };
+        Ok(Body::limited(body.spilled(&self.upstream.name).await?, limits))
+    }
+
     /// Classifies an attempt, and counts it for its endpoint. The client's faults are errors.
     fn judge(
         &self,
@@ -299,13 +362,13 @@ impl<'a> Call<'a> {
                 Outcome::Refused
             }
             Err(Failure::QueueFull) => return Err(Failure::QueueFull.into()),
-            Err(Failure::Reset(_) | Failure::Unanswered) => Outcome::Broken { reused: false },
-            Err(Failure::Broken(cause))
+            Err(Failure::Reset(_) | Failure::Unanswered(_)) => Outcome::Broken { reused: false },
+            Err(Failure::Broken(_, cause))
                 if self.origin.is_some_and(|it| it.has_ended.load(Relaxed)) =>
             {
                 return Err(Refusal::new(message::CLIENT_CLOSED, cause));
             }
-            Err(Failure::Broken(_)) => Outcome::Broken { reused },
+            Err(Failure::Broken(..)) => Outcome::Broken { reused },
             Err(Failure::Malformed(_)) => Outcome::Malformed,
             Err(Failure::Invalid(cause)) => return Err(Refusal::bad_request(cause)),
             Err(Failure::TimedOut) => Outcome::TimedOut,
@@ -323,32 +386,22 @@ impl<'a> Call<'a> {
 
     /// Passes a reset on to an HTTP/2 client. All other failures become refusals.
     fn give_up(&self, failure: Failure) -> Result<Response<Body>, Refusal> {
-        let is_unsent = match &failure {
-            Failure::Unreachable(_, err) => err.kind() != io::ErrorKind::InvalidData,
-            other => matches!(other, Failure::Refused(_)),
-        };
-        if let (Some(origin), Failure::Broken(_) | Failure::Unanswered) = (self.origin, &failure) {
-            origin.is_unanswered.store(true, Relaxed);
-        }
-        let unserved =
-            self.origin.filter(|_| is_unsent).inspect(|it| it.is_unsent.store(true, Relaxed));
+        let loss = self.origin.and(failure.loss());
         let reason = match failure {
-            _ if self.passes_resets && unserved.is_some_and(|it| it.is_trunk.load(Relaxed)) => {
-                Reason::REFUSED_STREAM
-            }
             Failure::Reset(reason) if self.passes_resets => reason,
             Failure::Refused(_) if self.passes_resets => Reason::REFUSED_STREAM,
             // nginx's conditions come with nginx's status.
             Failure::Unreachable(_, err)
                 if err.kind() == io::ErrorKind::TimedOut && self.rules.failover.is_some() =>
             {
-                return Err(Refusal::new(StatusCode::GATEWAY_TIMEOUT, err));
+                return Err(Refusal { loss, ..Refusal::new(StatusCode::GATEWAY_TIMEOUT, err) });
             }
-            _ => return Err(failure.into()),
+            _ => return Err(Refusal { loss, ..failure.into() }),
         };
         // These codes tell a browser less than a 502 does.
         let is_vague = [Reason::NO_ERROR, Reason::INTERNAL_ERROR].contains(&reason);
-        if is_vague && self.origin.is_none() && !message::is_grpc(&self.head.headers) {
+        let is_routed = self.origin.is_none() || !self.is_unrouted;
+        if is_vague && is_routed && !message::is_grpc(&self.head.headers) {
             return Err(failure.into());
         }
         // The body fails at once, so its reset takes the place of the head in the send queue.
@@ -378,6 +431,17 @@ impl Failure {
         }
     }
 
+    fn loss(&self) -> Option<Loss> {
+        match self {
+            // A certificate or protocol that does not fit.
+            Self::Unreachable(_, err) if err.kind() == io::ErrorKind::InvalidData => None,
+            Self::Unreachable(..) | Self::Refused(_) => Some(Loss::Unsent),
+            Self::Broken(loss, _) | Self::Unanswered(loss) => Some(*loss),
+            Self::Malformed(_) => Some(Loss::Unreadable),
+            Self::Reset(_) | Self::Invalid(_) | Self::TimedOut | Self::QueueFull => None,
+        }
+    }
+
     fn status(&self) -> StatusCode {
         match self {
             Self::TimedOut => StatusCode::GATEWAY_TIMEOUT,
@@ -394,10 +458,10 @@ impl From<Failure> for Refusal {
             Failure::Unreachable(_, err) => err.to_string(),
             Failure::Refused(_) => "the backend refused the stream".to_owned(),
             Failure::Reset(reason) => format!("the backend reset the stream with {reason:?}"),
-            Failure::Broken(cause) | Failure::Malformed(cause) | Failure::Invalid(cause) => cause,
-            Failure::Unanswered => {
-                "the backend closed the connection without a response".to_owned()
+            Failure::Broken(_, cause) | Failure::Malformed(cause) | Failure::Invalid(cause) => {
+                cause
             }
+            Failure::Unanswered(_) => CLOSED.to_owned(),
             Failure::TimedOut => "the backend did not answer in time".to_owned(),
             Failure::QueueFull => "too many pending requests".to_owned(),
         };

@@ -182,9 +182,15 @@ impl Key {
 }
 
 impl Pooled {
-    fn expiry(&self) -> Instant {
-        let is_brief = matches!(&self.connection, Connection::Http1(own) if own.origin.is_some() && !own.link.is_trunk);
-        after(self.last_use, if is_brief { HOP_IDLE_TIMEOUT } else { IDLE_TIMEOUT })
+    fn expiry(&self) -> Option<Instant> {
+        let limit = match &self.connection {
+            Connection::Http1(own) if own.origin.is_some() && !own.link.is_trunk => {
+                HOP_IDLE_TIMEOUT
+            }
+            Connection::Http2(shared) if shared.is_tied() => return None,
+            _ => IDLE_TIMEOUT,
+        };
+        Some(after(self.last_use, limit))
     }
 }
 
@@ -219,7 +225,8 @@ impl Pool {
     /// the pool is out of use.
     fn sweep(&mut self, now: Instant) -> Option<Instant> {
         self.connections.retain(|_, list| {
-            for idle in list.extract_if(.., |pooled| pooled.expiry() <= now) {
+            for idle in list.extract_if(.., |pooled| pooled.expiry().is_some_and(|end| end <= now))
+            {
                 if let Connection::Http1(mut connection) = idle.connection {
                     connection.close();
                 }
@@ -228,7 +235,7 @@ impl Pool {
         });
         self.opening.retain(|_, opened| !opened.is_cancelled());
         self.down_since.retain(|_, since| now < after(*since, DOWN_PERIOD));
-        let expiries = self.connections.values().flatten().map(Pooled::expiry);
+        let expiries = self.connections.values().flatten().filter_map(Pooled::expiry);
         let expiries = expiries.chain(self.last_change.map(|time| after(time, IDLE_TIMEOUT)));
         expiries.filter(|expiry| now < *expiry).min()
     }

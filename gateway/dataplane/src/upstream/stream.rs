@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::Opened;
 use super::balance::{Algorithm, Choice, Chosen, Usage};
+use super::connect::{self, Purpose};
 use crate::table::{Dialler, Policy, Template, Upstream};
 
 /// The number of attempts for one connection.
@@ -44,7 +45,8 @@ pub(crate) async fn connect(
         && (error.as_ref().is_some_and(is_slow) || !failed.contains(&chosen.address))
     {
         let chosen = endpoint.insert(chosen);
-        let opened = super::connect(upstream, &chosen.address, dialler, None, limit).await;
+        let opened =
+            connect::connect(upstream, &chosen.address, dialler, Purpose::Stream, limit).await;
         if let Some(ejection) = choice.ejection {
             chosen.record(ejection, dialler, Usage::Stream, opened.is_err());
         }

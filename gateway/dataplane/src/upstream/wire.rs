@@ -1,35 +1,17 @@
-//! The socket of an HTTP connection to a backend, and the two ways in which it is lost.
+//! The socket of an HTTP/2 connection to a backend. A failed write does not end it.
 //!
-//! `TCP_USER_TIMEOUT` finds a machine that has vanished. It would also cut off a backend that
-//! only does not read, so a connection gives it up before it can fill the backend's window.
+//! h2 would stop at once, and lose the responses and the GOAWAY that the backend sent before it
+//! closed. Reading finds the end after them.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::socket::Socket;
 
-const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(90);
-/// A backend's kernel takes this much without its program.
-const WINDOW_BYTES: usize = 32 << 10;
-
-pub(super) struct Wire {
-    socket: Socket,
-    is_http2: bool,
-    /// Written since the last read. `None` without the time-out.
-    unanswered_bytes: Option<usize>,
-}
-
-impl Wire {
-    pub(super) fn new(socket: Socket, is_http2: bool) -> io::Result<Self> {
-        SockRef::from(&socket.stream).set_tcp_user_timeout(Some(ACKNOWLEDGE_TIMEOUT))?;
-        Ok(Self { socket, is_http2, unanswered_bytes: Some(0) })
-    }
-}
+pub(super) struct Wire(pub(super) Socket);
 
 impl AsyncWrite for Wire {
     fn poll_write_vectored(
@@ -37,16 +19,11 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        self.unanswered_bytes = self.unanswered_bytes.map(|bytes| bytes + length);
-        if self.unanswered_bytes.take_if(|bytes| *bytes > WINDOW_BYTES).is_some() {
-            SockRef::from(&self.socket.stream).set_tcp_user_timeout(None)?;
-        }
-        let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, parts));
+        let written = ready!(Pin::new(&mut self.0).poll_write_vectored(cx, parts));
         Poll::Ready(written.or_else(|err| match err.kind() {
-            // h2 would stop at once, and lose the responses and the GOAWAY that the backend
-            // sent before it closed. Reading finds the end after them.
-            ErrorKind::BrokenPipe | ErrorKind::ConnectionReset if self.is_http2 => Ok(length),
+            ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => {
+                Ok(parts.iter().map(|part| part.len()).sum())
+            }
             _ => Err(err),
         }))
     }
@@ -64,11 +41,11 @@ impl AsyncWrite for Wire {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(cx)
+        Pin::new(&mut self.0).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(cx)
+        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }
 
@@ -78,9 +55,7 @@ impl AsyncRead for Wire {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = ready!(Pin::new(&mut self.socket).poll_read(cx, buffer));
-        self.unanswered_bytes = self.unanswered_bytes.and(Some(0));
-        Poll::Ready(read)
+        Pin::new(&mut self.0).poll_read(cx, buffer)
     }
 }
 
@@ -92,18 +67,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_upload_lifts_the_time_out_and_a_failed_one_keeps_the_answer() {
+    async fn a_failed_upload_keeps_the_answer() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let mut wire = Wire::new(Socket::new(stream), true).unwrap();
+        let mut wire = Wire(Socket::new(stream));
         let mut backend = listener.accept().await.unwrap().0;
         backend.write_all(b"xxx").await.unwrap();
         drop(backend);
-        for bytes in [WINDOW_BYTES, WINDOW_BYTES, WINDOW_BYTES + 1] {
-            wire.write_all(&vec![0; bytes]).await.unwrap();
+        for _ in 0..3 {
+            wire.write_all(&[0; 32 << 10]).await.unwrap();
             assert_eq!(wire.read_u8().await.unwrap(), b'x');
-            let limit = SockRef::from(&wire.socket.stream).tcp_user_timeout().unwrap();
-            assert_eq!(limit.is_some(), bytes == WINDOW_BYTES);
         }
     }
 }

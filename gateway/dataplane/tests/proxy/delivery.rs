@@ -18,7 +18,7 @@ async fn a_chunked_upload_gets_a_length_if_it_is_buffered() {
         ("Ingress", None, 5, "5"),
         ("Ingress", Some(false), 5, ""),
         ("Ingress", Some(true), 300_000, "300000"),
-        ("Ingress", Some(true), 6 << 20, ""),
+        ("Ingress", Some(true), 6 << 20, "6291456"),
         ("HTTPRoute", None, 5, ""),
     ] {
         let mut route = with_delivery(route("/", &[echo]), |to| to.buffers_requests = buffers);

@@ -121,6 +121,29 @@ async fn snippets_are_obeyed_or_close() {
 }
 
 #[tokio::test]
+async fn only_a_solvers_address_list_replaces_that_of_the_server() {
+    const TOKEN: &str = "/.well-known/acme-challenge/a";
+    let (gateway, echo) = (Gateway::new([]), echo().await);
+    for (rule, has_list, path, expected) in [
+        (TOKEN, true, TOKEN, "200"),
+        (TOKEN, false, TOKEN, "403"),
+        ("/", true, TOKEN, "403"),
+        (TOKEN, true, "/.well-known/acme-challenge/a/..%2F..%2F..%2Fadmin", "400"),
+    ] {
+        let server = Compiler::default().compile_text("deny all;", Context::Server);
+        let mut own = edited(route(rule, &[echo]), |edits| edits.snippets.push(server.into()));
+        let allow = Vec::from_iter(has_list.then(|| "0.0.0.0/0".parse().unwrap()));
+        own.policies.push(Arc::new(Policy { allow, ..Policy::default() }));
+        gateway.swap(http([own]));
+        assert_eq!(
+            check(&gateway, &format!("GET {path}"), expected).await,
+            expected,
+            "{rule} {path}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn the_default_backend_serves_errors_and_empty_backends() {
     let (gateway, up) = (Gateway::new([]), &[echo().await][..]);
     let missing = "GET /a?b\nstatuses: 404\ncookie: c";

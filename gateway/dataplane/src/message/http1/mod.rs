@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Version};
 pub(crate) use self::decoder::Decoder;
 pub(crate) use self::encoder::{Encoder, Framing};
 pub(crate) use self::verbatim::Verbatim;
+use super::Loss;
 
 /// Limits of a response's head, and of trailers.
 pub(crate) const MAX_FIELDS: usize = 100;
@@ -21,10 +22,9 @@ pub(crate) const MAX_HOP_FIELDS: usize = 256;
 pub(crate) const TRUNK: HeaderName = HeaderName::from_static("skiff-trunk");
 /// The connection stays open, whatever the applications say.
 pub(crate) const TRUNK_STAYS: &str = "stays";
-/// The application has not seen the request.
-pub(crate) const TRUNK_UNSENT: &str = "unsent";
-/// The application has closed its connection without a response.
-pub(crate) const TRUNK_UNANSWERED: &str = "unanswered";
+/// The application has not answered, for one of these reasons.
+pub(crate) const TRUNK_LOSSES: [(Loss, &str); 3] =
+    [(Loss::Unsent, "unsent"), (Loss::Closed, "unanswered"), (Loss::Reset, "reset")];
 
 /// Tests whether a message allows another one on its connection.
 pub(crate) fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {

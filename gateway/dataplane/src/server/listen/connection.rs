@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{Either, select};
+use futures::future::{AbortHandle, Either, select};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use skiff_panics::{Work, guard};
@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::admission::Ticket;
 use super::hop::Passage;
 use super::linger::Lingering;
-use super::{Changes, Config, Role, http1, http2};
+use super::{Config, PortRx, Role, http1, http2};
 use crate::message::Refusal;
 use crate::server::{Peer, Shared};
 use crate::socket::Io;
@@ -67,6 +67,8 @@ pub(crate) struct Busy {
     /// False for a request over the connection limit.
     admitted: bool,
     active: bool,
+    /// Ends this HTTP/2 stream alone, in an inbound hop.
+    pub(crate) abort: Option<AbortHandle>,
     _ticket: Option<Ticket>,
 }
 
@@ -125,8 +127,9 @@ impl Connection {
         self.passage().map_or_else(|| self.shared.dialler.read().clone(), |it| it.dialler.clone())
     }
 
-    pub(crate) fn changes(&self) -> Option<Changes> {
-        self.role.changes()
+    /// Announces another [`Self::port`]. It has yet to see every change since the socket was opened.
+    pub(crate) fn changes(&self) -> Option<PortRx> {
+        if let Role::Traffic(port_rx) = &self.role { Some(port_rx.clone()) } else { None }
     }
 
     pub(super) fn take_shutdown(&self) -> bool {
@@ -141,6 +144,11 @@ impl Connection {
 
     pub(crate) fn is_closing(&self) -> bool {
         self.is_closing.load(Relaxed)
+    }
+
+    /// Whether the last request was so long ago that no other is likely to be on its way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.last_progress.lock().is_some_and(|since| since.elapsed() > CLOSE_DELAY)
     }
 
     /// Returns the newest configuration, or `None` on the admin port.
@@ -202,9 +210,6 @@ impl Connection {
 
     /// Returns when the client has completed no request head and read nothing for too long.
     async fn stalled(&self) {
-        if self.passage.is_some() {
-            return std::future::pending().await;
-        }
         sleep(self.shared.options.first_request_timeout).await;
         while let Some(left) = self.time_left() {
             sleep(left).await;
@@ -227,6 +232,7 @@ impl Busy {
             connection,
             admitted: first || ticket.is_some(),
             active: false,
+            abort: None,
             _ticket: ticket,
         };
         busy.set(true);

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::{AbortHandle, Abortable, OptionFuture};
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use http::header::{CONTENT_LENGTH, DATE, EXPECT};
@@ -21,7 +22,7 @@ use super::linger::Lingering;
 use super::{Busy, Connection};
 use crate::message::body::{Body, Limits};
 use crate::message::http2::{Receiving, Sending};
-use crate::message::{self, Interim, MAX_HEAD_BYTES, headers};
+use crate::message::{self, Interim, Loss, MAX_HEAD_BYTES, headers};
 use crate::server::exchange;
 use crate::socket::Io;
 
@@ -57,12 +58,28 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
         .max_send_buffer_size(64 << 10)
         .handshake::<_, Bytes>(io)
         .await?;
+    // A hop's GOAWAY precedes the reset of the stream that caused it, so that the client's next
+    // try takes a new connection.
+    let closing = connection.passage().map(|_| connection.stop.cancelled().fuse());
+    let mut closing = pin!(OptionFuture::from(closing));
     poll_fn(|cx| {
-        if connection.take_shutdown() {
-            server.graceful_shutdown();
+        if connection.take_shutdown() || closing.as_mut().poll(cx) == Poll::Ready(Some(())) {
+            // A graceful close waits for the client, and an idle one may not read.
+            if connection.passage().is_some() && connection.is_idle() && !server.has_streams() {
+                server.abrupt_shutdown(Reason::NO_ERROR);
+            } else {
+                server.graceful_shutdown();
+            }
         }
         while let Some((request, client)) = ready!(server.poll_accept(cx)).transpose()? {
-            let stream = answer(Busy::new(connection.clone()), request, client).boxed();
+            let mut busy = Busy::new(connection.clone());
+            let stream = if connection.passage().is_some_and(|passage| passage.is_inbound()) {
+                let (abort, registration) = AbortHandle::new_pair();
+                busy.abort = Some(abort);
+                Abortable::new(answer(busy, request, client), registration).map(drop).boxed()
+            } else {
+                answer(busy, request, client).map(drop).boxed()
+            };
             tokio::spawn(guard(Work::Connection, || "an HTTP/2 stream".into(), stream));
         }
         Poll::Ready(Ok(()))
@@ -80,7 +97,7 @@ async fn answer(
     let mut expects = !body.is_end_stream()
         && message::text(&head.headers, EXPECT)
             .is_some_and(|it| it.eq_ignore_ascii_case("100-continue"));
-    let is_edge = busy.connection.passage().is_none();
+    let (connection, is_grpc) = (busy.connection.clone(), message::is_grpc(&head.headers));
     let mut serving = pin!(exchange::serve(busy, head, body, Some(interim.clone())));
     let response = poll_fn(|cx| {
         // The exchange goes first, so that an upload passes the client's reset code on.
@@ -99,9 +116,14 @@ async fn answer(
         }
     });
     let (mut head, reply) = response.await?.into_parts();
+    if let Some(reason) = head.extensions.get().and_then(|it| pass_loss(&connection, *it, is_grpc))
+    {
+        client.send_reset(reason);
+        return Ok(());
+    }
     headers::remove_where(&mut head.headers, headers::is_hop_by_hop);
     let now = || message::value(httpdate::fmt_http_date(SystemTime::now()));
-    if is_edge {
+    if connection.passage().is_none() {
         head.headers.entry(DATE).or_insert_with(now);
     }
     if reply.is_end_stream() {
@@ -114,4 +136,19 @@ async fn answer(
     // The reply logs its own errors.
     let _ = Sending::new(stream, reply, Reason::INTERNAL_ERROR).run().await;
     Ok(())
+}
+
+/// Returns the reset by which a hop's client learns that its server is lost. Closes a connection
+/// that leads nowhere, so that the client resolves the name again.
+fn pass_loss(connection: &Connection, loss: Loss, is_grpc: bool) -> Option<Reason> {
+    connection.passage().filter(|passage| passage.passes_losses(&connection.peer))?;
+    match loss {
+        Loss::Unsent => {
+            connection.close();
+            Some(Reason::REFUSED_STREAM)
+        }
+        // gRPC's own status says `UNAVAILABLE`, and a reset would mean `INTERNAL`.
+        Loss::Closed | Loss::Reset => (!is_grpc).then_some(Reason::INTERNAL_ERROR),
+        Loss::Unreadable => None,
+    }
 }

@@ -25,10 +25,12 @@ use std::time::Duration;
 pub(super) use admission::Admission;
 pub(super) use connection::{Busy, Connection};
 use futures::FutureExt;
-pub(super) use hop::Entrance;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use hop::fuzzing as hop_fuzzing;
+pub(super) use hop::{Entrance, Held};
 pub use hop::{Hop, Side};
+pub(super) use role::Config;
 use role::Role;
-pub(super) use role::{Changes, Config};
 use skiff_panics::{Work, guard};
 use socket2::{Domain, Type};
 use tokio::io::Interest;
@@ -122,7 +124,10 @@ impl Sockets {
     ) -> io::Result<Serving> {
         let _runtime = shared.workers[0].enter();
         socket.set_nonblocking(true)?;
-        crate::socket::tune(&socket)?;
+        match entrance.side {
+            Side::Outbound => crate::socket::tune(&socket)?,
+            Side::Inbound { .. } => crate::socket::tune_for_cluster(&socket)?,
+        }
         let (role, stop) = (Role::Hop(entrance), self.stop.child_token());
         shared.tasks.spawn(accept(shared.clone(), register(socket)?, role, stop.clone()).boxed());
         Ok(Serving { _stop: stop.drop_guard() })

@@ -65,6 +65,8 @@ pub enum Balance {
     Random,
     /// Consistent hashing: each value of the key has this many endpoints.
     Hash(Template, usize),
+    /// A pod or gateway keeps its endpoint while that is listed. A hash of the key picks the first.
+    Client(Template),
 }
 
 /// Outlier detection.

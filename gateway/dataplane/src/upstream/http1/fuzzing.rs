@@ -53,7 +53,7 @@ async fn with_own(method: &Method, reply: &[u8], sizes: &[usize]) -> Option<Rece
         Key::new(&Upstream::default(), &Address::Name("a".into(), 80), Dialler::PROCESS, false);
     let (head, body) = request(method).into_parts();
     read(
-        Connection::new(key, crate::upstream::Link::unconnected(), Box::new(io))
+        Connection::new(key, Opened::in_memory(io))
             .send(&head, body, Limits::default(), None)
             .await
             .ok()?,

@@ -33,13 +33,13 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 
 use super::pool::{self, Key};
-use super::{Failure, Link, Origin, answered};
-use crate::message::Interim;
+use super::{CLOSED, Failure, Link, Opened, Origin, answered};
 use crate::message::body::{Body, BodyError, Limits, Polled};
 use crate::message::http1::{
-    Decoder, Encoder, TRUNK, TRUNK_STAYS, TRUNK_UNANSWERED, TRUNK_UNSENT, Verbatim, keeps_alive,
+    Decoder, Encoder, TRUNK, TRUNK_LOSSES, TRUNK_STAYS, Verbatim, keeps_alive,
 };
-use crate::socket::Io;
+use crate::message::{Interim, Loss};
+use crate::socket::{Io, Reset};
 
 /// The size of a read doubles between these limits while the backend fills it.
 const MIN_READ_BYTES: usize = 8 << 10;
@@ -52,6 +52,7 @@ pub(super) struct Connection {
     pub(super) origin: Option<Arc<Origin>>,
     is_half_closed: bool,
     io: Box<dyn Io>,
+    reset: Reset,
     upload: Encoder,
     /// Received bytes that are not parsed yet.
     input: BytesMut,
@@ -78,7 +79,7 @@ struct Download {
 }
 
 impl Connection {
-    pub(super) fn new(key: Key, link: Link, io: Box<dyn Io>) -> Box<Self> {
+    pub(super) fn new(key: Key, Opened { io, reset, link, .. }: Opened) -> Box<Self> {
         let (upload, input, over_tx) = Default::default();
         Box::new(Self {
             key,
@@ -86,6 +87,7 @@ impl Connection {
             origin: None,
             is_half_closed: false,
             io,
+            reset,
             upload,
             input,
             read_bytes: MIN_READ_BYTES,
@@ -104,12 +106,21 @@ impl Connection {
         interim: Option<&'a Interim>,
     ) -> impl Future<Output = Result<Response<Body>, Failure>> + 'a {
         self.upload.start(body, |output, length| request::write_head(output, head, length));
+        if let Some(origin) = &self.origin {
+            *origin.in_flight.lock() = Some(self.reset.clone());
+        }
         let (mut waiting, mut held) = (Some((self, limits)), None);
         poll_fn(move |cx| {
             let (this, _) = waiting.as_mut().expect("polled after the response");
             let response = match held.take() {
                 Some(response) => response,
-                None => ready!(this.poll_head(cx, head, interim))?,
+                None => match ready!(this.poll_head(cx, head, interim)) {
+                    Ok(response) => response,
+                    Err(failure) => {
+                        let (this, _) = waiting.take().expect("present above");
+                        return Poll::Ready(Err(this.fail(failure)));
+                    }
+                },
             };
             // A server may accept `h2c` before it reads the request's body.
             if response.status() == StatusCode::SWITCHING_PROTOCOLS
@@ -143,20 +154,21 @@ impl Connection {
         interim: Option<&Interim>,
     ) -> Poll<Result<Response<Decoder>, Failure>> {
         if let Poll::Ready(Err(err)) = self.upload.poll(cx, &mut *self.io) {
-            return Poll::Ready(Err(Failure::Broken(err.to_string())));
+            return Poll::Ready(Err(Failure::Broken(Loss::Closed, err.to_string())));
         }
         let form = request.extensions.get::<Verbatim>();
         loop {
             let parsed = response::parse(&mut self.input, &request.method, interim, form.is_some());
             if let Some(mut head) = parsed.map_err(|cause| Failure::malformed(&cause))? {
                 let word = self.link.is_trunk.then(|| head.response.headers_mut().remove(TRUNK));
-                self.keeps_alive = match word.flatten() {
-                    Some(word) if word == TRUNK_UNANSWERED => {
-                        return Poll::Ready(Err(Failure::Unanswered));
-                    }
-                    Some(word) if word == TRUNK_UNSENT => {
-                        return Poll::Ready(Err(Failure::Refused(None)));
-                    }
+                let word = word.flatten();
+                let loss = TRUNK_LOSSES.iter().find(|it| word.as_ref().is_some_and(|w| w == it.1));
+                match loss {
+                    Some((Loss::Unsent, _)) => return Poll::Ready(Err(Failure::Refused(None))),
+                    Some((loss, _)) => return Poll::Ready(Err(Failure::Unanswered(*loss))),
+                    None => {}
+                }
+                self.keeps_alive = match word {
                     Some(word) => {
                         word == TRUNK_STAYS && *head.response.body() != Decoder::UntilClose
                     }
@@ -167,21 +179,49 @@ impl Connection {
                 };
                 return Poll::Ready(Ok(head.response));
             }
-            let cause = match ready!(self.poll_input(cx)) {
+            return Poll::Ready(Err(match ready!(self.poll_input(cx)) {
+                Ok(0) if self.origin.is_some() && !self.input.trim_ascii().is_empty() => {
+                    Failure::malformed("it ends within its head")
+                }
                 // Outside of a trunk, the endpoint's hop passes its application's close on.
                 Ok(0)
                     if self.origin.is_some()
                         && self.link.identity.is_some()
                         && !self.link.is_trunk =>
                 {
-                    return Poll::Ready(Err(Failure::Unanswered));
+                    Failure::Unanswered(Loss::Closed)
                 }
-                Ok(0) => "the backend closed the connection without a response".to_owned(),
+                Ok(0) => Failure::Broken(Loss::Closed, CLOSED.to_owned()),
                 Ok(_) => continue,
-                Err(err) => format!("cannot read the backend's response: {err}"),
-            };
-            return Poll::Ready(Err(Failure::Broken(cause)));
+                Err(err) => Failure::Broken(
+                    Loss::Reset,
+                    format!("cannot read the backend's response: {err}"),
+                ),
+            }));
         }
+    }
+
+    /// Leaves the connection to a hop if the client may make more of the response than we do.
+    fn fail(self: Box<Self>, failure: Failure) -> Failure {
+        if let (Failure::Malformed(_), Some(origin)) = (&failure, self.origin.clone())
+            && self.upload.is_complete()
+        {
+            *origin.own.lock() = Some(self.into_stream());
+        }
+        failure
+    }
+
+    /// Tells a hop whether a body has ended in a reset. A close without TLS's own is none.
+    fn broken(&self, err: &io::Error) -> BodyError {
+        if let Some(origin) = &self.origin {
+            origin.is_server_reset.store(err.kind() != io::ErrorKind::UnexpectedEof, Relaxed);
+        }
+        BodyError::Broken
+    }
+
+    fn into_stream(self: Box<Self>) -> Opened {
+        let Self { io, input, reset, link, .. } = *self;
+        Opened { io, early: input.to_vec(), reset, link }
     }
 
     fn with_body(
@@ -259,11 +299,20 @@ impl Connection {
         Poll::Ready(Ok(length))
     }
 
-    /// Returns the connection to the pool after a complete response.
+    /// Returns the connection to the pool, or to its one client, after a complete response.
     fn release(mut self: Box<Self>) {
+        self.origin.iter().for_each(|origin| *origin.in_flight.lock() = None);
         let is_spent = self.is_half_closed || self.requests_left == Some(0);
         if !self.keeps_alive || is_spent || !self.input.is_empty() {
             return;
+        }
+        if let Some(origin) = self.origin.take_if(|origin| origin.is_tied(false)) {
+            *origin.own.lock() = Some(self.into_stream());
+            return;
+        }
+        if self.origin.is_some() && self.link.identity.is_some() && !self.link.is_trunk {
+            // The other hop has tied it to its application, whose close would hit another client.
+            return self.close();
         }
         if self.read_bytes > MIN_READ_BYTES {
             (self.input, self.read_bytes) = (BytesMut::new(), MIN_READ_BYTES);
@@ -273,10 +322,9 @@ impl Connection {
 }
 
 impl Upgraded {
-    /// Returns the stream, and the bytes that arrived with the response.
-    pub(crate) fn take(self) -> Option<(Box<dyn Io>, Bytes)> {
-        let connection = self.0.lock().take()?;
-        Some((connection.io, connection.input.freeze()))
+    /// Returns the stream, with the bytes that arrived with the response.
+    pub(crate) fn take(self) -> Option<Opened> {
+        self.0.lock().take().map(Connection::into_stream)
     }
 }
 
@@ -298,7 +346,7 @@ impl http_body::Body for Download {
             if let Some(frame) = frame {
                 return Poll::Ready(Some(Ok(frame)));
             }
-            if ready!(connection.poll_input(cx)).map_err(|_| BodyError::Broken)? == 0 {
+            if ready!(connection.poll_input(cx)).map_err(|err| connection.broken(&err))? == 0 {
                 // A failed write may have taken the error of a reset.
                 if this.upload_failed.as_ref().is_some_and(|failed| failed.load(Relaxed)) {
                     return Poll::Ready(Some(Err(BodyError::Broken)));

@@ -15,15 +15,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::FusedFuture;
 use h2::client::SendRequest;
 use h2::{Ping, PingPong};
 use skiff_panics::{Work, guard};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Link, Opened};
 use crate::message::MAX_HEAD_BYTES;
+use crate::socket::Io;
 
 /// The limit for a backend that allows more.
 const MAX_STREAMS: usize = 256;
@@ -44,6 +47,8 @@ pub(super) struct Connection {
     streams: Arc<()>,
     health: Arc<Health>,
     is_tls: bool,
+    /// Closes the client's connection to which this one is tied.
+    client: Option<CancellationToken>,
     pub(super) link: Link,
 }
 
@@ -60,6 +65,7 @@ impl Connection {
     pub(super) async fn handshake(
         Opened { io, link, .. }: Opened,
         is_tls: bool,
+        client: Option<CancellationToken>,
     ) -> io::Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder
@@ -92,8 +98,9 @@ impl Connection {
             let pinging = guard(Work::Connection, name, health.clone().ping_when_silent(pings));
             AbortOnDropHandle::new(tokio::spawn(pinging))
         });
-        tokio::spawn(guard(Work::Connection, name, connection.map(|_| drop(pinging))));
-        Ok(Self { sender, streams: Arc::default(), health, is_tls, link })
+        let tie = client.clone().map(|client| (client, sender.clone()));
+        tokio::spawn(guard(Work::Connection, name, drive(connection, tie).map(|()| drop(pinging))));
+        Ok(Self { sender, streams: Arc::default(), health, is_tls, client, link })
     }
 
     /// Tests that the connection has neither failed nor received a GOAWAY.
@@ -101,9 +108,34 @@ impl Connection {
         !matches!(self.sender.poll_ready(cx), Poll::Ready(Err(_)))
     }
 
+    /// Whether it has to stay open, even without requests.
+    pub(super) fn is_tied(&self) -> bool {
+        self.client.as_ref().is_some_and(|closing| !closing.is_cancelled())
+    }
+
     pub(super) fn has_room(&self) -> bool {
         Arc::strong_count(&self.streams) <= self.sender.current_max_send_streams().min(MAX_STREAMS)
             && Arc::strong_count(&self.health.stalls) == 1
+    }
+}
+
+/// Runs a connection. The end or the GOAWAY of a tied one closes its client's connection.
+async fn drive(
+    connection: h2::client::Connection<Box<dyn Io>>,
+    tie: Option<(CancellationToken, SendRequest<Bytes>)>,
+) {
+    let mut connection = connection.fuse();
+    if let Some((client, mut sender)) = tie {
+        let ending = poll_fn(|cx| {
+            let has_ended = connection.poll_unpin(cx).is_ready()
+                || matches!(sender.poll_ready(cx), Poll::Ready(Err(_)));
+            if has_ended { Poll::Ready(()) } else { Poll::Pending }
+        });
+        client.run_until_cancelled(ending).await;
+        client.cancel();
+    }
+    if !connection.is_terminated() {
+        let _ = connection.await;
     }
 }
 

@@ -20,11 +20,11 @@ use skiff_panics::{Work, guard};
 use tokio::sync::oneshot;
 
 use super::Connection;
-use crate::message::Interim;
 use crate::message::body::{Body, BodyError, Limits, Polled};
 use crate::message::buffer::Prefix;
 use crate::message::http2::{Receiving, Sending};
 use crate::message::{self, headers};
+use crate::message::{Interim, Loss};
 use crate::upstream::{Failure, answered};
 
 /// Counts as an open stream until both directions have ended.
@@ -70,7 +70,7 @@ impl Connection {
         });
         let response = tokio::select! {
             biased;
-            Err(err) = upload.run() => return Err(Failure::Broken(err.to_string())),
+            Err(err) = upload.run() => return Err(Failure::Broken(Loss::Closed, err.to_string())),
             response = answer => response,
         };
         let (head, stream) = match response {
@@ -139,7 +139,9 @@ fn failure(upload: Sending<Body>, err: &h2::Error) -> Failure {
         }
         Some(reason) => Failure::Reset(reason),
         None if err.is_reset() => Failure::malformed(&err.to_string()),
-        None => Failure::Broken(format!("the connection to the backend failed: {err}")),
+        None => {
+            Failure::Broken(Loss::Closed, format!("the connection to the backend failed: {err}"))
+        }
     }
 }
 

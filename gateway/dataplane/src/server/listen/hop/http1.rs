@@ -3,7 +3,7 @@
 //! hyper's server would be noticed: it respells and reorders headers, drops trailers, answers
 //! `Expect` itself, and cannot hand back a request that it does not understand.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,21 +16,23 @@ use http::{HeaderValue, Method, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::ext::ReasonPhrase;
 use tokio::io::{AsyncWriteExt, WriteHalf};
-use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::requests::{Requests, Unreadable};
-use super::{Passage, stream};
+use super::Passage;
+use super::requests::{Requests, Unreadable, pass_error};
+use super::stream::{self, Onward};
 use crate::message::body::Body;
 use crate::message::http1::{
-    Encoder, Framing, TRUNK, TRUNK_STAYS, TRUNK_UNANSWERED, TRUNK_UNSENT, Verbatim, keeps_alive,
+    Encoder, Framing, TRUNK, TRUNK_LOSSES, TRUNK_STAYS, Verbatim, keeps_alive,
 };
-use crate::message::{CLIENT_CLOSED, Interim};
-use crate::server::exchange;
+use crate::message::{CLIENT_CLOSED, Interim, Loss};
+use crate::server::exchange::{self, Exchange};
 use crate::server::listen::http1::encode_interim;
 use crate::server::listen::{Busy, Connection};
 use crate::server::tunnel::End;
+use crate::server::upgrade;
 use crate::socket::Io;
+use crate::upstream::http1::Upgraded;
 
 /// Closing with unread input would reset the connection before the client has the response.
 const LINGER: Duration = Duration::from_secs(5);
@@ -45,6 +47,8 @@ struct Server<'a> {
     encoder: Encoder,
     interim: Arc<Interim>,
     is_trunk: bool,
+    /// The request and the server's stream, after the response 101.
+    upgraded: Option<(Box<Exchange>, Upgraded)>,
 }
 
 /// The facts about a request that shape its response.
@@ -65,15 +69,13 @@ enum Next {
     Stream,
 }
 
-/// Returns the client if the rest of its bytes are to pass as a stream.
+/// Serves requests, and then whatever follows them.
 pub(super) async fn serve(
     connection: &Arc<Connection>,
     passage: &Passage,
     client: End,
-) -> Option<End> {
-    let ((reader, writer), (upgraded_tx, upgraded_rx)) =
-        (tokio::io::split(client.0), oneshot::channel());
-    *passage.upgraded_rx.lock() = Some(upgraded_rx);
+) -> Option<()> {
+    let ((reader, writer), origin) = (tokio::io::split(client.0), &passage.origin);
     let mut server = Server {
         connection,
         passage,
@@ -81,21 +83,34 @@ pub(super) async fn serve(
         writer,
         encoder: Encoder::default(),
         interim: Arc::new(Interim::with_continue()),
-        is_trunk: passage.origin.is_trunk.load(Relaxed),
+        is_trunk: origin.is_trunk.load(Relaxed),
+        upgraded: None,
     };
-    let next = server.run().await.inspect_err(|_| passage.reset.arm()).ok()?;
+    let next = server.run().await.inspect_err(|error| {
+        passage.reset.arm();
+        pass_error(error, origin);
+    });
+    let (next, own) = (next.ok()?, origin.own.lock().take());
     if next == Next::Close {
         let _ = server.writer.shutdown().await;
+        if let Some(mut own) = own {
+            let _ = own.io.shutdown().await;
+        }
         let _ = server.requests.finish_upload().await;
-        let _ = timeout(LINGER, server.requests.watch(&passage.origin)).await;
-        return None;
+        return timeout(LINGER, server.requests.watch(origin)).await.ok()?.ok();
     }
     let client = (server.requests.io.unsplit(server.writer), server.requests.input.into());
-    if next == Next::Stream {
-        return Some(client);
+    if next == Next::Upgrade {
+        let (mut exchange, backend) = server.upgraded?;
+        passage.reset_both();
+        passage.hold_tunnel(exchange.held.as_ref()?).await;
+        upgrade::relay(connection, &mut exchange, client, backend.take()?, pending()).await;
+    } else {
+        let to = passage.destination(&connection.peer);
+        let onward = own.map(|own| Onward::after_requests(own, &to));
+        Box::pin(stream::forward(connection, passage, client, onward)).await;
     }
-    let _ = upgraded_tx.send(client);
-    None
+    Some(())
 }
 
 impl Server<'_> {
@@ -119,21 +134,38 @@ impl Server<'_> {
         }
     }
 
-    /// Waits for input. Closing an idle connection would race with its next request, so a drain
-    /// leaves that to the client for as long as it can.
+    /// Waits for input, or for the end of a tied connection. Closing an idle connection would race
+    /// with its next request, so a drain leaves that to the client for as long as it can.
     async fn read(&mut self) -> io::Result<Next> {
-        let read = match self.connection.stop.run_until_cancelled(self.requests.read()).await {
-            Some(read) => read,
-            None => {
-                if self.is_trunk && self.requests.input.is_empty() {
-                    // A pool drops a connection that speaks, and a parser skips an empty line.
-                    send(&mut self.writer, b"\r\n").await?;
-                }
-                let limit = self.connection.shared.options.client_timeout;
-                timeout(limit, self.requests.read()).await.unwrap_or(Ok(false))
+        let Self { connection, passage, requests, writer, is_trunk, .. } = self;
+        let is_idle_trunk = *is_trunk && requests.input.is_empty();
+        let closing = async {
+            connection.stop.cancelled().await;
+            if is_idle_trunk {
+                // A pool drops a connection that speaks, and a parser skips an empty line.
+                send(writer, b"\r\n").await?;
             }
+            if !passage.is_deserted.load(Relaxed) {
+                sleep(connection.shared.options.client_timeout).await;
+            }
+            Ok(Next::Close)
         };
-        Ok(if read? { Next::Request } else { Next::Close })
+        tokio::select! {
+            biased;
+            stirred = passage.origin.server_stirs(), if passage.origin.is_tied(false) => stirred?,
+            read = requests.read() => return Ok(if read? { Next::Request } else { Next::Close }),
+            closed = closing => return closed,
+        }
+        // A server may announce its close with a 408.
+        Ok(if self.passes_unread() { Next::Stream } else { Next::Close })
+    }
+
+    /// Whether the server has sent bytes that the hop does not understand, and need not.
+    fn passes_unread(&self) -> bool {
+        let Self { connection, passage, .. } = self;
+        passage.origin.has_unread()
+            && !passage.destination(&connection.peer).reads_requests()
+            && stream::admit(connection, passage).is_ok()
     }
 
     async fn exchange(&mut self, head: Parts, body: Body) -> io::Result<Next> {
@@ -144,21 +176,21 @@ impl Server<'_> {
             awaits_continue: head.headers.contains_key(EXPECT),
         };
         let (mut head, reply) = self.answer(&mut asked, head, body).await?.into_parts();
-        let (body, _exchange) = reply.split();
-        let origin = &self.passage.origin;
-        origin.spare.lock().take();
+        let (body, exchange) = reply.split();
+        let (origin, loss) = (&self.passage.origin, head.extensions.remove::<Loss>());
+        if loss == Some(Loss::Unreadable) && self.passes_unread() {
+            return Ok(Next::Stream);
+        }
+        origin.own.lock().take_if(|own| !origin.is_tied(false) || !own.early.is_empty());
         let form = head.extensions.remove::<Verbatim>();
-        let failure = match form {
-            None if head.status == CLIENT_CLOSED => return Ok(Next::Close),
-            None if origin.is_unsent.swap(false, Relaxed) => Some(TRUNK_UNSENT),
-            None if origin.is_unanswered.swap(false, Relaxed) => Some(TRUNK_UNANSWERED),
-            _ => None,
-        };
-        let has_routes = || self.passage.destination(&self.connection.peer).routes.is_some();
-        if failure.is_some() && !self.is_trunk && !has_routes() {
-            // Clients try again after a failed connection, but take a 502 for the server's answer.
-            let refused = Err(io::ErrorKind::ConnectionRefused.into());
-            return if failure == Some(TRUNK_UNSENT) { refused } else { Ok(Next::Close) };
+        if form.is_none() && head.status == CLIENT_CLOSED {
+            return Ok(Next::Close);
+        }
+        let failure = TRUNK_LOSSES.iter().find(|it| Some(it.0) == loss).map(|it| it.1);
+        if failure.is_some() && !self.is_trunk && self.passage.passes_losses(&self.connection.peer)
+        {
+            let reset = Err(io::ErrorKind::ConnectionReset.into());
+            return if loss == Some(Loss::Closed) { Ok(Next::Close) } else { reset };
         }
 
         let is_chunked = asked.version == Version::HTTP_11
@@ -197,11 +229,15 @@ impl Server<'_> {
                 Err(error) = self.requests.watch(origin) => return Err(error),
                 sent = poll_fn(|cx| self.encoder.poll_rest(cx, &mut self.writer)) => sent?,
             }
-            // A reset discards bytes on their way, so it is for bodies that would look complete.
-            return if is_framed { Ok(Next::Close) } else { Err(io::Error::other(error)) };
+            // Without its framing, a closed body would look complete.
+            let is_close = is_framed && !origin.is_server_reset.load(Relaxed);
+            return if is_close { Ok(Next::Close) } else { Err(io::Error::other(error)) };
         }
         if self.encoder.is_abandoned() {
             return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        if next == Next::Upgrade {
+            self.upgraded = exchange.zip(head.extensions.remove());
         }
         if next == Next::Request && self.requests.finish_upload().await.is_err() {
             return Ok(Next::Close);

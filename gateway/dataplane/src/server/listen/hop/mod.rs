@@ -7,11 +7,16 @@
 //!
 //! `opening` waits until either end speaks, and `detect` names the protocol. Requests take the
 //! gateway's way through `exchange`; all else goes through `stream`. A *trunk* is a pooled HTTP
-//! connection between two proxies, which outlives the connections of their applications.
+//! connection between two proxies, which outlives the connections of their applications. A client
+//! that has dialled one pod gets *tied* connections instead, which share its fate. `passage` ends
+//! a connection for a guard or with its pod.
 
 mod detect;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
 mod http1;
 mod opening;
+mod passage;
 mod requests;
 mod stream;
 
@@ -21,26 +26,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::server::Accepted;
 use skiff_panics::{Work, guard};
 use tokio::net::TcpStream;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::detect::Start;
-use super::Connection;
+pub(crate) use self::passage::{Held, Passage};
+use super::linger::Lingering;
+use super::{Connection, http2};
 use crate::request::Peer;
 use crate::server::tunnel::End;
 use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES};
 use crate::table::traffic::Guards;
-use crate::table::{Destination, Dialler, MESH_HTTP, Policy, spiffe_id};
+use crate::table::{Destination, Dialler, MESH_HTTP, spiffe_id};
 use crate::telemetry::observer::Observer;
-use crate::upstream::{Origin, pool};
+use crate::upstream;
 
 /// The connections that a socket gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +66,14 @@ pub trait Hop: Send + Sync {
         Box::pin(std::future::ready(()))
     }
 
-    /// Returns the routes and guards of a connection, or the reason to refuse it.
+    /// Returns the routes and guards of a connection, or the reason to refuse it. For an open
+    /// connection an error means that the hop's pod has ended.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String>;
+
+    /// Whether the client of an outbound connection has dialled one server, and no Service.
+    fn is_direct(&self, _peer: &Peer) -> bool {
+        false
+    }
 
     /// Returns the origin of onward connections. An inbound one serves only this connection.
     fn dialler(&self, peer: &Peer) -> Dialler;
@@ -86,49 +97,31 @@ pub(crate) struct Entrance {
     pub(crate) changes: watch::Receiver<()>,
 }
 
-/// One connection through a hop.
-pub(crate) struct Passage {
-    pub(crate) hop: Arc<dyn Hop>,
-    pub(crate) dialler: Dialler,
-    pub(crate) origin: Arc<Origin>,
-    side: Side,
-    reset: Reset,
-    destination: Mutex<(watch::Receiver<()>, Arc<Destination>)>,
-    upgraded_rx: Mutex<Option<oneshot::Receiver<End>>>,
-}
-
 pub(super) async fn serve(
-    Entrance { side, hop, mut changes }: Entrance,
+    entrance: Entrance,
     mut connection: Connection,
     stream: TcpStream,
 ) -> io::Result<()> {
     Arc::make_mut(&mut connection.peer).destination = Some(original_destination(&stream)?);
     let reset = Reset::default();
-    let io = Box::new(Socket::resettable(stream, &reset)?);
-    hop.ready(&connection.peer).await;
-    changes.mark_unchanged();
-    let passage = Arc::new(Passage {
-        dialler: hop.dialler(&connection.peer),
-        destination: Mutex::new((changes, look_up(&*hop, &connection.peer))),
-        origin: Arc::default(),
-        upgraded_rx: Mutex::default(),
-        hop,
-        side,
-        reset,
+    let io = Box::new(Socket::relayed(stream, &reset)?);
+    entrance.hop.ready(&connection.peer).await;
+    let passage = Passage::new(entrance, &connection, reset.clone()).inspect_err(|reason| {
+        tracing::debug!(client = %connection.peer.address, reason, "refused");
+        reset.arm();
     });
+    let passage = Arc::new(passage.map_err(io::Error::other)?);
     connection.passage = Some(passage.clone());
-    let (peer, stop, shared) = (connection.peer.clone(), connection.stop.clone(), passage.clone());
+    let (peer, shared) = (connection.peer.clone(), passage.clone());
     let name = || "a connection of a hop".to_owned();
     // A task of its own, so that no request polls the other branch.
     let passing = Box::pin(async move { pass(connection, &shared, (io, Vec::new())).await });
     let mut passing = AbortOnDropHandle::new(tokio::spawn(guard(Work::Connection, name, passing)));
     tokio::select! {
-    _ = &mut passing => {}
-    Some(()) = passage.orphaned(&peer, stop) => passage.reset.arm(),
+        _ = &mut passing => {}
+        () = passage.watch(&peer) => passage.reset_both(),
     }
-    if side != Side::Outbound {
-        pool::forget(&passage.dialler);
-    }
+    passage.finish();
     Ok(())
 }
 
@@ -148,20 +141,39 @@ async fn pass(mut connection: Connection, passage: &Passage, mut client: End) ->
                 continue;
             }
             Start::Http1 if is_admitted => {
-                *passage.origin.spare.lock() = onward.and_then(|onward| onward.opened.ok());
-                let connection = Arc::new(connection);
-                let rest = Box::pin(http1::serve(&connection, passage, client)).await?;
-                passage.origin.spare.lock().take();
-                Box::pin(stream::forward(&connection, passage, rest, None)).await;
+                *passage.origin.own.lock() = onward.and_then(|onward| onward.opened.ok());
+                Box::pin(http1::serve(&Arc::new(connection), passage, client)).await;
             }
             Start::Http2 if is_admitted => {
                 drop(onward);
-                Box::pin(connection.serve_http(client.0, client.1)).await;
+                Box::pin(serve_http2(&Arc::new(connection), passage, client)).await;
             }
-            _ => Box::pin(stream::forward(&connection, passage, client, onward)).await,
+            _ => Box::pin(stream::forward(&Arc::new(connection), passage, client, onward)).await,
         }
         return Some(());
     }
+}
+
+/// Reaches a server first: a gRPC client takes the hop's settings for a sign that it is ready.
+async fn serve_http2(connection: &Arc<Connection>, passage: &Passage, (io, early): End) {
+    let (to, origin) = (passage.destination(&connection.peer), &passage.origin);
+    let may_pass = Guards(&to.policies).may_admit(&connection.peer.caller()).is_ok();
+    if let Some(upstream) =
+        to.only_upstream().filter(|_| may_pass && !origin.is_trunk.load(Relaxed))
+    {
+        let long = connection.shared.options.first_request_timeout;
+        let patience = if origin.is_direct { long } else { opening::PATIENCE };
+        let reaching = upstream::ensure_http2(upstream, &passage.dialler, origin);
+        if let Ok(Err(error)) = timeout(patience, reaching).await {
+            stream::refuse(
+                connection,
+                passage,
+                &format!("cannot reach {}: {error}", upstream.name),
+            );
+            return passage.reset.arm();
+        }
+    }
+    let _ = http2::serve(connection, Lingering::new(io, early.into(), connection.clone())).await;
 }
 
 /// Completes a handshake of mutual TLS, which alone gives a client an identity.
@@ -183,43 +195,6 @@ async fn accept(
     Arc::make_mut(&mut connection.peer).identity = Some(identity.into());
     passage.origin.is_trunk.store(session.alpn_protocol() == Some(MESH_HTTP.as_bytes()), Relaxed);
     Ok(Box::new(stream))
-}
-
-impl Passage {
-    /// Returns the newest routes and guards.
-    pub(crate) fn destination(&self, peer: &Peer) -> Arc<Destination> {
-        let (changes, known) = &mut *self.destination.lock();
-        if changes.has_changed().unwrap_or(true) {
-            changes.mark_unchanged();
-            *known = look_up(&*self.hop, peer);
-        }
-        known.clone()
-    }
-
-    /// Returns the client's stream once it has got the response 101.
-    pub(crate) async fn upgraded(&self) -> Option<End> {
-        let upgraded_rx = self.upgraded_rx.lock().take();
-        upgraded_rx?.await.ok()
-    }
-
-    /// Waits until socket and destination are gone, as with a deleted pod. A graceful close
-    /// would wait for a peer that nothing reaches any more.
-    async fn orphaned(&self, peer: &Peer, stop: CancellationToken) -> Option<()> {
-        stop.cancelled().await;
-        let mut changes = self.destination.lock().0.clone();
-        while self.hop.destination(peer).is_ok() {
-            changes.changed().await.ok()?;
-        }
-        Some(())
-    }
-}
-
-/// A refusal becomes a guard that nothing passes.
-fn look_up(hop: &dyn Hop, peer: &Peer) -> Arc<Destination> {
-    hop.destination(peer).unwrap_or_else(|reason| {
-        let closed = Policy { name: "the mesh".into(), invalid: Some(reason), ..Policy::default() };
-        Arc::new(Destination { policies: vec![closed.into()], ..Destination::default() })
-    })
 }
 
 /// Returns the address that the client dialled before netfilter redirected it.

@@ -23,7 +23,7 @@ use crate::table::{Destination, Speaks};
 /// Most clients that speak first have done so by then, and can use a pooled connection.
 const SILENCE: Duration = Duration::from_millis(2);
 /// For bytes that are likely to come, if their absence does no harm.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Returns the protocol and the onward connection, if any. Returns `None` if the client is gone.
 pub(super) async fn wait(
@@ -70,7 +70,7 @@ pub(super) async fn wait(
         has_failed = !onward.greets().await;
         if has_failed {
             sleep(wait_for_request(connection, &to, &onward)).await;
-        } else if to.speaks != Speaks::Opaque && detect::is_http2_server(&onward.greeting) {
+        } else if to.speaks != Speaks::Opaque && detect::is_http2_server(onward.greeting()) {
             // gRPC servers send their settings unasked, and no client waits for them.
             std::future::pending().await
         }

@@ -119,6 +119,11 @@ impl Requests {
 
     /// Reads while a request is served. Returns when the client has nothing more to send.
     pub(super) async fn watch(&mut self, origin: &Origin) -> io::Result<()> {
+        // Here, because an error drops the request and its onward connection.
+        self.read_ahead(origin).await.inspect_err(|error| pass_error(error, origin))
+    }
+
+    async fn read_ahead(&mut self, origin: &Origin) -> io::Result<()> {
         self.finish_upload().await?;
         while self.input.len() < MAX_HEAD_BYTES {
             if !self.read().await? {
@@ -127,6 +132,13 @@ impl Requests {
             }
         }
         std::future::pending().await
+    }
+}
+
+/// Lets the server meet a reset, unless the client has only closed too early.
+pub(super) fn pass_error(error: &io::Error, origin: &Origin) {
+    if error.kind() != io::ErrorKind::UnexpectedEof {
+        origin.pass_reset();
     }
 }
 

@@ -1,5 +1,6 @@
-//! Connections without HTTP. Half-closes and resets pass, and a new guard ends those it refuses.
+//! Connections without HTTP. Half-closes and resets pass.
 
+use std::future::pending;
 use std::sync::Arc;
 
 use tokio::io::AsyncReadExt;
@@ -8,7 +9,7 @@ use super::Passage;
 use crate::server::listen::Connection;
 use crate::server::tunnel::{self, End};
 use crate::table::traffic::Guards;
-use crate::table::{Source, Speaks};
+use crate::table::{Destination, Source, Speaks};
 use crate::telemetry::observer::{Totals, Way};
 use crate::upstream::balance::{self, Chosen};
 use crate::upstream::{self, Opened};
@@ -16,7 +17,6 @@ use crate::upstream::{self, Opened};
 /// The connection to an endpoint, or the reason why there is none.
 pub(super) struct Onward {
     pub(super) opened: Result<Opened, String>,
-    pub(super) greeting: Vec<u8>,
     source: Source,
     endpoint: Option<Chosen>,
 }
@@ -36,55 +36,50 @@ pub(super) async fn dial(connection: &Connection, passage: &Passage) -> Onward {
             .await
             .map_err(|error| error.to_string())
     };
-    Onward {
-        opened: Box::pin(opening).await,
-        greeting: Vec::new(),
-        source: source.clone(),
-        endpoint,
-    }
+    Onward { opened: Box::pin(opening).await, source: source.clone(), endpoint }
 }
 
 impl Onward {
+    /// Continues a connection that has carried requests.
+    pub(super) fn after_requests(opened: Opened, to: &Destination) -> Self {
+        Self { opened: Ok(opened), source: to.route.source.clone(), endpoint: None }
+    }
+
     /// Waits for the server's first bytes; cancel-safe. Returns `false` if none can come.
     pub(super) async fn greets(&mut self) -> bool {
         let Ok(opened) = &mut self.opened else { return false };
-        self.greeting.reserve(2 << 10);
-        if let Err(error) = opened.io.read_buf(&mut self.greeting).await {
+        opened.early.reserve(2 << 10);
+        if let Err(error) = opened.io.read_buf(&mut opened.early).await {
             self.opened = Err(error.to_string());
         }
-        !self.greeting.is_empty()
+        !self.greeting().is_empty()
+    }
+
+    pub(super) fn greeting(&self) -> &[u8] {
+        self.opened.as_ref().map_or(&[], |opened| &opened.early)
     }
 }
 
 pub(super) async fn forward(
-    connection: &Connection,
+    connection: &Arc<Connection>,
     passage: &Passage,
     client: End,
     onward: Option<Onward>,
 ) {
     passage.reset.arm();
-    let Onward { opened, greeting, source, endpoint } = match onward {
+    let Onward { opened, source, endpoint } = match onward {
         Some(onward) => onward,
         None => dial(connection, passage).await,
     };
+    let address = endpoint.as_ref().map(|endpoint| endpoint.address.clone());
+    let address = address.or(opened.as_ref().ok().map(Opened::address));
     let opened = admit(connection, passage).and(opened);
-    let address = endpoint.as_ref().map(|endpoint| &endpoint.address);
-    let way = Way { peer: &connection.peer, route: Some(&source), endpoint: address };
+    let way = Way { peer: &connection.peer, route: Some(&source), endpoint: address.as_ref() };
     let totals = observe(passage, way, opened.as_ref().err().map(String::as_str));
-    let (Ok(server), Some(mut changes)) = (opened, connection.changes()) else { return };
+    let Ok(server) = opened else { return };
     server.reset.arm();
-    let revoked = async {
-        while tunnel::next_table(connection, &mut changes).await {
-            if let Err(reason) = admit(connection, passage) {
-                // A connection that ends with its pod has met no guard.
-                if passage.hop.destination(&connection.peer).is_ok() {
-                    refuse(connection, passage, &reason);
-                }
-                return;
-            }
-        }
-    };
-    tunnel::relay(&totals, [client, (server.io, greeting)], &mut 0, revoked).await;
+    let _held = passage.hold(connection, None, None);
+    tunnel::relay(&totals, [client, (server.io, server.early)], &mut 0, pending()).await;
 }
 
 /// Records a refusal.
@@ -92,7 +87,7 @@ pub(super) fn refuse(connection: &Connection, passage: &Passage, reason: &str) {
     observe(passage, Way { peer: &connection.peer, route: None, endpoint: None }, Some(reason));
 }
 
-fn admit(connection: &Connection, passage: &Passage) -> Result<(), String> {
+pub(super) fn admit(connection: &Connection, passage: &Passage) -> Result<(), String> {
     let to = passage.destination(&connection.peer);
     let guards = Guards(&to.policies);
     guards.admit_stream(&connection.peer.caller()).map_err(|denial| denial.to_string())?;

@@ -1,5 +1,7 @@
 //! Two hops with mutual TLS between them. The test plays client and server, byte for byte.
 
+mod fate;
+
 use std::io::{self, ErrorKind};
 
 use futures::future::BoxFuture;
@@ -20,6 +22,7 @@ struct Pod {
     dialler: Option<Dialler>,
     handshakes: Mutex<usize>,
     is_deleted: Mutex<bool>,
+    is_direct: Mutex<bool>,
     refusals: Mutex<usize>,
 }
 
@@ -47,6 +50,10 @@ impl Hop for Pod {
 
     fn observer(&self) -> Option<&dyn Observer> {
         Some(self)
+    }
+
+    fn is_direct(&self, _: &Peer) -> bool {
+        *self.is_direct.lock()
     }
 
     fn dialler(&self, _: &Peer) -> Dialler {
@@ -90,6 +97,7 @@ impl End {
             handshakes: 0.into(),
             refusals: 0.into(),
             is_deleted: false.into(),
+            is_direct: false.into(),
         });
         let socket = std::net::TcpListener::bind(ANY_PORT).unwrap();
         let mut end = Self { pod, side, socket, changes: Default::default(), process: None };
@@ -195,6 +203,8 @@ async fn both_ends_get_the_bytes_that_the_other_has_sent() {
         &[GET, "HTTP/1.1 200 OK|Content-Length: 9||part", "", "."],
         &[GET, "HTTP/1.1 200 OK|Transfer-Encoding: chunked||1|a|", "", "."],
         &["CONNECT a:1 HTTP/1.1||", "HTTP/1.1 200 OK||", "a", "b"],
+        &[GET, "ICY 200 OK|a: b||music", "", "."],
+        &[GET, "HTTP/1.1 200 OK|Transfer-Encoding: gzip, chunked||0||", GET, OK],
         &["GET http://a/#b HTTP/1.1|A: b| folded||", OK],
         &["", "220 mail|", "EHLO|", "250|", ".", "bye", "", "."],
         &["", "", GET, OK],
@@ -217,7 +227,11 @@ async fn both_ends_get_the_bytes_that_the_other_has_sent() {
 
 #[tokio::test]
 async fn a_reset_is_no_clean_end() {
-    for (first, answer) in [("ping", "pong"), (GET, "HTTP/1.0 200 OK||part")] {
+    for (first, answer) in [
+        ("ping", "pong"),
+        (GET, "HTTP/1.0 200 OK||part"),
+        (GET, "HTTP/1.1 200 OK|Content-Length: 9||part"),
+    ] {
         let (_ends, [mut client, mut server]) = converse(first).await;
         say(&mut server, answer).await;
         hear(&mut client, answer).await;

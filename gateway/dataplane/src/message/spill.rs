@@ -1,0 +1,154 @@
+//! Uploads that are too large for memory, and wait in a file until their length is known.
+//!
+//! The files have no name, so they go with their request or their process.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::body::{Body, BodyError, Polled};
+use super::buffer::Prefix;
+
+/// The limit for all files together.
+const MAX_TOTAL_BYTES: u64 = if cfg!(test) { 16 << 20 } else { 4 << 30 };
+/// The lesser of these stays free on the disk: a little more than the default for evictions.
+const RESERVE_PERCENT: u64 = 12;
+const RESERVE_BYTES: u64 = 6 << 30;
+const READ_BYTES: u64 = 256 << 10;
+
+static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// A body whose start comes from a file.
+struct Spilled {
+    file: Option<Arc<File>>,
+    length: u64,
+    position: u64,
+    reading: Option<JoinHandle<io::Result<Bytes>>>,
+    rest: Body,
+}
+
+impl Body {
+    /// Collects the body in a file, which gives it a length. One that does not fit streams on.
+    pub(crate) async fn spilled(mut self, backend: &str) -> Result<Self, BodyError> {
+        let mut spilled =
+            Spilled { file: None, length: 0, position: 0, reading: None, rest: Self::empty() };
+        while let Some(frame) = self.frame().await.transpose()? {
+            if let Some(data) = frame.data_ref() {
+                let Err(error) = spilled.append(data.clone()).await else { continue };
+                let bytes = spilled.length;
+                tracing::warn!(backend, bytes, %error, "an upload streams on without a length");
+            }
+            let mut unwritten = Prefix::default();
+            unwritten.push(&frame);
+            spilled.rest = unwritten.followed_by(self);
+            break;
+        }
+        Ok(Self::Stream(Box::pin(spilled)))
+    }
+}
+
+impl Spilled {
+    async fn append(&mut self, data: Bytes) -> io::Result<()> {
+        let (file, offset, bytes) = (self.file.clone(), self.length, data.len() as u64);
+        if TOTAL_BYTES.load(Relaxed).saturating_add(bytes) > MAX_TOTAL_BYTES {
+            return Err(io::Error::other("the buffered uploads have reached their limit of 4 GiB"));
+        }
+        let writing = spawn_blocking(move || {
+            let file = file.map_or_else(|| create().map(Arc::new), Ok)?;
+            check_room(&file)?;
+            file.write_all_at(&data, offset).map(|()| file)
+        });
+        self.file = Some(writing.await??);
+        self.length += bytes;
+        TOTAL_BYTES.fetch_add(bytes, Relaxed);
+        Ok(())
+    }
+}
+
+fn create() -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true).mode(0o600).custom_flags(nix::libc::O_TMPFILE);
+    options.open(std::env::temp_dir())
+}
+
+fn check_room(file: &File) -> io::Result<()> {
+    let disk = rustix::fs::fstatvfs(file)?;
+    let [size, free] = [disk.f_blocks, disk.f_bavail].map(|it| it.saturating_mul(disk.f_frsize));
+    if free < (size / 100 * RESERVE_PERCENT).min(RESERVE_BYTES) {
+        return Err(io::Error::other("the node's disk is nearly full"));
+    }
+    Ok(())
+}
+
+impl HttpBody for Spilled {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        let Self { file, length, position, reading, rest } = self.get_mut();
+        let Some(file) = file.as_ref().filter(|_| position < length) else {
+            return Pin::new(rest).poll_frame(cx);
+        };
+        let job = reading.get_or_insert_with(|| {
+            let (file, offset, left) = (file.clone(), *position, *length - *position);
+            spawn_blocking(move || {
+                let mut data = vec![0; left.min(READ_BYTES) as usize];
+                file.read_exact_at(&mut data, offset).map(|()| data.into())
+            })
+        });
+        let read = ready!(Pin::new(job).poll(cx));
+        *reading = None;
+        let data = read.ok().and_then(Result::ok).ok_or(BodyError::Broken)?;
+        *position += data.len() as u64;
+        Poll::Ready(Some(Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.position == self.length && self.rest.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let rest = self.rest.size_hint().exact();
+        rest.map(|it| SizeHint::with_exact(it + self.length - self.position)).unwrap_or_default()
+    }
+}
+
+impl Drop for Spilled {
+    fn drop(&mut self) {
+        TOTAL_BYTES.fetch_sub(self.length, Relaxed);
+        // The close frees the file's blocks, which takes long on a slow disk.
+        if let (Some(file), Ok(runtime)) = (self.file.take(), Handle::try_current()) {
+            runtime.spawn_blocking(move || drop(file));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::StreamBody;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_upload_arrives_whole_and_within_the_bound_with_a_length() {
+        for (megabytes, has_length) in [(16, true), (20, false), (6, true)] {
+            let chunks = Vec::from_iter((0..megabytes).map(|it| Bytes::from(vec![it; 1 << 20])));
+            let frames = futures::stream::iter(chunks.clone().into_iter().map(Frame::data).map(Ok));
+            let body = Body::Stream(Box::pin(StreamBody::new(frames)));
+            let body = body.buffered(true).await.unwrap().spilled("a").await.unwrap();
+            assert_eq!(body.size_hint().exact(), has_length.then_some(u64::from(megabytes) << 20));
+            assert!(body.collect().await.unwrap().to_bytes() == chunks.concat());
+        }
+    }
+}

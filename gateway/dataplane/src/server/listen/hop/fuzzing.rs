@@ -1,0 +1,128 @@
+//! Compares the hop's HTTP/1 reader with itself and with hyper's, on arbitrary requests.
+
+use std::cell::RefCell;
+use std::io;
+
+use bytes::Bytes;
+use http::{HeaderMap, Method, Request, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use tokio_util::io::StreamReader;
+
+use super::detect::{self, Start};
+use super::requests::Requests;
+use crate::message::http1::Verbatim;
+use crate::socket::Io;
+
+/// Well-formed connections, as a start for damaged ones.
+pub const HOP_SAMPLES: [&str; 4] = [
+    "GET /a?b HTTP/1.1\r\nHost: a\r\nb: 1\r\nB: 2\r\n\r\n\r\nOPTIONS * HTTP/1.1\nHost: a\n\n",
+    "PUT /%zz HTTP/1.1\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nhiGET / HTTP/1.0\r\n\r\n",
+    "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nA: b\r\n\r\n\
+     GET / HTTP/1.1\r\n\r\n",
+    "GET / HTTP/1.1\r\n\r\nGET http://a/#b HTTP/1.1\r\n\r\nCONNECT a:1 HTTP/1.1\r\n\r\nrest",
+];
+
+/// A request as the hop would forward it.
+#[derive(Debug, PartialEq)]
+struct Taken {
+    method: Method,
+    target: String,
+    fields: Vec<u8>,
+    body: Bytes,
+    trailers: HeaderMap,
+}
+
+/// Reads a client's connection, and returns the number of its requests. Before the connection,
+/// `data` has a byte that selects whether guards need every request, and four sizes for the
+/// pieces in which it arrives.
+///
+/// Panics if the result depends on the pieces, or if hyper finds other requests.
+pub fn hop(data: &[u8]) -> usize {
+    let Some(([mode, sizes @ ..], input)) = data.split_first_chunk::<5>() else { return 0 };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    runtime.block_on(async {
+        let whole = with_own(input, &[usize::MAX], mode % 2 == 1).await;
+        let sizes = sizes.map(|size| usize::from(size).max(1));
+        assert_eq!(whole, with_own(input, &sizes, mode % 2 == 1).await, "in pieces of {sizes:?}");
+        for (own, (method, body)) in whole.iter().zip(with_hyper(input).await) {
+            assert_eq!((&own.method, &own.body), (&method, &body));
+        }
+        // Otherwise a request would pass routes and guards as a stream.
+        assert!(whole.is_empty() || matches!(detect::http(input), Some(Start::Http1)));
+        whole.len()
+    })
+}
+
+/// Each read gets one piece of `input`. Their sizes repeat.
+async fn with_own(input: &[u8], sizes: &[usize], must_read: bool) -> Vec<Taken> {
+    let mut rest = Bytes::copy_from_slice(input);
+    let pieces = sizes.iter().cycle().map(|&size| rest.split_to(size.min(rest.len())));
+    let pieces = Vec::from_iter(pieces.take_while(|piece| !piece.is_empty()).map(io::Result::Ok));
+    let reader = StreamReader::new(futures::stream::iter(pieces));
+    let io: Box<dyn Io> = Box::new(tokio::io::join(reader, tokio::io::sink()));
+    let (mut requests, mut all) = (Requests::new(tokio::io::split(io).0, Vec::new()), Vec::new());
+    loop {
+        let (head, body) = match requests.take(|| must_read) {
+            Ok(Some(request)) => request,
+            Ok(None) if matches!(requests.read().await, Ok(true)) => continue,
+            _ => {
+                // The rest goes to the server unread, so none of it may be missing.
+                assert!(
+                    input.windows(requests.input.len().max(1)).any(|it| it == requests.input)
+                        || requests.input.is_empty()
+                );
+                return all;
+            }
+        };
+        let reading = async { body.read().await.map_err(io::Error::other) };
+        let Ok(((), (body, trailers))) = tokio::try_join!(requests.finish_upload(), reading) else {
+            return all;
+        };
+        let (form, mut fields) = (head.extensions.get::<Verbatim>().expect("a form"), Vec::new());
+        form.write(&mut fields, &head.headers, None);
+        let lines = fields.iter().filter(|byte| matches!(byte, b'\r' | b'\n')).count() / 2;
+        assert_eq!(lines, head.headers.len() + 1, "one line for each field");
+        let (method, target) = (head.method, head.uri.to_string());
+        all.push(Taken { method, target, fields, body, trailers });
+    }
+}
+
+async fn with_hyper(input: &[u8]) -> Vec<(Method, Bytes)> {
+    let all = RefCell::new(Vec::new());
+    let service = hyper::service::service_fn(async |request: Request<Incoming>| {
+        let (head, body) = request.into_parts();
+        let body = body.collect().await?.to_bytes();
+        all.borrow_mut().push((head.method, body));
+        Ok::<_, hyper::Error>(Response::new(String::new()))
+    });
+    let io = TokioIo::new(tokio::io::join(input, tokio::io::sink()));
+    let mut server = hyper::server::conn::http1::Builder::new();
+    let _ = server.half_close(true).header_read_timeout(None).serve_connection(io, service).await;
+    all.into_inner()
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn damaged_requests_are_read_as_hyper_reads_them() {
+        let mut random = StdRng::seed_from_u64(1);
+        for sample in HOP_SAMPLES {
+            let counts = Vec::from_iter((0..500).map(|_| {
+                let mut input = sample.as_bytes().to_vec();
+                let start = random.random_range(0..input.len());
+                let new =
+                    b"\r\n \t:;,+-019aF\0\xff".choose(&mut random).filter(|_| random.random());
+                input.splice(start..=start, new.copied());
+                let choices: [u8; 5] = std::array::from_fn(|_| random.random_range(0..20));
+                hop(&[&choices[..], &input].concat())
+            }));
+            assert!(counts.contains(&0) && counts.contains(&2), "{sample}");
+        }
+    }
+}

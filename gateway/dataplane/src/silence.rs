@@ -1,0 +1,151 @@
+//! Detects a peer whose machine has gone silent.
+//!
+//! Keep-alives cover an idle connection, but the kernel sends none while data waits for its
+//! acknowledgement, and repeats that data for 15 minutes. `TCP_USER_TIMEOUT` would shorten this,
+//! but it also cuts off a peer that only does not read. So a write starts a timer, which asks
+//! the kernel whether the peer still answers.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use nix::libc;
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::GetStruct;
+use socket2::TcpKeepalive;
+use tokio::net::TcpStream;
+use tokio::time::{Sleep, sleep};
+
+/// A connection ends when its peer has answered nothing for this long.
+const LIMIT: Duration = Duration::from_secs(30);
+/// The time until the first keep-alive, and until the first look after a write.
+const FIRST_PROBE: Duration = Duration::from_secs(10);
+const NEXT_PROBE: Duration = Duration::from_secs(2);
+
+/// Gives an idle connection the same limit.
+pub(crate) fn keepalive() -> TcpKeepalive {
+    let probes = (LIMIT.saturating_sub(FIRST_PROBE)).div_duration_f32(NEXT_PROBE) as u32;
+    TcpKeepalive::new().with_time(FIRST_PROBE).with_interval(NEXT_PROBE).with_retries(probes)
+}
+
+/// The timer of one socket. It runs only while written bytes may be unacknowledged.
+#[derive(Default)]
+pub(crate) struct Watchdog {
+    timer: Option<Pin<Box<Sleep>>>,
+    /// The reader waits longest, so the timer has to wake it.
+    reader: Option<Waker>,
+    /// The timer would wake a writer instead.
+    wakes_writer: bool,
+}
+
+/// The sending side of a connection, as the kernel sees it.
+struct Sender {
+    has_queue: bool,
+    /// Retransmissions or window probes in a row without an answer.
+    unanswered: u8,
+    since_answer: Duration,
+}
+
+impl Watchdog {
+    /// Is called for each write. Fails if that has to wait, and the peer is lost.
+    pub(crate) fn on_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &TcpStream,
+        waits: bool,
+    ) -> io::Result<()> {
+        if !waits && (self.timer.is_none() || self.wakes_writer) {
+            self.reader.take().into_iter().for_each(Waker::wake);
+        }
+        self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE)));
+        self.wakes_writer = waits;
+        if waits { self.poll_timer(cx, stream) } else { Ok(()) }
+    }
+
+    /// Is called when a read has to wait. Fails if the peer is lost.
+    pub(crate) fn on_read(&mut self, cx: &mut Context<'_>, stream: &TcpStream) -> io::Result<()> {
+        self.reader.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        self.poll_timer(cx, stream)
+    }
+
+    fn poll_timer(&mut self, cx: &mut Context<'_>, stream: &TcpStream) -> io::Result<()> {
+        while self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            self.timer = plan_next_look(&Sender::of(stream)?)?.map(|wait| Box::pin(sleep(wait)));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the time until the next look; `None` if the peer has acknowledged everything.
+fn plan_next_look(sender: &Sender) -> io::Result<Option<Duration>> {
+    // Probes of a full window are up to two minutes apart, and the last may be on its way.
+    if sender.unanswered >= 2 && sender.since_answer >= LIMIT {
+        return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer's machine is silent"));
+    }
+    Ok(sender.has_queue.then(|| LIMIT.saturating_sub(sender.since_answer).max(NEXT_PROBE)))
+}
+
+/// The first words of `struct tcp_info` in `linux/tcp.h`. libc's copy ends before the last of them.
+#[derive(Clone, Copy)]
+struct TcpInfo;
+nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, [u32; 37], GetStruct<[u32; 37]>);
+
+impl Sender {
+    fn of(stream: &TcpStream) -> io::Result<Self> {
+        let info = getsockopt(stream, TcpInfo)?;
+        let [_state, _congestion_state, retransmits, probes] = info[0].to_ne_bytes();
+        let (unacked, last_ack_recv, notsent_bytes) = (info[6], info[14], info[36]);
+        Ok(Self {
+            has_queue: unacked > 0 || notsent_bytes > 0,
+            unanswered: retransmits.max(probes),
+            since_answer: Duration::from_millis(last_ack_recv.into()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn only_a_peer_that_answers_nothing_is_lost() {
+        for (name, has_queue, unanswered, seconds, expected) in [
+            ("acknowledged", false, 0, 5, Some(None)),
+            ("brief partition", true, 5, 12, Some(Some(18))),
+            ("does not read", true, 1, 100, Some(Some(2))),
+            ("without power", true, 7, 30, None),
+        ] {
+            let since_answer = Duration::from_secs(seconds);
+            let next = plan_next_look(&Sender { has_queue, unanswered, since_answer });
+            assert_eq!(next.ok().map(|wait| wait.map(|it| it.as_secs())), expected, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_kernel_tells_a_full_window_from_silence() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connect = async || {
+            let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            near.writable().await.unwrap();
+            (near, listener.accept().await.unwrap().0)
+        };
+        let ((to_slow, _slow), (to_silent, silent)) = (connect().await, connect().await);
+        assert!(!Sender::of(&to_slow).unwrap().has_queue);
+        while to_slow.try_write(&[0; 1 << 16]).is_ok() {}
+        let drop_all = socket2::SockFilter::new(libc::BPF_RET as u16, 0, 0, 0);
+        socket2::SockRef::from(&silent).attach_filter(&[drop_all]).unwrap();
+        to_silent.try_write(b"x").unwrap();
+        let unanswered = async {
+            while Sender::of(&to_silent).unwrap().unanswered < 2 {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(skiff_test_needs::scaled(LIMIT), unanswered).await.unwrap();
+        let [slow, silent] = [&to_slow, &to_silent].map(|it| Sender::of(it).unwrap());
+        assert!(slow.has_queue && slow.unanswered < 2);
+        assert!(silent.has_queue && silent.since_answer > Duration::from_millis(400));
+    }
+}
