@@ -36,8 +36,8 @@ macro_rules! targets {
 
 targets! {
     admission_answer aggregated_answer apply archive body cel cel_functions certificates
-    continue_token conversion_answer dns patch quantity record request response routes schema
-    selectors spdy update
+    continue_token conversion_answer dns hop patch quantity record request response routes
+    schema selectors spdy update
 }
 
 #[test]
@@ -48,6 +48,9 @@ fn targets_pass_their_seeds() {
     };
     seeds::each(replay);
     standalone::seeds(replay);
+    for sample in skiff_gateway::fuzzing::HOP_SAMPLES {
+        replay("hop", &[&[0, 1, 2, 7, 30], sample.as_bytes()]);
+    }
 }
 
 #[test]

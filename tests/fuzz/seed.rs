@@ -14,6 +14,10 @@ fn main() {
         std::fs::write(format!("corpus/{target}/seed-{count}"), parts.concat()).expect("a file");
     };
     skiff_fuzz::seeds(&mut write);
+    #[cfg(feature = "gateway")]
+    for sample in skiff_gateway::fuzzing::HOP_SAMPLES {
+        write("hop", &[&[0, 1, 2, 7, 30], sample.as_bytes()]);
+    }
     #[cfg(feature = "cluster")]
     seeds::each(&mut write);
 }
