@@ -78,6 +78,14 @@ pub fn serves_ingress(class: Option<&str>, classes: &[IngressClass<'_>]) -> bool
     }
 }
 
+/// The warning for an Ingress whose class has no IngressClass, and so no controller.
+pub fn unknown_class(name: &str) -> String {
+    format!(
+        "nothing serves this Ingress without an IngressClass {name}; \
+         use the class {CLASS}, or create that IngressClass with the controller {CONTROLLER}"
+    )
+}
+
 /// The versions to try for a kind, `preferred` first. Older releases of the Gateway API's
 /// definitions serve only older versions.
 pub fn versions(group: &str, preferred: &'static str) -> Vec<&'static str> {

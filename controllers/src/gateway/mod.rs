@@ -3,6 +3,7 @@
 //! Reads Ingresses, Gateways, their classes, Nodes, pods, Services and their slices. Writes the
 //! gateway's DaemonSet, ServiceAccount and Secret, two annotations of its pods, and the status of
 //! GatewayClasses, which users await before any pod runs. The pods write every other status.
+//! An Ingress whose class does not exist gets an Event from here, since no pod may run for it.
 
 mod addresses;
 mod authority;
@@ -14,13 +15,14 @@ mod users;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::ResourceExt as _;
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::runtime::watcher;
 use serde_json::{Value, json};
 use skiff_api::gateway::{
     CONTROLLER, DEFAULT_CLASS_ANNOTATION, GROUP, HOST_PORTS, IngressClass, NAME, NAMESPACE,
-    POD_ADDRESSES, serves_ingress,
+    POD_ADDRESSES, serves_ingress, unknown_class,
 };
 use skiff_client::{Api, watch_any_version};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +33,7 @@ use crate::cache::{Cache, RECONNECT, Shape};
 use crate::context::Context;
 use crate::daemon::Daemon;
 use crate::error::{Doing, Error, ignore_not_found};
+use crate::events::{Notice, Severity};
 use crate::meta::{self, Key};
 use crate::queue::Queue;
 use crate::runner::{Controller, Next};
@@ -47,6 +50,8 @@ pub(crate) struct Gateways {
     gateway_classes: Cache<DynamicObject>,
     listener_sets: Cache<DynamicObject>,
     named: Named,
+    /// The uids and classes of the Ingresses that have their Event.
+    warned: Mutex<BTreeSet<(Option<String>, String)>>,
     daemon: Daemon,
 }
 
@@ -73,10 +78,14 @@ impl Gateways {
         queue.watches(&context.caches.pods, |old, new| {
             old.into_iter().chain(new).any(|pod| host_ports::matters(pod)).then_some(NAME)
         });
+        let (ingresses, ingress_classes) = (users(), classes());
+        let known = ingress_classes.clone();
+        queue.watches(&ingresses, move |_, new| missing_class(new?, &known).map(|_| NAME));
         let controller = Self {
             context: context.clone(),
-            ingresses: users(),
-            ingress_classes: classes(),
+            ingresses,
+            ingress_classes,
+            warned: Mutex::default(),
             gateways: users(),
             gateway_classes: classes(),
             listener_sets: Cache::new(Shape { strip: users::strip, ..Shape::default() }),
@@ -162,6 +171,31 @@ impl Gateways {
         all
     }
 
+    fn warn_of_missing_classes(&self) {
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = std::mem::take(&mut *warned);
+        for ingress in self.ingresses.all() {
+            let Some(class) = missing_class(&ingress, &self.ingress_classes) else { continue };
+            let case = (ingress.metadata.uid.clone(), class.to_owned());
+            if !before.contains(&case) {
+                let regarding = ObjectReference {
+                    api_version: Some(format!("{NETWORKING}/v1")),
+                    kind: Some("Ingress".into()),
+                    namespace: ingress.metadata.namespace.clone(),
+                    name: ingress.metadata.name.clone(),
+                    uid: ingress.metadata.uid.clone(),
+                    ..ObjectReference::default()
+                };
+                Notice::new(Severity::Warning, "UnknownClass", unknown_class(class)).record(
+                    &self.context.events,
+                    NAME,
+                    &regarding,
+                );
+            }
+            warned.insert(case);
+        }
+    }
+
     async fn annotate_pods(&self) -> Result<(), Error> {
         let (api, params) = (self.api("", "pods", NAMESPACE), PatchParams::default());
         let addresses = self.named.annotation(&self.context.caches);
@@ -188,6 +222,7 @@ impl Controller for Gateways {
 
     async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
         self.synced().await;
+        self.warn_of_missing_classes();
         let is_used = !self.own_gateways().is_empty() || !self.own_ingresses().is_empty();
         let next = self.daemon.ensure(is_used).await?;
         for class in self.own_classes() {
@@ -214,6 +249,16 @@ impl Controller for Gateways {
         }
         Ok(next)
     }
+}
+
+/// The class of an Ingress, if it has no IngressClass and Skiff does not stand in for it.
+fn missing_class<'a>(
+    ingress: &'a DynamicObject,
+    classes: &Cache<DynamicObject>,
+) -> Option<&'a str> {
+    users::class(ingress).filter(|name| {
+        !serves_ingress(Some(name), &[]) && classes.get(&Key::new("", name)).is_none()
+    })
 }
 
 /// Moves an object between classes. Returns whether a class got its first object or lost

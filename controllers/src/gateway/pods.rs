@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use skiff_api::gateway::{NAME, NODE_LABEL};
+use skiff_api::untyped::Place as _;
 
 use crate::daemon::{self, Objects, from_field};
 
@@ -13,11 +14,15 @@ pub(super) fn objects() -> Objects {
         from_field("SKIFF_GATEWAY_ADDRESS", "status.hostIPs"),
         {"name": "SKIFF_GATEWAY_TOKEN", "valueFrom": {"secretKeyRef": {"name": NAME, "key": "token"}}},
     ]);
-    let container = daemon::container("gateway", env, &["NET_BIND_SERVICE"]);
+    let mut container = daemon::container("gateway", env, &["NET_BIND_SERVICE"]);
+    // Large uploads wait here for their length. The gateway bounds them itself.
+    container.put(&["volumeMounts"], json!([{"name": "uploads", "mountPath": "/tmp"}]));
     let nodes = json!({"key": NODE_LABEL, "operator": "NotIn", "values": ["false"]});
     let token = uuid::Uuid::new_v4().to_string();
+    let mut template = daemon::template(NAME, container, Some(nodes));
+    template.put(&["spec", "volumes"], json!([{"name": "uploads", "emptyDir": {}}]));
     Objects {
-        template: daemon::template(NAME, container, Some(nodes)),
+        template,
         secret: Some(json!({"metadata": {"name": NAME}, "stringData": {"token": token}})),
     }
 }

@@ -15,8 +15,9 @@ use crate::kind::Key;
 use crate::memo::Reader;
 use crate::objects::Objects;
 
-/// A Service, the name of a port, and the fence of hand-made endpoints.
-type ListKey = (Key, String, Option<u128>);
+/// A Service and the name of a port. For hand-made endpoints also their fence, and their port if
+/// no slice has that name.
+type ListKey = (Key, String, Option<u128>, Option<u16>);
 
 /// The endpoint lists that routes use.
 #[derive(Default)]
@@ -37,8 +38,38 @@ impl Services {
         protocol: &str,
     ) -> Result<(Upstream, String), String> {
         let service = reader.get(key).ok_or_else(|| format!("{key} does not exist"))?;
+        let found = find_port(key, &service["spec"], port, protocol)?;
+        self.upstream(reader, key, &service, found, None)
+    }
+
+    /// Resolves the backend of an Ingress as ingress-nginx does: it may name the port's target,
+    /// and hand-made endpoints need not repeat the port's name.
+    pub(crate) fn resolve_for_ingress(
+        &self,
+        reader: &Reader<'_>,
+        key: &Key,
+        port: &Value,
+    ) -> Result<Upstream, String> {
+        let service = reader.get(key).ok_or_else(|| format!("{key} does not exist"))?;
         let spec = &service["spec"];
-        let (found, number) = find_port(key, spec, port, protocol)?;
+        let found = find_port(key, spec, port, "TCP").or_else(|error| {
+            let leading = spec["ports"].list().iter().filter(|own| own["targetPort"] == *port);
+            let mut found =
+                leading.filter_map(|own| find_port(key, spec, &own["port"], "TCP").ok());
+            found.find(|(own, _)| own["targetPort"] == *port).ok_or(error)
+        })?;
+        Ok(self.upstream(reader, key, &service, found, found.0["targetPort"].number())?.0)
+    }
+
+    fn upstream(
+        &self,
+        reader: &Reader<'_>,
+        key: &Key,
+        service: &Value,
+        (found, number): (&Value, u16),
+        target: Option<u16>,
+    ) -> Result<(Upstream, String), String> {
+        let spec = &service["spec"];
         let is_external = spec["type"] == "ExternalName";
         let port_name = found["name"].text().to_owned();
         let endpoints = if is_external {
@@ -48,8 +79,9 @@ impl Services {
             );
             Endpoints::new(vec![Endpoint { address, pod: String::new() }])
         } else {
-            let is_hand_made = !has_selector(&service) || self.isolation.has_hand_made(key);
-            self.list(key, &port_name, is_hand_made.then(|| self.isolation.fence(reader, key)))
+            let is_hand_made = !has_selector(service) || self.isolation.has_hand_made(key);
+            let fence = is_hand_made.then(|| self.isolation.fence(reader, key));
+            self.list(key, &port_name, fence, target.filter(|_| is_hand_made))
         };
         let upstream = Upstream {
             name: format!("{}/{}:{number}", key.namespace, key.name),
@@ -71,22 +103,29 @@ impl Services {
             lists.retain(|_, list| list.strong_count() > 0);
         }
         for service in changed.union(&unfilled) {
-            let ports = lists.range((service.clone(), String::new(), None)..);
-            for ((_, port, fence), list) in ports.take_while(|((of, ..), _)| of == service) {
+            let ports = lists.range((service.clone(), String::new(), None, None)..);
+            for ((_, port, fence, target), list) in ports.take_while(|((of, ..), _)| of == service)
+            {
                 if let Some(list) = list.upgrade() {
                     let mut slices = objects.slices_of(service);
                     // The table with the fenced list comes a moment later.
                     slices.retain(|slice| fence.is_some() || is_generated(slice));
-                    fill(&list, &slices, port);
+                    fill(&list, &slices, port, *target);
                 }
             }
         }
     }
 
-    fn list(&self, service: &Key, port: &str, fence: Option<Fence>) -> Arc<Endpoints> {
+    fn list(
+        &self,
+        service: &Key,
+        port: &str,
+        fence: Option<Fence>,
+        target: Option<u16>,
+    ) -> Arc<Endpoints> {
         let mut lists = self.lists.borrow_mut();
         let known = lists
-            .entry((service.clone(), port.to_owned(), fence.as_ref().map(Fence::id)))
+            .entry((service.clone(), port.to_owned(), fence.as_ref().map(Fence::id), target))
             .or_default();
         known.upgrade().unwrap_or_else(|| {
             let list = Arc::<Endpoints>::default();
@@ -117,11 +156,18 @@ pub(crate) fn find_port<'a>(
 }
 
 /// Lists the ready endpoints of a port; without any, those that still serve while they terminate.
-pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
-    let (mut ready, mut serving) = (HashMap::new(), HashMap::new());
+/// With `target`, slices that all lack the port's name count too: an unnamed port takes their first,
+/// and another its target.
+pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: Option<u16>) {
+    let named = |slice: &Value| {
+        slice["ports"].list().iter().find(|port| port["name"].text() == port_name)?["port"].number()
+    };
+    let target = target.filter(|_| slices.iter().all(|slice| named(slice).is_none()));
+    let [mut ready, mut serving, mut unready] = [(); 3].map(|()| HashMap::new());
     for slice in slices {
-        let port = slice["ports"].list().iter().find(|port| port["name"].text() == port_name);
-        let Some(port) = port.and_then(|port| port["port"].number()) else { continue };
+        let first = || slice["ports"][0]["port"].number().filter(|_| port_name.is_empty());
+        let stand_in = target.map(|target| first().unwrap_or(target));
+        let Some(port) = named(slice).or(stand_in) else { continue };
         for endpoint in slice["endpoints"].list() {
             let Ok(ip) = endpoint["addresses"][0].text().parse::<IpAddr>() else { continue };
             let (address, pod) = (SocketAddr::new(ip, port), endpoint["targetRef"]["name"].text());
@@ -129,6 +175,8 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
                 ready.insert(address, pod);
             } else if endpoint["conditions"]["serving"] == true {
                 serving.insert(address, pod);
+            } else {
+                unready.insert(address, pod);
             }
         }
     }
@@ -139,5 +187,33 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str) {
             sorted.into_iter().map(|(pod, ip)| Endpoint { address: Address::Ip(ip), pod }),
         )
     };
-    if ready.is_empty() { list.set_terminating(by_pod(serving)) } else { list.set(by_pod(ready)) }
+    match (ready.is_empty(), serving.is_empty()) {
+        (false, _) => list.set(by_pod(ready)),
+        (true, false) => list.set_terminating(by_pod(serving)),
+        (true, true) => list.set_unready(by_pod(unready)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_ingress_takes_hand_made_endpoints_without_the_ports_name() {
+        let endpoints = json!([{"addresses": ["192.0.2.1"]}]);
+        let slices = [json!({"ports": [{"name": "ui", "port": 8096}], "endpoints": endpoints})];
+        for (name, target, expected) in [
+            ("ui", Some(81), "192.0.2.1:8096"),
+            ("", Some(81), "192.0.2.1:8096"),
+            ("web", Some(81), "192.0.2.1:81"),
+            ("web", None, ""),
+        ] {
+            let list = Endpoints::default();
+            fill(&list, &slices, name, target);
+            let found = String::from_iter(list.get().iter().map(|it| it.address.to_string()));
+            assert_eq!(found, expected, "{name} {target:?}");
+        }
+    }
 }

@@ -10,14 +10,14 @@ ingress-to-a-closed-port:
   ask: trace ingress/app
   cause: 502 from the gateway
   never: [backend-protocol]
-ingress-names-the-target-port:
+ingress-names-another-port:
   spec: {replicas: 0}
   then:
   - expose deploy/app --port=80 --target-port=8080
-  - create ingress app --rule=target.test/*=app:8080
+  - create ingress app --rule=target.test/*=app:8081
   ask: trace ingress/app
-  cause: has no port 8080
-  remedy: such as 80, not to its targetPort
+  cause: has no port 8081
+  remedy: such as 80
 ingress-apart-from-its-service:
   spec: {replicas: 0}
   then:

@@ -94,8 +94,8 @@ wrong-backend-port:
   object:
     apiVersion: networking.k8s.io/v1
     kind: Ingress
-    spec: {ingressClassName: none, defaultBackend: {service: {name: web, port: {number: 8080}}}}
-  expect: [Route, has no port 8080, such as 80]
+    spec: {ingressClassName: none, defaultBackend: {service: {name: web, port: {number: 8081}}}}
+  expect: [Route, has no port 8081, such as 80]
 missing-backend:
   object:
     apiVersion: networking.k8s.io/v1

@@ -112,12 +112,15 @@ async fn read_cluster(session: &Session, input: &mut Input) -> anyhow::Result<()
     };
     for (api, resource) in LISTS {
         match list(session, api, resource, namespace).await {
-            Err(error) if is_not_found(&error) || is_refused(&error) => {}
+            Err(error) if is_not_found(&error) || is_refused(&error) => {
+                input.hides_classes |= resource == "ingressclasses"
+            }
             listed => input.objects.extend(listed?),
         }
     }
     // The Ingresses of another kind of cluster will move to a new one.
-    if text(&session.get("/version").await?["gitVersion"]).contains("skiff") {
+    input.is_foreign = !text(&session.get("/version").await?["gitVersion"]).contains("skiff");
+    if !input.is_foreign {
         match session.get(&format!("/api/v1/namespaces/{NAMESPACE}")).await {
             Err(error) if is_refused(&error) => {
                 warn("you may not read kube-system; assuming a new cluster's defaults")
@@ -217,6 +220,11 @@ fn print_summary(report: &Report, differences: usize, namespace: Option<&str>) {
         eprintln!(
             "With Skiff's own defaults, such as no 1m limit on bodies: {}.",
             report.with_own_defaults
+        );
+    }
+    if report.ingresses > 0 {
+        eprintln!(
+            "Backends see a node's address as their proxy: add the nodes to their trusted proxies."
         );
     }
     if !report.absent.is_empty() {

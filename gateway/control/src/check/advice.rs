@@ -83,6 +83,12 @@ pub(super) fn review(
     for (name, _, text) in BY_DIALECT.iter().filter(|it| has_own_defaults && has(it.0, it.1)) {
         add(Effect::Note, &format!("{name} {text}; {USE_DEFAULTS}"));
     }
+    if has_own_defaults && has("proxy-body-size", "") && !has("proxy-request-buffering", "") {
+        add(
+            Effect::Note,
+            "a large or slow upload in chunks gets no length, which PHP needs; set proxy-request-buffering: \"on\"",
+        );
+    }
     if has("custom-http-errors", "") && !has("default-backend", "") {
         add(
             Effect::Differs,

@@ -16,11 +16,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::Value;
+use skiff_api::gateway::unknown_class;
 use skiff_api::meta;
 
 use self::cluster::Cluster;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
+
+const OTHER_CLASS: &str = "its class belongs to another controller, so Skiff does not serve it";
 
 /// The objects to check, and facts about the cluster that will serve them.
 #[derive(Debug, Default)]
@@ -37,6 +40,10 @@ pub struct Input {
     pub config_map: Option<Name>,
     /// Whether the cluster predates ingress-nginx's defaults for the class `nginx`.
     pub is_upgraded: bool,
+    /// Whether the objects come from another kind of cluster, and will move to a new one.
+    pub is_foreign: bool,
+    /// Whether the cluster has refused to list its IngressClasses.
+    pub hides_classes: bool,
     /// Overrides the setting `ingress-nginx-defaults`.
     pub nginx_defaults: Option<bool>,
     /// Seconds since 1970.
@@ -106,8 +113,10 @@ pub fn check(input: &Input) -> Report {
     for (key, ingress) in cluster.list(Kind::Ingress).filter(|(key, _)| input.shows(&key.namespace))
     {
         let Some(warnings) = translation.ingresses.warnings(key) else {
-            let message = "its class belongs to another controller, so Skiff does not serve it";
-            report.add(key, Effect::Note, "OtherClass", message);
+            match cluster::class(ingress).filter(|name| lacks_class(&cluster, name)) {
+                Some(name) => report.add(key, Effect::Closed, "UnknownClass", &unknown_class(name)),
+                None => report.add(key, Effect::Note, "OtherClass", OTHER_CLASS),
+            }
             continue;
         };
         report.ingresses += 1;
@@ -130,6 +139,17 @@ pub fn check(input: &Input) -> Report {
         .findings
         .retain(|one| one.object.kind != "Ingress" || input.shows(&one.object.namespace));
     report
+}
+
+/// Whether the cluster that serves the objects will have no IngressClass of this name.
+fn lacks_class(cluster: &Cluster<'_>, name: &str) -> bool {
+    match cluster.objects.get(&Key::new(Kind::IngressClass, "", name)) {
+        // Traefik is part of k3s, and stays behind.
+        Some(class) => {
+            cluster.input.is_foreign && class["spec"]["controller"].text().starts_with("traefik")
+        }
+        None => !cluster.input.hides_classes,
+    }
 }
 
 impl Input {

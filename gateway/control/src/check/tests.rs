@@ -56,7 +56,10 @@ fn differences_are_found_and_absent_objects_are_not() {
         ("a/1 nginx Exact:h.x/a use-regex=true", "stays exact"),
         ("a/1 nginx h.x/; Service a/web spec: {type: ExternalName, externalName: db.b}; Service b/db spec: {}", "ReferenceGrant"),
         ("a/1 nginx h.x/; Service a/web spec: {type: ExternalName, externalName: example.com}", ""),
-        ("a/1 traefik h.x/; a/2 nginx-internal o.x/", "a/1 note|nginx-internal differs"),
+        ("a/1 traefik h.x/; a/2 nginx-internal o.x/", "a/1 closed nothing serves|nginx-internal differs"),
+        ("a/1 traefik h.x/; IngressClass /traefik spec: {controller: traefik.io/ingress-controller}", "a/1 note"),
+        ("a/1 nginx h.x/; Service a/web spec: {selector: {a: b}, ports: [{port: 8, targetPort: 80}]}", ""),
+        ("a/1 nginx h.x/; Service a/web spec: {selector: {a: b}, ports: [{port: 8, targetPort: 81}]}", "no TCP port 80"),
         ("a/1 nginx h.x/ x=y; IngressClass /nginx spec: {controller: k8s.io/ingress-nginx}", "a/1 ignored|nginx note"),
         ("a/1 nginx h.x/; a/1 nginx o.x/", "several definitions"),
         ("Ingress a/1 {apiVersion: extensions/v1beta1, spec: {backend: {serviceName: s, servicePort: http}}}", ""),
@@ -89,6 +92,10 @@ fn facts_about_the_cluster_count() {
         "ingress-nginx-defaults",
     );
     expect(Input { nginx_defaults: Some(true), ..Input::default() }, "a/1 skiff h.x/a", "");
+    let k3s =
+        "a/1 traefik h.x/; IngressClass /traefik spec: {controller: traefik.io/ingress-controller}";
+    expect(Input { is_foreign: true, ..Input::default() }, k3s, "a/1 closed");
+    expect(Input { hides_classes: true, ..Input::default() }, "a/1 traefik h.x/", "a/1 note");
     let namespace = Some("b".to_owned());
     expect(
         Input { namespace, ..Input::default() },

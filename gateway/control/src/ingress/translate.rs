@@ -348,16 +348,12 @@ impl Builder<'_> {
         let resolved = match backend["service"]["name"].as_str() {
             Some(name) => {
                 let service = Key::new(Kind::Service, &key.namespace, name);
-                services.resolve(
-                    reader,
-                    &service,
-                    port.get("name").unwrap_or(&port["number"]),
-                    "TCP",
-                )
+                let port = port.get("name").unwrap_or(&port["number"]);
+                services.resolve_for_ingress(reader, &service, port)
             }
             None => Err("a backend is not a Service".to_owned()),
         };
-        let mut upstream = resolved.map(|(upstream, _)| upstream).unwrap_or_else(|error| {
+        let mut upstream = resolved.unwrap_or_else(|error| {
             let policies = self.options.route.policies.iter();
             if !policies.flat_map(|it| &it.traffic).any(|it| it.has_fixed_response()) {
                 self.warn("BackendNotFound", format!("{error}; requests get a 503"));

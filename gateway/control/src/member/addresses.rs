@@ -71,7 +71,7 @@ impl Addresses {
 /// The endpoints of a port in the family of the cluster IP.
 fn endpoints(slices: &[Value], port_name: &str, cluster_ip: IpAddr) -> Vec<SocketAddr> {
     let list = Endpoints::default();
-    fill(&list, slices, port_name);
+    fill(&list, slices, port_name, None);
     Vec::from_iter(list.get().iter().filter_map(|endpoint| match endpoint.address {
         Address::Ip(at) if at.is_ipv4() == cluster_ip.is_ipv4() => Some(at),
         _ => None,

@@ -126,10 +126,15 @@ impl Addresses {
 
     /// The ports of cluster IPs that lead nowhere.
     pub(super) fn refused(&self) -> Vec<SocketAddr> {
-        let all = self.cluster_ips.iter().flat_map(|(ip, fronts)| {
+        let all = self.ports().filter(|(at, front)| front.is_dead_end(way(*at, false)));
+        all.map(|(at, _)| at).collect()
+    }
+
+    /// The TCP ports of all cluster IPs.
+    pub(super) fn ports(&self) -> impl Iterator<Item = (SocketAddr, &Arc<Front>)> {
+        self.cluster_ips.iter().flat_map(|(ip, fronts)| {
             fronts.iter().map(|front| (SocketAddr::new(*ip, front.port.number), front))
-        });
-        all.filter(|(at, front)| front.is_dead_end(way(*at, false))).map(|(at, _)| at).collect()
+        })
     }
 }
 

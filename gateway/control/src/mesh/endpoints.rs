@@ -111,6 +111,7 @@ impl Lists {
                     &list,
                     &selection.narrow(slices.clone(), here, directory),
                     &selection.port_name,
+                    None,
                 );
             }
         }

@@ -118,13 +118,13 @@ pub(super) fn protocol(name: &str) -> Speaks {
     }
 }
 
-/// `sessionAffinity: ClientIP`. A hash needs no state, so it outlasts a restart of the process.
+/// `sessionAffinity: ClientIP`. The first choice is a hash, which outlasts a restart of the process.
 fn affinity(scope: Scope<'_>, spec: &Value) -> Option<Arc<Policy>> {
     if spec["sessionAffinity"] != "ClientIP" {
         return None;
     }
     let mut policy = Policy { name: scope.key.to_string(), ..Policy::default() };
     policy.traffic_mut().delivery.balance =
-        Some(Balance::Hash(Template::parse("$remote_addr").ok()?, 1));
+        Some(Balance::Client(Template::parse("$remote_addr").ok()?));
     Some(Arc::new(policy))
 }

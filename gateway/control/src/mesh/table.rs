@@ -76,6 +76,11 @@ impl Table {
         &self.extra
     }
 
+    /// The TCP ports of all cluster IPs.
+    pub fn listed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.addresses.ports().map(|(at, _)| at)
+    }
+
     /// The ports of Services with no endpoints, no routes and no `waitForBackend`.
     pub fn refused_addresses(&self) -> &[SocketAddr] {
         &self.refused

@@ -66,11 +66,18 @@ pub(super) fn leading_to<'a>(
 }
 
 pub(super) fn uses(route: &Object, service: &Object, port: &Port) -> bool {
-    route.backends().any(|(name, wanted)| name == service.name() && is_port(wanted, port))
+    route
+        .backends()
+        .any(|(name, wanted)| name == service.name() && is_port(route, service, wanted, port))
 }
 
-fn is_port(wanted: &Value, port: &Port) -> bool {
-    *wanted == port.port || *wanted == port.name
+/// An Ingress may also name the port's target, unless another port has that number or name.
+fn is_port(route: &Object, service: &Object, wanted: &Value, port: &Port) -> bool {
+    let is_named = |port: &Port| *wanted == port.port || *wanted == port.name;
+    is_named(port)
+        || (route.kind == Kind::Ingress
+            && port.target_port == *wanted
+            && !service.spec.ports.iter().any(is_named))
 }
 
 /// Whether Skiff's gateway serves a route, not the mesh or another controller.
@@ -114,7 +121,7 @@ fn backends<'a>(
 fn backend(step: Step, route: &Object, service: &Object, wanted: &Value) -> Step {
     let (name, ports) = (service.name(), &service.spec.ports);
     let protocol = if route.kind == Kind::UDPRoute { "UDP" } else { "TCP" };
-    let found = Vec::from_iter(ports.iter().filter(|port| is_port(wanted, port)));
+    let found = Vec::from_iter(ports.iter().filter(|port| is_port(route, service, wanted, port)));
     let is_usable = found.iter().any(|port| port.protocol() == protocol);
     let Some(first) = ports.first().filter(|_| !is_usable && !service.needs_no_endpoints()) else {
         return step.done(&format!("Its backend is port {wanted} of Service {name}"));
