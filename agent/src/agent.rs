@@ -184,10 +184,9 @@ pub async fn run_with(
     tasks.spawn(named("network policies", enforcing));
     let reporting = node.clone().report_policies(policies.failures());
     tasks.spawn(named("status of network policies", reporting));
-    let (mesh, pods) =
-        (workers.mesh.get_or_init(|| Mesh::new(&config, client.clone())), workers.clone());
-    let linking =
-        cancel.clone().run_until_cancelled_owned(mesh.clone().run(move || pods.wake_all()));
+    let (mesh, pods) = (Mesh::new(&config, client.clone()), workers.clone());
+    workers.add_ons.get_or_init(|| vec![mesh.clone()]);
+    let linking = cancel.clone().run_until_cancelled_owned(mesh.run(move || pods.wake_all()));
     tasks.spawn(named("mesh", async { linking.await.unwrap_or_default() }));
 
     // Let plug-ins register.

@@ -8,7 +8,7 @@
 //! in-memory fake; [`pod`] decides (`plan`, `status`) and acts (`apply`); [`images`]
 //! pulls images from a registry or another node; [`volume`] prepares volumes and
 //! [`env`](mod@env) environment variables; [`probe`] runs probes; [`skiff_pod_network`] gives
-//! each pod an address; `mesh` takes pods into the mesh;
+//! each pod an address; `mesh` takes pods into the mesh, as an `add_on`;
 //! [`cgroup`] limits a pod as a whole; [`devices`] assigns GPUs; [`node`]
 //! reports the machine; [`eviction`] ends pods when resources run short, [`shutdown`]
 //! before the machine turns off; [`server`] serves logs and exec to the API server;
@@ -21,6 +21,7 @@
 // Times are added by `time`, which cannot panic.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
+mod add_on;
 pub mod address;
 mod agent;
 mod blocking;

@@ -143,3 +143,28 @@ fn a_node_that_cannot_enforce_policies_starts_and_says_so() {
         "metadata": {"name": "deny"}, "spec": {"podSelector": {}}})]);
     await_text(&lab, messages, "ready status$");
 }
+
+#[test]
+fn the_mesh_needs_no_socket_expression() {
+    let kernel = Kernel::refusing(r"\bsocket\b");
+    let lab = kernel.lab();
+    let pod = |name, mesh| {
+        let container = json!({"name": "c", "image": "skiff-example/busybox:latest",
+            "imagePullPolicy": "Never", "command": ["httpd", "-f", "-h", "/etc"]});
+        json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": name, "labels": {"skiff.dev/mesh": mesh}},
+            "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]}})
+    };
+    let strict = json!({"apiVersion": "gateway.skiff.dev/v1alpha1", "kind": "TrafficPolicy",
+        "metadata": {"name": "strict"},
+        "spec": {"targetRefs": [{"kind": "Namespace", "name": "default"}], "mutualTLS": "Strict"}});
+    let pods = [("server", "enabled"), ("member", "enabled"), ("outsider", "disabled")];
+    lab.apply(&[strict]);
+    lab.apply(&pods.map(|(name, mesh)| pod(name, mesh)));
+    lab.kubectl_line("wait --for=condition=Ready --timeout=120s pods --all").ok();
+    let address = lab.kubectl_line("get pod server -o jsonpath={.status.podIP}").ok();
+    let get =
+        |from| lab.kubectl_line(&format!("exec {from} -- wget -qO- {address}/hostname")).result();
+    assert_eq!(eventually("the member's call", LIMIT, || get("member")), "server");
+    assert!(get("outsider").is_err_and(|error| error.contains("reset")));
+}

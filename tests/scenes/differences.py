@@ -13,9 +13,6 @@ DIFFERENCES: dict[str, dict[str, str]] = {
         "nginx_idle_timeout_http2/service": "answered by the same pod",
         "idle_408/service": "answered by the same pod",
     },
-    "The hop closes after the bytes that it has. The declared length shows the client that the rest is missing.": {
-        "reset_within_response/service": "closed",
-    },
     "The client's hop accepts a connection to a Service with a ready endpoint before it dials that endpoint.": {
         "port_not_open_yet/service": "reset, then answered by the same pod",
     },

@@ -137,3 +137,15 @@ fn modules_in_circles(graph: &Graph) -> Vec<&str> {
     };
     graph.keys().filter(returns).map(String::as_str).collect()
 }
+
+/// Learners read these files for Kubernetes' rules. Add-ons go through `agent/src/add_on.rs`.
+#[test]
+fn the_life_cycle_of_a_pod_knows_no_mesh() {
+    let directory = crate::repository().join("agent/src/pod");
+    let mut files = crate::files(|name| name.ends_with(".rs"));
+    files.retain(|file| file.starts_with(&directory));
+    assert!(files.len() > 20);
+    for file in files {
+        assert!(!crate::code(&file).to_lowercase().contains("mesh"), "{file:?} names the mesh");
+    }
+}

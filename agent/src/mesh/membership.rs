@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Mesh;
 use super::dial::Registration;
+use crate::add_on::Wake;
 
 /// Exists from the time when a sandbox is first wanted. Dropping it leaves the rules in place.
 pub(crate) struct Membership {
@@ -30,7 +31,7 @@ impl Membership {
         pod: &Pod,
         pid: i32,
         addresses: &[IpAddr],
-        wake: impl Fn() + Send + Sync + 'static,
+        wake: Wake,
     ) -> io::Result<Self> {
         mesh.need();
         let namespace = Namespace::open(format!("/proc/{pid}/ns/net").as_ref())?;
@@ -83,7 +84,7 @@ fn desired(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
         owner: owner.map(|owner| (owner.kind.clone(), owner.name.clone())),
         ports: ports.collect(),
         addresses,
-        is_leaving: false,
+        ..PodInfo::default()
     };
     Desired { info, is_wanted: mesh.wants(pod), is_announced: is_member(pod) }
 }

@@ -1,13 +1,15 @@
 //! The agent's part of the mesh: decides which pods are members, and links the mesh's pod.
 //!
-//! Reads the label of Namespaces (`labels`). A pod's worker keeps a `membership`, which runs
-//! [`skiff_mesh_capture`] and yields the pod's `condition`. `dial` takes probes past the mesh.
+//! Reads the label of Namespaces (`labels`). The `companion` in a pod's worker keeps a
+//! `membership`, which runs [`skiff_mesh_capture`] and yields the pod's `condition`. `dial` takes
+//! probes past the mesh.
 //!
 //! Nothing is watched or bound until the node has a member or the mesh's pod, which every node
 //! gets as soon as any pod is wanted.
 
 mod labels;
 
+mod companion;
 mod membership;
 
 mod condition;
@@ -18,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skiff_api::mesh::{self, CONDITION, ENABLED, LEAVING};
@@ -28,22 +31,27 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-pub(crate) use condition::{View, set_condition};
 pub(crate) use dial::{connect, connect_to_host};
-pub(crate) use membership::Membership;
 
+use self::companion::Follower;
+use self::labels::Labels;
+use crate::add_on::{AddOn, Companion, Step, Wake};
 use crate::config::Config;
-use crate::runtime::{Mount, Propagation};
-use labels::Labels;
+use crate::runtime::labels::{BACK_OFF, STEADY, STOP_TIMEOUT};
+use crate::runtime::{ContainerSpec, Mount, Propagation};
 
 /// Time-out for reading a Namespace, and for the link to be bound.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time that an ended member keeps its network. A peer may never close its side.
+/// Longest time for the last bytes of an ended member. A peer may never close its side.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest time for the process to close the rest. It resets them after at most four seconds.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The process would spend all of its own grace period waiting for a successor.
+const RESTART_GRACE: Duration = Duration::from_secs(2);
 
 /// The mesh on this node.
 pub(crate) struct Mesh {
-    pub(crate) hub: Arc<Hub>,
+    hub: Arc<Hub>,
     client: kube::Client,
     directory: PathBuf,
     labels_tx: watch::Sender<Labels>,
@@ -86,13 +94,13 @@ impl Mesh {
     }
 
     /// Lets [`Self::run`] begin.
-    pub(crate) fn need(&self) {
+    fn need(&self) {
         self.needed.notify_one();
     }
 
     /// Reads the label of a starting pod's namespace. A watch could be behind the pod, whose
     /// first connections would then be plain.
-    pub(crate) async fn read_label(&self, pod: &Pod) -> Result<(), String> {
+    async fn read_label(&self, pod: &Pod) -> Result<(), String> {
         if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
             return Ok(());
         }
@@ -117,34 +125,22 @@ impl Mesh {
     }
 
     /// Whether the pod should be a member. While its namespace is unknown, it stays what it was.
-    pub(crate) fn wants(&self, pod: &Pod) -> bool {
+    fn wants(&self, pod: &Pod) -> bool {
         let was =
             || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
         let is_enabled = self.labels_tx.borrow().is_enabled(namespace(pod)).unwrap_or_else(was);
         !is_static(pod) && mesh::is_wanted(pod, is_enabled.then_some(ENABLED))
     }
 
-    /// Lets the process pass on the last bytes of a pod that is about to lose its network.
-    pub(crate) async fn flush(&self, pod: &Pod) {
-        let _ = timeout(FLUSH_TIMEOUT, self.hub.flushed(uid(pod))).await;
-    }
-
-    /// The mount of the link's directory, if this is the mesh's container.
-    pub(crate) async fn mount(
-        &self,
-        pod: &Pod,
-        container: &Container,
-    ) -> Result<Option<Mount>, String> {
-        if !is_process(pod) || container.image.as_deref() != Some(skiff_api::gateway::IMAGE) {
-            return Ok(None);
-        }
+    /// The mount of the link's directory.
+    async fn mount(&self) -> Result<Mount, String> {
         let source = self.directory.display().to_string();
         let mut listening_rx = self.listening_tx.subscribe();
         if timeout(ANSWER_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
             return Err(format!("the agent cannot listen in {source}; see its log"));
         }
         let (target, propagation) = (DIRECTORY.into(), Propagation::Private);
-        Ok(Some(Mount { source, target, read_only: true, propagation }))
+        Ok(Mount { source, target, read_only: true, propagation })
     }
 
     async fn serve(&self) {
@@ -160,8 +156,42 @@ impl Mesh {
     }
 }
 
+#[async_trait]
+impl AddOn for Mesh {
+    async fn on_sandbox(&self, pod: &Pod, step: Step<'_>) -> Result<(), String> {
+        match step {
+            Step::Attaching => self.read_label(pod).await?,
+            Step::Ending => {
+                let _ = timeout(FLUSH_TIMEOUT, self.hub.flushed(uid(pod))).await;
+                let _ = timeout(CLOSE_TIMEOUT, self.hub.end(uid(pod))).await;
+            }
+            Step::Attached(_) | Step::Detached => {}
+        }
+        Ok(())
+    }
+
+    /// Gives the mesh's own container the link, and quick restarts: all members wait for it.
+    async fn complete(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), String> {
+        if is_process(pod) && container.image.as_deref() == Some(skiff_api::gateway::IMAGE) {
+            spec.mounts.push(self.mount().await?);
+            spec.labels.insert(BACK_OFF.into(), STEADY.into());
+            spec.labels.insert(STOP_TIMEOUT.into(), RESTART_GRACE.as_secs().to_string());
+        }
+        Ok(())
+    }
+
+    fn companion(self: Arc<Self>, wake: Wake) -> Option<Box<dyn Companion>> {
+        Some(Box::new(Follower::new(self, wake)))
+    }
+}
+
 /// Whether the pod runs the mesh's process.
-pub(crate) fn is_process(pod: &Pod) -> bool {
+fn is_process(pod: &Pod) -> bool {
     namespace(pod) == mesh::NAMESPACE
         && spec(pod).service_account_name.as_deref() == Some(mesh::NAME)
 }

@@ -22,6 +22,7 @@ use super::image_users::ImageUsersCache;
 use super::objects::Objects;
 use super::read_write_once_pod::ReadWriteOncePodClaims;
 use super::workers::PodWorkers;
+use crate::add_on::{AddOn, Step};
 use crate::cgroup::PodCgroups;
 use crate::config::Config;
 use crate::devices::Devices;
@@ -126,10 +127,20 @@ impl Context {
     /// Disconnects the pod, and then releases the rules of its NetworkPolicies.
     pub async fn detach(&self, pod: &Pod) -> Result<(), String> {
         self.network.detach(uid(pod)).await?;
-        if let Some(policies) = &self.policies {
-            policies.detached(uid(pod)).await;
+        self.tell_add_ons(pod, Step::Detached).await
+    }
+
+    /// Lets each add-on do its part in a step of the pod's sandbox.
+    pub(super) async fn tell_add_ons(&self, pod: &Pod, step: Step<'_>) -> Result<(), String> {
+        for add_on in self.add_ons() {
+            add_on.on_sandbox(pod, step).await?;
         }
         Ok(())
+    }
+
+    pub(super) fn add_ons(&self) -> Vec<&dyn AddOn> {
+        let others = self.pods.add_ons.get().into_iter().flatten().map(Arc::as_ref);
+        self.policies.iter().map(|gate| gate as &dyn AddOn).chain(others).collect()
     }
 
     /// Admits a new pod and allocates its devices, or returns the reason for a refusal.

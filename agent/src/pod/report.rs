@@ -78,7 +78,7 @@ impl Worker {
             None => base,
         };
         let mut computed = status::compute(&base, &self.observed, &self.ctx.node_ips, now);
-        crate::mesh::set_condition(&mut computed, &base, &self.mesh, now);
+        self.companions.iter().for_each(|companion| companion.report(&mut computed, &base, now));
         if base.status.as_ref().is_some_and(|known| same(known, &computed)) {
             return;
         }
@@ -148,10 +148,9 @@ pub(super) fn is_ours(condition: &PodCondition) -> bool {
             | "Ready"
             | "ContainersReady"
             | "PodScheduled"
-            | skiff_api::mesh::CONDITION
             | status::RESIZE_PENDING
             | status::RESIZE_IN_PROGRESS
-    )
+    ) || crate::add_on::CONDITIONS.contains(&condition.type_.as_str())
 }
 
 /// Event for a change in the state of a resize.

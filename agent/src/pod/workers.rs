@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::inbox::Inbox;
 use super::model::Disruption;
-use crate::mesh::Mesh;
+use crate::add_on::AddOn;
 use crate::probe::Health;
 use crate::volume::Drivers;
 
@@ -25,8 +25,8 @@ pub struct PodWorkers {
     pub(super) resizing: Mutex<()>,
     /// The drivers of the pods' volumes.
     pub(crate) drivers: Drivers,
-    /// The mesh; absent beside a fake network.
-    pub(crate) mesh: OnceLock<Arc<Mesh>>,
+    /// The add-ons beside NetworkPolicies; absent beside a fake network.
+    pub(crate) add_ons: OnceLock<Vec<Arc<dyn AddOn>>>,
     /// The pod network, once it is open.
     pub(crate) network: OnceLock<Arc<PodNetwork>>,
 }

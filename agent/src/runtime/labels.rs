@@ -18,6 +18,10 @@ pub const CONTAINER: &str = "skiff.container";
 pub const ATTEMPT: &str = "skiff.attempt";
 /// Number of consecutive restarts, reset after ten minutes of running.
 pub const CRASHES: &str = "skiff.crashes";
+/// The delays between restarts: [`STEADY`], or empty for those of Kubernetes.
+pub const BACK_OFF: &str = "skiff.back-off";
+/// Value of [`BACK_OFF`] for a container that many others wait for.
+pub const STEADY: &str = "steady";
 /// Number of the sandbox that the container joined.
 pub const SANDBOX_ATTEMPT: &str = "skiff.sandbox-attempt";
 /// Hash of the container's spec.

@@ -6,6 +6,7 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::{fs, io};
 
@@ -16,9 +17,11 @@ use rtnetlink::packet_route::route::{RouteScope, RouteType};
 use rtnetlink::packet_route::rule::RuleAction;
 use skiff_hostnet::{nft, route};
 use skiff_ip::Family;
+use tokio::sync::OnceCell;
+use tracing::warn;
 
 use crate::ports;
-use crate::rules::{self, Capture, REPLY_MARK, TABLE};
+use crate::rules::{self, Capture, Facts, REPLY_MARK, TABLE};
 
 /// Number of the routing table, priority of its rule, and protocol of its route.
 const ROUTING: u8 = 117;
@@ -26,11 +29,15 @@ const ROUTING: u8 = 117;
 const LOOPBACK: u32 = 1;
 
 /// Settings `net.netfilter.nf_conntrack_tcp_*` of the pod.
-const CONNTRACK: [(&str, &str); 3] = [
+const CONNTRACK: [(&str, &str); 6] = [
     // A packet without an entry is not redirected and would leave in plain. By default that
     // happens outside the expected window, and a minute after one side has closed.
     ("be_liberal", "1"),
     ("timeout_close_wait", "432000"),
+    // An entry must also outlast the longest pause between two retransmissions, of 120 s.
+    ("timeout_fin_wait", "180"),
+    ("timeout_last_ack", "180"),
+    ("timeout_time_wait", "180"),
     // The last ACK of an earlier connection would make an entry, and that would get the next
     // connection from its port refused.
     ("loose", "0"),
@@ -71,8 +78,23 @@ pub(crate) async fn load(own: Vec<IpAddr>, capture: Option<Capture>) -> io::Resu
     set_routes(&own, true).await?;
     let is_guarded = capture.as_ref().is_some_and(|one| one.guarded != Default::default());
     let listening = if is_guarded { ports::listening()? } else { BTreeSet::new() };
-    let script = rules::plan(&own, capture.as_ref(), &listening);
+    let secret = RandomState::new().hash_one(()) as u32 | 1;
+    let facts = Facts { listening, finds_sockets: finds_sockets().await?, secret };
+    let script = rules::plan(&own, capture.as_ref(), &facts);
     nft::apply_script(&script).await.map_err(io::Error::other)
+}
+
+/// Whether the kernel has the expression `socket`. That of WSL 2 lacks it.
+async fn finds_sockets() -> io::Result<bool> {
+    static ANSWER: OnceCell<bool> = OnceCell::const_new();
+    let ask = async || {
+        let Err(error) = nft::check_script(&rules::trial(true)).await else { return Ok(true) };
+        // Another cause must not weaken the rules for good.
+        nft::check_script(&rules::trial(false)).await.map_err(io::Error::other)?;
+        warn!(%error, "without nft_socket, the closed ports of members look open");
+        Ok(false)
+    };
+    ANSWER.get_or_try_init(ask).await.copied()
 }
 
 pub(crate) async fn remove(own: Vec<IpAddr>) -> io::Result<()> {

@@ -156,7 +156,8 @@ impl Member {
             Err(reason) => return Ok(reason),
         };
         let guarded = if desired.is_wanted { guarded } else { Guarded::default() };
-        let capture = Some(Capture { listeners: sockets.addresses()?, scope, guarded });
+        let (listeners, pod_ranges) = (sockets.addresses()?, self.hub.pod_ranges());
+        let capture = Some(Capture { listeners, scope, pod_ranges, guarded });
         if capture != self.loaded {
             self.load(&desired.info, capture).await?;
         }

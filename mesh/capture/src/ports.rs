@@ -51,6 +51,13 @@ pub(crate) fn has_unsent() -> io::Result<bool> {
     }))
 }
 
+/// Whether the peer of any socket has yet to learn of its end: it is not in `FIN_WAIT2`,
+/// `TIME_WAIT` or `LISTEN`.
+pub(crate) fn has_connections() -> io::Result<bool> {
+    let is_open = |state| matches!(state, "01" | "02" | "03" | "04" | "08" | "09" | "0B");
+    Ok(listing()?.lines().filter_map(|line| line.split_whitespace().nth(3)).any(is_open))
+}
+
 /// The local and remote port of each listening or established socket.
 fn sockets() -> io::Result<Vec<(u16, u16)>> {
     Ok(listing()?.lines().filter_map(parse).collect())

@@ -15,6 +15,9 @@ use tokio::sync::watch;
 
 use crate::ranges::ServiceRanges;
 
+/// Every member's table lists the Services' ports. With more, unlisted ports look open instead.
+const MOST_LISTED: usize = 1000;
+
 /// The state that all pods share.
 pub(crate) struct Cluster {
     pub(crate) link: Link,
@@ -37,11 +40,13 @@ impl Cluster {
         let pods = self.directory.all();
         let members = pods.iter().filter(|pod| pod.is_member);
         let host_ports = members.flat_map(|pod| &pod.host_ports).map(|(outer, _)| outer);
+        let is_short = table.listed_addresses().nth(MOST_LISTED).is_none();
         Some(Scope {
             ranges: ranges.iter().collect(),
             exempt: ranges.api_server().into_iter().collect(),
             captured: table.extra_addresses().iter().chain(host_ports).copied().collect(),
             refused: table.refused_addresses().iter().copied().collect(),
+            listed: table.listed_addresses().take_while(|_| is_short).collect(),
         })
     }
 

@@ -44,6 +44,8 @@ struct Member {
     /// As of the last update, so that `retry` cannot miss a certificate.
     is_issued: bool,
     serving: Vec<Serving>,
+    /// The origin of its pooled connections, once it is served.
+    dialler: Option<Dialler>,
 }
 
 impl Members {
@@ -67,12 +69,18 @@ impl Members {
             if pod.update(&info) && known.is_some() {
                 self.review_connections();
             }
+            if let Some(dialler) = observed.get(&sockets.id).and_then(|it| it.dialler.as_ref())
+                && info.has_ended
+            {
+                self.proxy.forget(dialler);
+            }
             self.pods.insert(uid, Arc::downgrade(&pod));
             if self.is_accepting {
                 let mut member = observed.remove(&sockets.id).unwrap_or_else(|| {
                     let certificate =
                         self.cluster.certificates.hold(&info.namespace, &info.account);
-                    Member { pod, sockets, certificate, is_issued: false, serving: Vec::new() }
+                    let (is_issued, serving, dialler) = Default::default();
+                    Member { pod, sockets, certificate, is_issued, serving, dialler }
                 });
                 member.is_issued = member.certificate.is_issued();
                 self.members.insert(member.sockets.id, member);
@@ -148,7 +156,7 @@ impl Member {
         Ok(())
     }
 
-    fn hops(&self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
+    fn hops(&mut self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
         let dialler = Dialler::new(FromPod {
             cluster: cluster.clone(),
             namespace: self.sockets.namespace.clone(),
@@ -156,6 +164,7 @@ impl Member {
             certificate: self.certificate.clone(),
             recent: Default::default(),
         });
+        self.dialler = Some(dialler.clone());
         let pod = self.pod.workload();
         let observer = |side| cluster.telemetry.observer(&pod.namespace, &pod.name, side);
         let inbound = Inbound {

@@ -50,6 +50,12 @@ impl Hop for Outbound {
         Ok(Arc::new(Destination { speaks: speaks.unwrap_or_default(), ..Destination::direct(to) }))
     }
 
+    fn is_direct(&self, peer: &Peer) -> bool {
+        let service =
+            || self.cluster.table().ok()?.outbound(&self.pod.workload(), peer.destination?);
+        service().is_none()
+    }
+
     fn observer(&self) -> Option<&dyn Observer> {
         Some(&*self.observer)
     }

@@ -27,7 +27,8 @@ impl LocalPod {
         let differs = self.0.read().info.as_ref() != Some(info);
         if differs {
             let workload = Arc::new(workload(info));
-            *self.0.write() = State { info: Some(info.clone()), workload, has_ended: false };
+            *self.0.write() =
+                State { info: Some(info.clone()), workload, has_ended: info.has_ended };
         }
         differs
     }
@@ -38,7 +39,8 @@ impl LocalPod {
         let state = &mut *self.0.write();
         let own = &state.workload;
         let listed = directory.pod(&own.namespace, &own.name).filter(|it| it.uid == own.uid);
-        let (has_ended, is_member) = (listed.is_none(), listed.is_some_and(|it| it.is_member));
+        let has_ended = state.has_ended || listed.is_none();
+        let is_member = listed.is_some_and(|it| it.is_member);
         let differs = (state.has_ended, own.is_member) != (has_ended, is_member);
         (state.info, state.has_ended) = (None, has_ended);
         Arc::make_mut(&mut state.workload).is_member = is_member;
@@ -49,8 +51,8 @@ impl LocalPod {
         self.0.read().workload.clone()
     }
 
-    /// Fails once the pod has ended. No packet tells its connections so, and they would keep its
-    /// network namespace and its key.
+    /// Fails once the pod has ended. Its connections must close while it still has a network, and
+    /// would keep its namespace and its key.
     pub(crate) fn living(&self) -> Result<Arc<Workload>, String> {
         let state = self.0.read();
         if state.has_ended {

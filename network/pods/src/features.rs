@@ -29,7 +29,7 @@ const RULES: [(&str, &str, &str); 8] = [
 pub const OPTIONAL_MODULES: [(&str, &str); 3] = [
     ("vxlan", "nodes in other networks"),
     ("nft_reject_inet", "NetworkPolicies"),
-    ("nft_socket", "members of the mesh"),
+    ("nft_socket", "refusals of closed ports in the mesh"),
 ];
 
 /// Whether the kernel accepts the rules that every node needs. Runs `nft` once, and changes nothing.

@@ -15,6 +15,7 @@ use super::super::context::Context;
 use super::super::files;
 use super::super::model::Attempt;
 use super::{Failed, Ready, Shared, cgroup, create};
+use crate::add_on::Step;
 use crate::env::Sources;
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image};
@@ -96,18 +97,11 @@ async fn attach(ctx: &Context, pod: &Pod, sandbox: &Container) -> Result<Vec<IpA
     let State::Running { pid, .. } = sandbox.state else {
         return Err(no_sandbox("the sandbox ended right after its start"));
     };
-    if let Some(policies) = &ctx.policies {
-        policies.before_attach(pod).await.map_err(no_sandbox)?;
-    }
-    if let Some(mesh) = ctx.pods.mesh.get() {
-        mesh.read_label(pod).await.map_err(no_sandbox)?;
-    }
+    ctx.tell_add_ons(pod, Step::Attaching).await.map_err(no_sandbox)?;
     let attached = ctx.network.attach(uid(pod), pid, &HostPort::all_of(spec(pod))).await;
     let mut ips = Vec::new();
     ips.extend(attached.map_err(no_sandbox)?.iter());
-    if let Some(policies) = &ctx.policies {
-        policies.attached(pod, &ips).await;
-    }
+    ctx.tell_add_ons(pod, Step::Attached(&ips)).await.map_err(no_sandbox)?;
     Ok(ips)
 }
 
@@ -297,9 +291,7 @@ pub async fn release_sandbox(
     pod: &Pod,
     sandbox: Option<Attempt>,
 ) -> Result<(), String> {
-    if let Some(mesh) = ctx.pods.mesh.get() {
-        mesh.flush(pod).await;
-    }
+    ctx.tell_add_ons(pod, Step::Ending).await?;
     if spec(pod).host_network != Some(true) {
         ctx.detach(pod).await?;
     }

@@ -162,8 +162,8 @@ async fn container_spec(
     volume::for_add_ons::complete(&mut spec.mounts, data_dir, logs_dir)
         .await
         .map_err(config_error)?;
-    if let Some(mesh) = ctx.pods.mesh.get() {
-        spec.mounts.extend(mesh.mount(pod, wanted).await.map_err(config_error)?);
+    for add_on in ctx.add_ons() {
+        add_on.complete(pod, wanted, &mut spec).await.map_err(config_error)?;
     }
     Ok(spec)
 }

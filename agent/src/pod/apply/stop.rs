@@ -16,6 +16,7 @@ use super::super::hooks;
 use super::super::model::Attempt;
 use super::sandbox::tear_down_volumes;
 use super::{labels_of, lift_cpu_limit, termination_log};
+use crate::add_on::Step;
 use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
 use crate::volume;
@@ -213,10 +214,7 @@ pub async fn run_hook(
 /// Removes everything of a pod from this node: its sandbox, containers, network and
 /// files. Carries on past failures and returns them all.
 pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Result<(), String> {
-    if let Some(mesh) = ctx.pods.mesh.get() {
-        mesh.flush(pod).await;
-    }
-    let mut failures = Vec::new();
+    let mut failures = Vec::from_iter(ctx.tell_add_ons(pod, Step::Ending).await.err());
     if let Some(sandbox) = sandbox {
         ctx.runtime.kill_now(&sandbox.container).await;
     }

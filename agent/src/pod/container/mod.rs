@@ -12,7 +12,7 @@ use skiff_sort::CollectByInsert;
 use super::admit::sysctl_name;
 use super::image_users::ImageUsers;
 use super::model::spec_hash;
-use super::plan::restart_grace;
+use super::plan::spec_grace;
 use super::resources;
 use crate::devices::{Granted, VISIBLE};
 use crate::env::expand;
@@ -195,9 +195,11 @@ pub fn container(
     let (cap_add, cap_drop) = capabilities(&context);
     let mut all = labels_of(owner, &container.name, inputs.attempt, inputs.sandbox);
     all.insert(labels::CRASHES.into(), inputs.crashes.to_string());
+    // Otherwise the container would inherit this label from its image.
+    all.insert(labels::BACK_OFF.into(), String::new());
     all.insert(labels::SPEC_HASH.into(), spec_hash(container));
     // Docker computes with nanoseconds, which a longer time could overflow.
-    let grace_seconds = restart_grace(owner.pod).as_secs().clamp(2, i32::MAX as u64);
+    let grace_seconds = spec_grace(owner.pod).as_secs().clamp(2, i32::MAX as u64);
     all.insert(labels::STOP_TIMEOUT.into(), grace_seconds.to_string());
     let joined = format!("container:{}", inputs.sandbox_id);
     let mut env = inputs.env.clone();

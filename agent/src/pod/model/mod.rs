@@ -62,6 +62,8 @@ pub struct Observed {
     pub served: bool,
     /// Whether the pod was completely removed from this node.
     pub cleaned: bool,
+    /// The grace period before a restart, if it is not that of the pod's spec.
+    pub restart_grace: Option<std::time::Duration>,
 }
 
 /// One run of a container; each restart is a new attempt.
@@ -125,8 +127,23 @@ pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 /// wait.
 pub const SETTLED: SignedDuration = SignedDuration::from_secs(1);
 
-/// Run time after which the mesh's process restarts without a delay.
-const MESH_QUIET: SignedDuration = SignedDuration::from_secs(1);
+/// The rules for the delay before a restart.
+#[derive(Clone, Copy)]
+struct Restarts {
+    /// Running time after which earlier crashes are forgotten.
+    quiet: SignedDuration,
+    /// Whether the delay doubles with each crash.
+    grows: bool,
+    /// Whether somebody's `kill -9` counts as a crash.
+    counts_kills: bool,
+}
+
+impl Restarts {
+    const KUBERNETES: Self = Self { quiet: QUIET, grows: true, counts_kills: true };
+    /// See [`labels::STEADY`].
+    const STEADY: Self =
+        Self { quiet: SignedDuration::from_secs(1), grows: false, counts_kills: false };
+}
 
 /// Delay after `count` failures: 10 s, doubling, at most 5 min.
 pub fn back_off(count: u32) -> SignedDuration {
@@ -223,21 +240,21 @@ impl Attempt {
 
     /// Whether it ran long enough to forget earlier crashes.
     fn was_quiet(&self) -> bool {
+        let Restarts { quiet, counts_kills, .. } = self.restarts();
         match &self.container.state {
-            // Somebody's `kill -9` says nothing about the next attempt.
-            State::Exited { exit_code: 137, oom_killed: false, .. } if self.is_mesh() => true,
+            State::Exited { exit_code: 137, oom_killed: false, .. } if !counts_kills => true,
             State::Exited { started: Some(started), finished, .. } => {
-                finished.duration_since(*started) >= if self.is_mesh() { MESH_QUIET } else { QUIET }
+                finished.duration_since(*started) >= quiet
             }
             _ => false,
         }
     }
 
-    /// Whether it is the mesh's process, for which the connections of all members wait.
-    fn is_mesh(&self) -> bool {
-        let owner = self.container.label(labels::POD_NAME).rsplit_once('-').unzip().0;
-        self.container.label(labels::POD_NAMESPACE) == skiff_api::mesh::NAMESPACE
-            && owner == Some(skiff_api::mesh::NAME)
+    fn restarts(&self) -> Restarts {
+        match self.container.label(labels::BACK_OFF) {
+            labels::STEADY => Restarts::STEADY,
+            _ => Restarts::KUBERNETES,
+        }
     }
 
     /// Whether it was created from this spec. Crashes of a container with another spec
@@ -249,8 +266,7 @@ impl Attempt {
     /// Number of consecutive restarts for the next attempt.
     pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
         match self.is_made_from(next) {
-            // The delay of the mesh does not grow.
-            true if self.was_quiet() || self.is_mesh() => 1,
+            true if self.was_quiet() || !self.restarts().grows => 1,
             true => self.crashes + 1,
             false => 0,
         }
@@ -520,24 +536,23 @@ mod tests {
     }
 
     #[test]
-    fn the_mesh_restarts_at_once_unless_it_fails_at_its_start() {
+    fn a_steady_container_restarts_at_once_unless_it_fails_at_its_start() {
         use crate::pod::testing::{at, container};
-        let next = ContainerSpec { name: "mesh".into(), ..ContainerSpec::default() };
-        for (namespace, exit_code, ran, expected) in [
-            ("kube-system", 137, 0, None),
-            ("kube-system", 1, 2, None),
-            ("kube-system", 1, 0, Some(at(10))),
-            ("default", 137, 0, Some(at(10))),
+        let next = ContainerSpec { name: "proxy".into(), ..ContainerSpec::default() };
+        for (rule, exit_code, ran, expected) in [
+            (labels::STEADY, 137, 0, None),
+            (labels::STEADY, 1, 2, None),
+            (labels::STEADY, 1, 0, Some(at(10))),
+            ("", 137, 0, Some(at(10))),
         ] {
             let (started, finished, error) = (Some(at(0)), at(ran), String::new());
             let state = State::Exited { exit_code, oom_killed: false, error, started, finished };
-            let mut ended = container("mesh", 1, state);
-            ended.labels.insert(labels::POD_NAMESPACE.into(), namespace.into());
-            ended.labels.insert(labels::POD_NAME.into(), "skiff-mesh-x7k2p".into());
+            let mut ended = container("proxy", 1, state);
+            ended.labels.insert(labels::BACK_OFF.into(), rule.into());
             ended.labels.insert(labels::CRASHES.into(), "1".into());
             let observed = Observed::new([ended]);
-            let due = observed.latest("mesh").unwrap().successor_waits_until(&next, finished);
-            assert_eq!(due, expected, "{namespace} {exit_code} {ran}");
+            let due = observed.latest("proxy").unwrap().successor_waits_until(&next, finished);
+            assert_eq!(due, expected, "{rule} {exit_code} {ran}");
         }
     }
 

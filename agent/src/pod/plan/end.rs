@@ -170,8 +170,7 @@ pub fn spec_grace(pod: &Pod) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }
 
-/// The grace period before a restart in the same pod. The mesh's process would spend all of its
-/// own waiting for a successor.
-pub(crate) fn restart_grace(pod: &Pod) -> Duration {
-    if crate::mesh::is_process(pod) { Duration::from_secs(2) } else { spec_grace(pod) }
+/// The grace period before a restart in the same pod.
+pub(super) fn restart_grace(pod: &Pod, observed: &Observed) -> Duration {
+    observed.restart_grace.unwrap_or_else(|| spec_grace(pod))
 }

@@ -12,7 +12,6 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-pub(crate) use end::restart_grace;
 pub use end::{SETTLE, spec_grace};
 use end::{plan_end, plan_finished, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};
@@ -229,7 +228,7 @@ fn plan_sandbox(pod: &Pod, observed: &Observed, now: Timestamp, plan: &mut Plan)
             // Containers of a lost sandbox have no network; they restart in the new
             // one.
             let message = "Pod sandbox changed, it will be killed and re-created.";
-            stop_all(pod, end::restart_grace(pod), message, observed, now, plan);
+            stop_all(pod, end::restart_grace(pod, observed), message, observed, now, plan);
             if plan.actions.is_empty() && observed.busy.is_empty() {
                 let known = lost.iter().map(|sandbox| sandbox.number);
                 let used = observed.containers.values().flatten().map(|attempt| attempt.sandbox);
@@ -389,7 +388,7 @@ impl Plan {
         observed: &Observed,
         now: Timestamp,
     ) {
-        let grace = end::restart_grace(pod);
+        let grace = end::restart_grace(pod, observed);
         let kill_request =
             observed.health.get(attempt.id()).and_then(|health| health.kill_request.as_ref());
         let (message, grace) = if let Some(kill_request) = kill_request {

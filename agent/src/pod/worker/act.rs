@@ -31,7 +31,7 @@ impl Worker {
         for action in &plan.actions {
             match action {
                 Action::SetUp { attempt } => self.set_up(*attempt),
-                Action::Start { .. } if self.mesh.is_held => {}
+                Action::Start { .. } if self.wishes.holds_starts => {}
                 Action::Start { container, attempt, crashes } => {
                     self.start(container, *attempt, *crashes)
                 }

@@ -8,7 +8,7 @@
 //! If a job panics, so does the worker; `recover` then replaces it.
 
 mod act;
-mod mesh;
+mod add_ons;
 mod mirror;
 mod observe;
 mod paced;
@@ -34,8 +34,8 @@ use super::plan::{Plan, outcome, plan_pod};
 use super::report::Reported;
 use super::resize::{self, Pending};
 use super::status::disruption_of;
+use crate::add_on::{Companion, Wishes};
 use crate::events::Severity;
-use crate::mesh::{Membership, View};
 use crate::runtime::Container;
 use crate::volume::Volumes;
 
@@ -86,8 +86,9 @@ pub struct Worker {
     mirror_retry: Retry,
     pub(super) observed: Observed,
     volumes: Option<Volumes>,
-    membership: Option<Membership>,
-    pub(super) mesh: View,
+    pub(super) companions: Vec<Box<dyn Companion>>,
+    /// The wishes of all companions together.
+    wishes: Wishes,
     /// State shared by its jobs.
     shared: Shared,
     /// Ids of running containers, for stops that wait for others.
@@ -139,6 +140,7 @@ impl Worker {
             ctx.recorder.pod(&pod, None, Severity::Warning, reason, message.clone());
         }
         Self {
+            companions: add_ons::companions(&ctx, &inbox),
             ctx,
             inbox,
             wanted: pod.clone(),
@@ -148,8 +150,7 @@ impl Worker {
             gone,
             observed,
             volumes: None,
-            membership: None,
-            mesh: View::default(),
+            wishes: Wishes::default(),
             shared: Shared::default(),
             running_tx: watch::Sender::default(),
             reported: None,
@@ -180,7 +181,7 @@ impl Worker {
             let now = self.read_clock();
             self.note_deletion(now);
             self.recall_addresses(now);
-            self.tend_mesh(now);
+            self.ask_add_ons(now);
             self.settle_resize();
             self.publish_running();
             self.forget_probes().await;
@@ -237,7 +238,7 @@ impl Worker {
             self.end_retry.waits_until(now),
             self.report_retry.waits_until(now),
             self.report_held,
-            self.mesh.warn_at,
+            self.wishes.due,
             self.observed.settled_at(now),
             self.mirror_retry.waits_until(now),
         ];

@@ -149,7 +149,10 @@ fn kernel(machine: &Machine) -> Finding {
 
 /// Explains the `missing` modules of the kernel with this `version`.
 pub(super) fn lacking(version: &str, installer: &str, missing: &[&str]) -> Finding {
-    let cure = if version.contains("microsoft") {
+    let cure = if missing == ["nft_socket"] {
+        "the mesh works without it; give servers a readiness probe, and wait for their Service"
+            .to_owned()
+    } else if version.contains("microsoft") {
         "in Windows: `wsl --update`, then `wsl --shutdown`".to_owned()
     } else if version.contains("linuxkit") {
         "update Docker Desktop".to_owned()

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -73,15 +74,34 @@ impl Hub {
     /// Waits until the last bytes of a member's ended containers have left, which may be never.
     /// A program can connect, write and exit before the process has even dialled onward.
     pub async fn flushed(&self, uid: &str) {
+        self.wait_while(uid, ports::has_unsent).await;
+    }
+
+    /// Tells the processes that a member has ended, and waits until they have closed its
+    /// connections, which may be never. Without its network, no peer would learn of their end.
+    pub async fn end(&self, uid: &str) {
+        self.state_tx.send_if_modified(|state| {
+            state
+                .pods
+                .get_mut(uid)
+                .map(|pod| Arc::make_mut(&mut pod.info).has_ended = true)
+                .is_some()
+        });
+        self.wait_while(uid, ports::has_connections).await;
+    }
+
+    async fn wait_while(&self, uid: &str, holds: fn() -> io::Result<bool>) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
-        while pod.sockets.namespace.run(async { ports::has_unsent() }).await.unwrap_or(false) {
+        while pod.sockets.namespace.run(async move { holds() }).await.unwrap_or(false) {
             tokio::time::sleep(FLUSH_PAUSE).await;
         }
     }
 
     pub(crate) fn offer(&self, pod: Pod) -> io::Result<()> {
         let uid = pod.info.uid.clone();
-        if self.state_tx.borrow().pods.get(&uid) != Some(&pod) {
+        let stands =
+            |known: &Pod| *known == pod || (known.info.has_ended && known.sockets == pod.sockets);
+        if !self.state_tx.borrow().pods.get(&uid).is_some_and(stands) {
             File::create(self.marker(&uid))?;
             self.state_tx.send_modify(|state| drop(state.pods.insert(uid, pod)));
         }
@@ -110,6 +130,10 @@ impl Hub {
         scope.ranges.extend(&self.scope.ranges);
         scope.exempt.extend(&self.scope.exempt);
         Ok((scope, report.served[&id].clone()))
+    }
+
+    pub(crate) fn pod_ranges(&self) -> Vec<IpNet> {
+        self.scope.ranges.clone()
     }
 
     fn marker(&self, uid: &str) -> PathBuf {

@@ -22,7 +22,9 @@ fn outbound_connections_are_captured_within_the_scope() {
     let Some(world) = World::new() else { return };
     let captured = [V4, V6].map(|ip| at(ip.outside, 30080)).into();
     let refused = [V4, V6].map(|ip| at(ip.peer, 5432)).into();
-    let (_agent, process) = world.join(Scope { captured, refused, ..Scope::default() });
+    let listed = [V4, V6].into_iter().flat_map(|ip| [80, 5432].map(|it| at(ip.peer, it))).collect();
+    let _unlisted = world.peer.net.enter(|| std::net::TcpListener::bind("[::]:81").unwrap());
+    let (_agent, process) = world.join(Scope { captured, refused, listed, ..Scope::default() });
     let inside = &process.pod().sockets.namespace;
     for ip in [V4, V6] {
         let (peer, own) = (at(ip.peer, 80), at(ip.pod, 80));
@@ -32,11 +34,30 @@ fn outbound_connections_are_captured_within_the_scope() {
             talk(&client, &hop);
         }
         assert_refused(world.pod.dial(at(ip.peer, 5432)));
+        assert_refused(world.pod.dial(at(ip.peer, 81)));
         talk(&world.pod.dial(at(ip.outside, 80)).unwrap(), &world.peer.accept());
         talk(&world.pod.dial(own).unwrap(), &world.pod.accept());
         talk(&process.dial(inside.outbound(peer, true), peer).unwrap(), &world.peer.accept());
         talk(&process.dial(inside.outbound(own, true), own).unwrap(), &process.accept(Role::Mesh));
     }
+}
+
+#[test]
+fn a_connection_to_a_pod_succeeds_only_if_its_port_is_open() {
+    let Some(world) = World::new() else { return };
+    let (_agent, process) = world.join(Scope::default());
+    world.peer.net.nft(
+        "add table inet t { chain c { type filter hook input priority 0; \
+         tcp flags & (syn | rst) == 0 counter; }; }",
+    );
+    for ip in [V4, V6] {
+        assert_refused(world.pod.dial(at(ip.peer, 81)));
+        for _ in 0..2 {
+            talk(&world.pod.dial(at(ip.peer, 80)).unwrap(), &process.accept(Role::Outbound));
+        }
+    }
+    assert!(world.peer.net.exec("nft list table inet t").contains("packets 0 "));
+    assert!(!world.peer.net.exec("ss -tan").contains("SYN-RECV"));
 }
 
 #[test]
@@ -227,6 +248,19 @@ fn an_ended_pod_waits_for_its_last_bytes_but_not_for_idle_connections() {
         drop(hop);
         until(|| agent.is_flushed());
     }
+}
+
+#[test]
+fn an_ended_pod_keeps_its_network_until_the_process_has_closed_everything() {
+    let Some(world) = World::new() else { return };
+    let (agent, process) = world.join(Scope::default());
+    let (_idle, hop) = (world.peer.dial(at(V4.pod, 80)).unwrap(), process.accept(Role::Plain));
+    assert!(!agent.has_ended());
+    agent.desired_tx.send_modify(|desired| desired.info.name = "changed".into());
+    until(|| process.pod().info.has_ended);
+    drop(hop);
+    until(|| agent.has_ended());
+    assert!(process.pod().info.has_ended);
 }
 
 /// The address that the client of a redirected connection dialled.

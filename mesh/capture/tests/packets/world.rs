@@ -143,9 +143,16 @@ impl Host {
 
 impl Agent {
     pub(crate) fn is_flushed(&self) -> bool {
-        let flushed =
-            || tokio::time::timeout(scaled(Duration::from_millis(500)), self.hub.flushed(UID));
-        self.runtime.block_on(async { flushed().await.is_ok() })
+        self.finishes(self.hub.flushed(UID))
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.finishes(self.hub.end(UID))
+    }
+
+    fn finishes(&self, wait: impl Future) -> bool {
+        let limit = scaled(Duration::from_millis(500));
+        self.runtime.block_on(async { tokio::time::timeout(limit, wait).await.is_ok() })
     }
 
     #[track_caller]

@@ -1,0 +1,96 @@
+//! The one way in which NetworkPolicies and the mesh take part in a pod's life.
+//!
+//! `pod` holds Kubernetes' rules and names no add-on. It calls [`AddOn::on_sandbox`] around the
+//! start and the end of a pod's network. An add-on that follows a running pod gives its worker a
+//! [`Companion`], whose [`Wishes`] are plain data.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use skiff_api::pod::uid;
+
+use crate::runtime::ContainerSpec;
+
+/// The types of the conditions that add-ons set.
+pub(crate) const CONDITIONS: [&str; 1] = [skiff_api::mesh::CONDITION];
+
+/// A step in the life of a sandbox's network. Each may come more than once.
+#[derive(Clone, Copy)]
+pub(crate) enum Step<'a> {
+    /// It is about to get its interface.
+    Attaching,
+    /// It has these addresses.
+    Attached(&'a [IpAddr]),
+    /// The pod's containers have ended for good, and it still has its interface.
+    Ending,
+    /// Its interface is gone.
+    Detached,
+}
+
+/// Makes a pod's worker plan again.
+pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
+
+#[async_trait]
+pub(crate) trait AddOn: Send + Sync {
+    /// The pod's life goes on when this returns. An error fails the step, which is tried again.
+    async fn on_sandbox(&self, pod: &Pod, step: Step<'_>) -> Result<(), String>;
+
+    /// Completes a container before it is created.
+    async fn complete(&self, _: &Pod, _: &Container, _: &mut ContainerSpec) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// The add-on's part in the worker of one pod.
+    fn companion(self: Arc<Self>, _: Wake) -> Option<Box<dyn Companion>> {
+        None
+    }
+}
+
+pub(crate) trait Companion: Send + Sync {
+    /// Is called before each plan.
+    fn follow(&mut self, pod: &Pod, sandbox: &Sandbox<'_>, now: Timestamp) -> Wishes;
+
+    /// Completes the next `status` of the pod.
+    fn report(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp);
+}
+
+/// A worker's knowledge of its pod's sandbox.
+pub(crate) struct Sandbox<'a> {
+    /// Its process, while it runs.
+    pub(crate) pid: Option<i32>,
+    /// Empty until it is connected.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The handler of its RuntimeClass.
+    pub(crate) handler: &'a str,
+    /// Whether any container has been started in it.
+    pub(crate) has_begun: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Wishes {
+    /// No container may start yet.
+    pub(crate) holds_starts: bool,
+    /// The grace period before a restart, in place of the pod's own.
+    pub(crate) restart_grace: Option<Duration>,
+    /// The time at which the companion wants its next call.
+    pub(crate) due: Option<Timestamp>,
+    /// Reason and message of an Event.
+    pub(crate) warning: Option<(&'static str, String)>,
+}
+
+#[async_trait]
+impl AddOn for skiff_policy::Gate {
+    async fn on_sandbox(&self, pod: &Pod, step: Step<'_>) -> Result<(), String> {
+        match step {
+            Step::Attaching => self.before_attach(pod).await.map_err(|error| error.to_string())?,
+            Step::Attached(addresses) => self.attached(pod, addresses).await,
+            Step::Ending => {}
+            Step::Detached => self.detached(uid(pod)).await,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! Keeps a pod's membership in the mesh in step with its sandbox and its labels.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use skiff_api::mesh::{DISABLED, LABEL};
+use skiff_api::pod::{spec, uid};
+use skiff_mesh_capture::Phase;
+
+use super::condition::{View, set_condition};
+use super::membership::Membership;
+use super::{Mesh, RESTART_GRACE, is_process};
+use crate::add_on::{Companion, Sandbox, Wake, Wishes};
+use crate::runtime::labels;
+
+/// The mesh's part in the worker of one pod.
+pub(super) struct Follower {
+    mesh: Arc<Mesh>,
+    wake: Wake,
+    membership: Option<Membership>,
+    view: View,
+}
+
+impl Companion for Follower {
+    fn follow(&mut self, pod: &Pod, sandbox: &Sandbox<'_>, now: Timestamp) -> Wishes {
+        let restart_grace = is_process(pod).then_some(RESTART_GRACE);
+        if is_process(pod) {
+            self.mesh.need();
+        }
+        if spec(pod).host_network == Some(true) {
+            return Wishes { restart_grace, ..Wishes::default() };
+        }
+        let phase = self.ensure_membership(pod, sandbox);
+        let is_held = !sandbox.has_begun && self.mesh.wants(pod) && phase != Some(Phase::Member);
+        (self.view.phase, self.view.is_held) = (phase, is_held);
+        let warning = self.view.take_warning(now).map(|obstacle| ("FailedJoinMesh", obstacle));
+        Wishes { holds_starts: is_held, restart_grace, due: self.view.warn_at, warning }
+    }
+
+    fn report(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp) {
+        set_condition(status, pod, &self.view, now);
+    }
+}
+
+impl Follower {
+    pub(super) fn new(mesh: Arc<Mesh>, wake: Wake) -> Self {
+        Self { mesh, wake, membership: None, view: View::default() }
+    }
+
+    fn ensure_membership(&mut self, pod: &Pod, sandbox: &Sandbox<'_>) -> Option<Phase> {
+        let (mesh, Sandbox { addresses, handler, has_begun, .. }) = (&self.mesh, sandbox);
+        let Some(pid) = sandbox.pid.filter(|_| !addresses.is_empty()) else {
+            // First, or its task would bind new listeners.
+            self.membership = None;
+            if sandbox.pid.is_none() {
+                mesh.hub.forget(uid(pod));
+            }
+            return None;
+        };
+        self.membership.take_if(|known| !known.is_of(pid, addresses));
+        if let Some(membership) = &self.membership {
+            membership.update(mesh, pod);
+            return membership.phase();
+        }
+        if !mesh.wants(pod) && !mesh.hub.has_touched(uid(pod)) {
+            return Some(Phase::Outside);
+        }
+        if labels::has_own_network_stack(handler) {
+            return Some(Phase::Joining(format!(
+                "the runtime {handler} bypasses the mesh; label the pod {LABEL}={DISABLED}"
+            )));
+        }
+        match Membership::start(mesh, pod, pid, addresses, self.wake.clone()) {
+            Ok(membership) => self.membership = Some(membership),
+            // Tried again with the Event. A running member keeps its rules and its condition.
+            Err(error) if !has_begun || !mesh.hub.has_touched(uid(pod)) => {
+                return Some(Phase::Joining(format!("cannot open its network namespace: {error}")));
+            }
+            Err(error) => {
+                tracing::warn!(%error, pid, "cannot open the sandbox's network namespace")
+            }
+        }
+        None
+    }
+}
