@@ -15,7 +15,7 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::GetStruct;
 use socket2::TcpKeepalive;
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// A connection ends when its peer has answered nothing for this long.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ struct Sender {
 }
 
 impl Watchdog {
-    /// Is called for each write. Fails if that has to wait, and the peer is lost.
+    /// Is called for each write. Fails if the peer is lost.
     pub(crate) fn on_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -58,9 +58,10 @@ impl Watchdog {
         if !waits && (self.timer.is_none() || self.wakes_writer) {
             self.reader.take().into_iter().for_each(Waker::wake);
         }
-        self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE)));
-        self.wakes_writer = waits;
-        if waits { self.poll_timer(cx, stream) } else { Ok(()) }
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(FIRST_PROBE)));
+        // After the peer's half-close, no reader looks at the timer.
+        self.wakes_writer = waits || timer.deadline() <= Instant::now();
+        if self.wakes_writer { self.poll_timer(cx, stream) } else { Ok(()) }
     }
 
     /// Is called when a read has to wait. Fails if the peer is lost.

@@ -146,11 +146,6 @@ impl Connection {
         self.is_closing.load(Relaxed)
     }
 
-    /// Whether the last request was so long ago that no other is likely to be on its way.
-    pub(super) fn is_idle(&self) -> bool {
-        self.last_progress.lock().is_some_and(|since| since.elapsed() > CLOSE_DELAY)
-    }
-
     /// Returns the newest configuration, or `None` on the admin port.
     pub(crate) fn config(&self) -> Option<Config> {
         match self.passage() {

@@ -64,12 +64,7 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
     let mut closing = pin!(OptionFuture::from(closing));
     poll_fn(|cx| {
         if connection.take_shutdown() || closing.as_mut().poll(cx) == Poll::Ready(Some(())) {
-            // A graceful close waits for the client, and an idle one may not read.
-            if connection.passage().is_some() && connection.is_idle() && !server.has_streams() {
-                server.abrupt_shutdown(Reason::NO_ERROR);
-            } else {
-                server.graceful_shutdown();
-            }
+            server.graceful_shutdown();
         }
         while let Some((request, client)) = ready!(server.poll_accept(cx)).transpose()? {
             let mut busy = Busy::new(connection.clone());

@@ -14,7 +14,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::AbortHandle;
+use futures::StreamExt;
+use futures::future::{AbortHandle, ready};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
@@ -32,6 +33,8 @@ use crate::upstream::{Origin, pool};
 const LAST_WORDS: Duration = Duration::from_secs(1);
 /// Further time for responses that wait in the hop for a slow client.
 const LAST_RESPONSES: Duration = Duration::from_secs(3);
+/// A check may wait for an authentication service.
+const PARALLEL_CHECKS: usize = 64;
 
 pub(crate) struct Passage {
     pub(crate) hop: Arc<dyn Hop>,
@@ -191,24 +194,24 @@ impl Passage {
         self.held.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Ends the HTTP/2 requests that the guards refuse. Returns `true` if they refuse anything
-    /// that only the connection's end can stop.
+    /// Returns `true` if the guards refuse anything that only the connection's end can stop.
     async fn revoke(&self) -> bool {
-        for held in self.open() {
-            let Held { connection, request, abort } = &*held;
-            let verdict = match request {
-                Some(request) => {
-                    request.lock().await.check(connection).await.map_err(|it| it.reason)
-                }
-                None => stream::admit(connection, self),
-            };
-            // A request may have ended meanwhile.
-            if let (Err(reason), true) = (verdict, Arc::strong_count(&held) > 1) {
-                stream::refuse(connection, self, &reason);
-                let Some(abort) = abort else { return true };
-                abort.abort();
-            }
-        }
-        false
+        let verdicts = futures::stream::iter(self.open()).map(|held| self.judge(held));
+        verdicts.buffer_unordered(PARALLEL_CHECKS).any(ready).await
+    }
+
+    /// As [`Self::revoke`], for one stream or request. An HTTP/2 request ends alone.
+    async fn judge(&self, held: Arc<Held>) -> bool {
+        let Held { connection, request, abort } = &*held;
+        let verdict = match request {
+            Some(request) => request.lock().await.check(connection).await.map_err(|it| it.reason),
+            None => stream::admit(connection, self),
+        };
+        // A request may have ended meanwhile.
+        let Some(reason) = verdict.err().filter(|_| Arc::strong_count(&held) > 1) else {
+            return false;
+        };
+        stream::refuse(connection, self, &reason);
+        abort.as_ref().map(AbortHandle::abort).is_none()
     }
 }
