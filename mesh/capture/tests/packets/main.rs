@@ -61,6 +61,21 @@ fn a_connection_to_a_pod_succeeds_only_if_its_port_is_open() {
 }
 
 #[test]
+fn a_late_answer_to_a_knock_spares_the_captured_connection() {
+    let Some(world) = World::new() else { return };
+    let (_agent, process) = world.join(Scope::default());
+    // The peer misses the reset that ends the knock, and repeats its answer.
+    world.peer.net.nft(
+        "add table inet t { chain i { type filter hook input priority 0; tcp flags rst drop; }; \
+         chain o { type filter hook output priority 0; tcp flags & syn == syn counter; }; }",
+    );
+    let (client, hop) = (world.pod.dial(at(V4.peer, 80)).unwrap(), process.accept(Role::Outbound));
+    until(|| !world.peer.net.exec("nft list table inet t").contains("packets 1 "));
+    talk(&hop, &client);
+    until(|| !world.pod.net.exec("nft list set inet skiff-mesh answered-ip").contains("elements"));
+}
+
+#[test]
 fn inbound_connections_reach_the_application_with_the_clients_address() {
     let Some(world) = World::new() else { return };
     let (_agent, process) = world.join(Scope::default());
