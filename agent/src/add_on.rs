@@ -1,6 +1,6 @@
 //! The one way in which NetworkPolicies and the mesh take part in a pod's life.
 //!
-//! `pod` holds Kubernetes' rules and names no add-on. It calls [`AddOn::on_sandbox`] around the
+//! `pod` holds Kubernetes' rules and knows no mesh. It calls [`AddOn::on_sandbox`] around the
 //! start and the end of a pod's network. An add-on that follows a running pod gives its worker a
 //! [`Companion`], whose [`Wishes`] are plain data.
 

@@ -156,8 +156,8 @@ pub(crate) fn find_port<'a>(
 }
 
 /// Lists the ready endpoints of a port; without any, those that still serve while they terminate.
-/// With `target`, slices that all lack the port's name count too: an unnamed port takes their first,
-/// and another its target.
+/// With `target`, slices count even if none has the port's name. An unnamed port then takes each
+/// slice's first port, and a named one takes `target`.
 pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: Option<u16>) {
     let named = |slice: &Value| {
         slice["ports"].list().iter().find(|port| port["name"].text() == port_name)?["port"].number()

@@ -87,7 +87,8 @@ fn plan_next_look(sender: &Sender) -> io::Result<Option<Duration>> {
     Ok(sender.has_queue.then(|| LIMIT.saturating_sub(sender.since_answer).max(NEXT_PROBE)))
 }
 
-/// The first words of `struct tcp_info` in `linux/tcp.h`. libc's copy ends before the last of them.
+/// The first words of `struct tcp_info` in `linux/tcp.h`. libc's whole struct is longer than
+/// that of older kernels, and nix panics if the lengths differ.
 #[derive(Clone, Copy)]
 struct TcpInfo;
 nix::getsockopt_impl!(TcpInfo, libc::IPPROTO_TCP, libc::TCP_INFO, [u32; 37], GetStruct<[u32; 37]>);

@@ -27,7 +27,7 @@ pub(crate) struct Refusal {
     pub(crate) loss: Option<Loss>,
 }
 
-/// The reason why a server's response is missing. A hop lets the client meet the same, since
+/// The reason why a server's response is missing. A hop passes it on to the client, since
 /// clients try again after a failed connection, but take a 502 for the server's answer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Loss {

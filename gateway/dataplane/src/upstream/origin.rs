@@ -30,7 +30,7 @@ pub(crate) struct Origin {
     /// An idle HTTP/1 connection for this client alone: a tied one, one that was opened while the
     /// client was silent, or one with a response that the hop cannot read.
     pub(crate) own: Mutex<Option<Opened>>,
-    /// The switch of the HTTP/1 connection on which a request is in flight.
+    /// Resets the HTTP/1 connection on which a request is in flight.
     pub(super) in_flight: Mutex<Option<Reset>>,
     /// The token of the endpoint that got the last request.
     pub(crate) last_endpoint: AtomicU64,

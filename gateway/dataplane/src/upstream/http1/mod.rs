@@ -201,7 +201,7 @@ impl Connection {
         }
     }
 
-    /// Leaves the connection to a hop if the client may make more of the response than we do.
+    /// Hands a connection with an unreadable response to the hop, which may pass it on unread.
     fn fail(self: Box<Self>, failure: Failure) -> Failure {
         if let (Failure::Malformed(_), Some(origin)) = (&failure, self.origin.clone())
             && self.upload.is_complete()
@@ -211,7 +211,7 @@ impl Connection {
         failure
     }
 
-    /// Tells a hop whether a body has ended in a reset. A close without TLS's own is none.
+    /// Tells a hop whether a body has ended in a reset. A missing `close_notify` is no reset.
     fn broken(&self, err: &io::Error) -> BodyError {
         if let Some(origin) = &self.origin {
             origin.is_server_reset.store(err.kind() != io::ErrorKind::UnexpectedEof, Relaxed);

@@ -41,7 +41,7 @@ pub(crate) struct Passage {
     pub(crate) dialler: Dialler,
     pub(crate) origin: Arc<Origin>,
     pub(super) side: Side,
-    /// The switch of the client's socket.
+    /// Makes the client's socket end with a reset.
     pub(super) reset: Reset,
     /// No endpoint is left that could serve another request.
     pub(super) is_deserted: AtomicBool,
@@ -107,7 +107,7 @@ impl Passage {
         self.destination(peer).routes.is_none()
     }
 
-    /// Puts a request, or else the connection's stream, under the eyes of later guards.
+    /// Registers a request, or else the connection's stream, so that changed guards judge it again.
     pub(crate) fn hold(
         &self,
         connection: &Arc<Connection>,

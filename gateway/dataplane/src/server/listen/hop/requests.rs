@@ -135,7 +135,7 @@ impl Requests {
     }
 }
 
-/// Lets the server meet a reset, unless the client has only closed too early.
+/// Passes the client's reset on to the server. An early close is no reset.
 pub(super) fn pass_error(error: &io::Error, origin: &Origin) {
     if error.kind() != io::ErrorKind::UnexpectedEof {
         origin.pass_reset();
