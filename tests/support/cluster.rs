@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::command::skiff_at;
 use crate::read_back::note_started;
 use crate::{Output, eventually, kubectl_in, read_back, run, scaled, scaled_words, skiff, words};
 
@@ -259,7 +260,12 @@ impl Lab {
 
     /// Runs `skiff lab …` for this lab.
     pub fn lab(&self, arguments: &[&str]) -> Output {
-        let mut command = skiff(&["lab", "--dir"]);
+        self.lab_of(Path::new(skiff(&[]).get_program()), arguments)
+    }
+
+    /// [`Self::lab`] with another `skiff`. The machines that it starts run that program.
+    pub fn lab_of(&self, program: &Path, arguments: &[&str]) -> Output {
+        let mut command = skiff_at(program, &["lab", "--dir"]);
         command.arg(self.path()).args(scaled_words(arguments));
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
         let read = if arguments == ["down"] { read_back(&self.kubeconfig(), None) } else { Ok(()) };
@@ -346,6 +352,10 @@ impl Lab {
 
 /// Objects and events of a cluster, for the output of a failed test.
 fn describe(kubeconfig: &Path) -> String {
+    // Without the file, kubectl would ask whatever listens on localhost:8080.
+    if !kubeconfig.exists() {
+        return String::new();
+    }
     let ask = |line: &str| {
         let said = run(kubectl_in(kubeconfig, &words(line)), None);
         format!("== kubectl {line}\n{}{}\n", said.stdout, said.stderr)

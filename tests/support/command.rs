@@ -120,7 +120,12 @@ fn binary(name: &str) -> PathBuf {
 
 /// `skiff` with arguments, from the release build.
 pub fn skiff(arguments: &[&str]) -> Command {
-    let mut command = Command::new(binary("skiff"));
+    skiff_at(&binary("skiff"), arguments)
+}
+
+/// Another `skiff`, such as that of a release, with arguments.
+pub(crate) fn skiff_at(program: &Path, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program);
     // The caller's environment must not change the tested program.
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SKIFF_"))

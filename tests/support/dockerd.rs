@@ -11,7 +11,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::json;
+use serde_json::{Value, json};
+use skiff_lab::Machine;
 use tempfile::TempDir;
 
 use crate::{Lab, Output, SmallDisk, eventually, run, scaled, skiff};
@@ -53,7 +54,7 @@ impl Dockers {
             .plan
             .nodes()
             .zip(live_restore)
-            .map(|(node, live)| Dockerd::new(dir.path(), &node.name, &node.namespace, *live))
+            .map(|(node, live)| Dockerd::new(dir.path(), node, &json!({"live-restore": live})))
             .collect();
         for node in &mut nodes {
             node.disk =
@@ -118,13 +119,13 @@ pub struct Dockerd {
 }
 
 impl Dockerd {
-    fn new(dir: &Path, node: &str, namespace: &str, live_restore: bool) -> Self {
-        let directory = dir.join(node);
+    /// Prepares a daemon with this `daemon.json`. Its socket and log are in `dir/NODE`.
+    pub fn new(dir: &Path, node: &Machine, config: &Value) -> Self {
+        let directory = dir.join(&node.name);
         std::fs::create_dir_all(&directory).expect("a directory");
         // Docker refuses options that are both in the machine's file and in its flags.
-        let config = json!({"live-restore": live_restore}).to_string();
-        std::fs::write(directory.join("daemon.json"), config).expect("its configuration");
-        Self { directory, namespace: namespace.to_owned(), process: None, disk: None }
+        std::fs::write(directory.join("daemon.json"), config.to_string()).expect("its settings");
+        Self { directory, namespace: node.namespace.clone(), process: None, disk: None }
     }
 
     fn socket(&self) -> String {

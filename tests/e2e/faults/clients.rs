@@ -35,7 +35,7 @@ use super::record::{Answer, Range, Recorder, Summary};
 /// Namespace of the ConfigMaps.
 pub(crate) const NAMESPACE: &str = "faults";
 /// Label of the clients' objects; controllers create others.
-const LABEL: &str = "faults=yes";
+pub(crate) const LABEL: &str = "faults=yes";
 /// Names of the ConfigMaps: few, so that callers conflict.
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
@@ -57,6 +57,8 @@ pub(crate) struct Location {
     /// Whether a watch may have to list again: a master that received a snapshot from
     /// others has no earlier history.
     pub(crate) lists_again: bool,
+    /// Limit of the random pause between two calls, which leaves CPU time to the masters.
+    pub(crate) longest_pause: Duration,
 }
 
 impl Location {
@@ -247,13 +249,17 @@ struct Caller {
 
 impl Caller {
     /// Sends the calls that `choose` returns until `stop` is set.
-    async fn run(mut self, stop: Arc<AtomicBool>, choose: fn(&mut StdRng, Option<u64>) -> Call) {
+    async fn run(
+        mut self,
+        stop: Arc<AtomicBool>,
+        choose: fn(&mut StdRng, Option<u64>) -> Call,
+        longest_pause: Duration,
+    ) {
         while !stop.load(Ordering::Relaxed) {
             let key = KEYS[self.rng.random_range(0..KEYS.len())];
             let call = choose(&mut self.rng, self.modified.get(key).copied());
             self.call(call, key).await;
-            // Leaves CPU time to the masters.
-            sleep(Duration::from_millis(self.rng.random_range(1..10))).await;
+            sleep(self.rng.random_range(Duration::from_millis(1)..longest_pause)).await;
         }
     }
 
@@ -455,8 +461,8 @@ impl Clients {
         let stop = Arc::new(AtomicBool::new(false));
         let (goal, goal_rx) = watch::channel(None);
         let callers = locations.iter().zip(seed..).map(|(location, seed)| {
-            let (recorder, stop) = (recorder.clone(), stop.clone());
-            location.take(move |apis| caller(apis, recorder, seed).run(stop, Call::choose))
+            let (recorder, stop, pause) = (recorder.clone(), stop.clone(), location.longest_pause);
+            location.take(move |apis| caller(apis, recorder, seed).run(stop, Call::choose, pause))
         });
         let watchers = locations.iter().map(|location| {
             let (recorder, goal) = (recorder.clone(), goal_rx.clone());
@@ -476,8 +482,9 @@ impl Clients {
     pub(crate) fn start_stale_reader(&mut self, location: &Location) {
         let (recorder, stop) = (self.recorder.clone(), self.stop.clone());
         let any_state = |_: &mut StdRng, _| Call::List(Freshness::Any);
-        self.callers
-            .push(location.take(move |apis| caller(apis, recorder, 0).run(stop, any_state)));
+        let pause = location.longest_pause;
+        let read = move |apis| caller(apis, recorder, 0).run(stop, any_state, pause);
+        self.callers.push(location.take(read));
     }
 
     /// Number of acknowledged writes so far.

@@ -8,7 +8,7 @@
 //! `SKIFF_FAULT_SECONDS` and `SKIFF_KILL_ROUNDS` set the length, `SKIFF_FAULT_SEED`
 //! repeats the faults of another run, but not the exact moments at which they hit.
 
-mod clients;
+pub(crate) mod clients;
 mod fault;
 mod record;
 
@@ -22,31 +22,32 @@ use skiff_lab::Plan;
 use skiff_tests::{Lab, SmallDisk, eventually, step};
 
 const LIMIT: Duration = Duration::from_secs(60);
+const SEED: &str = "SKIFF_FAULT_SEED";
 /// The port that masters of a lab serve on.
 const PORT: u16 = 6443;
 /// More than a store with so little state ever uses (`docs/data-directory.md`),
 /// so that the disk is full only when the test fills it.
 const SMALL_DISK_MEGABYTES: u32 = 160;
 
-fn number(variable: &str, default: u64) -> u64 {
+pub(crate) fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// The seed of this run, printed.
-fn seed() -> u64 {
+/// The seed of this run, from a variable or the clock, printed.
+pub(crate) fn seed(variable: &str) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let seed = number("SKIFF_FAULT_SEED", now.as_millis() as u64 % 1_000_000);
+    let seed = number(variable, now.as_millis() as u64 % 1_000_000);
     step(&format!("seed {seed}"));
     seed
 }
 
-fn plan(lab: &Lab) -> Plan {
+pub(crate) fn plan(lab: &Lab) -> Plan {
     serde_json::from_slice(&std::fs::read(lab.path().join("lab.json")).unwrap()).unwrap()
 }
 
 /// A location beside each master, and `roaming` ones at the switch, which use all
 /// masters.
-fn locations(lab: &Lab, roaming: usize) -> Vec<Location> {
+pub(crate) fn locations(lab: &Lab, roaming: usize) -> Vec<Location> {
     let plan = plan(lab);
     let url = |master: &skiff_lab::Machine| format!("https://{}:{PORT}", master.address);
     let all: Vec<String> = plan.masters().map(url).collect();
@@ -57,6 +58,7 @@ fn locations(lab: &Lab, roaming: usize) -> Vec<Location> {
         // With several masters, one of them has the history that a watch needs.
         lists_again: masters.len() == 1 && !alone,
         masters,
+        longest_pause: Duration::from_millis(10),
     };
     let beside = plan.masters().map(|master| location(&master.namespace, vec![url(master)]));
     let roaming = std::iter::repeat_n(location(&plan.switch, all.clone()), roaming);
@@ -76,7 +78,7 @@ fn all_serve(lab: &Lab) {
 
 #[test]
 fn three_masters_stay_consistent_under_faults() {
-    let seed = seed();
+    let seed = seed(SEED);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut lab = Lab::planned();
     // Declared after the lab, so that it is dropped first: the lab removes its directory.
@@ -121,7 +123,7 @@ fn some_writes(clients: &Clients, count: usize) {
 fn the_checker_detects_stale_reads() {
     let lab = Lab::up_with(3, 0);
     let locations = locations(&lab, 1);
-    let mut clients = Clients::start(&locations, prepare(&lab), seed());
+    let mut clients = Clients::start(&locations, prepare(&lab), seed(SEED));
     clients.start_stale_reader(&locations[2]);
     some_writes(&clients, 20);
     lab.lab(&["partition", "master-3"]).ok();
@@ -138,7 +140,7 @@ fn the_checker_detects_stale_reads() {
 
 #[test]
 fn repeated_kills_of_a_single_master_lose_nothing() {
-    let seed = seed();
+    let seed = seed(SEED);
     let mut rng = StdRng::seed_from_u64(seed);
     let lab = Lab::up_with(1, 0);
     let clients = Clients::start(&locations(&lab, 3), prepare(&lab), seed);
