@@ -10,7 +10,7 @@ export CARGO_TERM_COLOR ?= auto
 # release of Clippy has new warnings. rustup fetches that one if it is not the default.
 OLDEST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
 INSTALLED := $(word 2,$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc --version 2>/dev/null))
-IS_CHECK := $(filter test check test-deps lint% unit etcd e2e weight doc,$(MAKECMDGOALS))
+IS_CHECK := $(filter test check test-deps lint% unit etcd e2e soak% endurance weight doc,$(MAKECMDGOALS))
 WANTED := $(if $(IS_CHECK),$(OLDEST),$(lastword $(shell printf '%s\n' $(OLDEST) $(INSTALLED) | sort -V)))
 ifneq ($(WANTED),$(INSTALLED))
 export RUSTUP_TOOLCHAIN ?= $(WANTED)
@@ -25,7 +25,7 @@ endif
 RELEASED ?= d33472f8
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard learning csi volume_move
 
-.PHONY: help build install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test check weight lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images example-images clean sim faults gateway-conformance mesh-scenes upgrade compare beside-upstream
+.PHONY: help build install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test check weight lint lint-files lint-rust unit etcd e2e doc bench deps test-deps images example-images clean sim faults soak soak-tools endurance gateway-conformance mesh-scenes upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -126,6 +126,24 @@ sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED
 faults: build ## Real masters killed, paused, cut off and out of disk: make faults [SECONDS=600] [ROUNDS=200] [SEED=N]
 	SKIFF_FAULT_SECONDS=$(or $(SECONDS),600) SKIFF_KILL_ROUNDS=$(or $(ROUNDS),200) $(if $(SEED),SKIFF_FAULT_SEED=$(SEED)) \
 		$(CARGO) test -p skiff-tests --test e2e faults:: -- --test-threads=1 --nocapture
+
+# Runs one ignored test of tests/e2e/soak, with its output as it comes.
+SOAK = cd tests && "$$(awk '$$2 == "e2e" { print $$3 }' ../target/test-programs/e2e)" --ignored --nocapture
+
+soak: soak-tools ## Everything at once, under seeded faults: make soak [SEED=N] [MINUTES=60] [ONLY=STEP,...] [WITHOUT=STEP,...]
+	@scripts/build-images --own-names --storage
+	@examples/operator/build-image "$$(jq -r 'select(.target.name == "site-operator" and .profile.test == false).executable // empty' target/test-programs/e2e.json)"
+	@old=$$(scripts/build-release $(RELEASED)) && export TEST_OLD_PROGRAM=$$old $(if $(SEED),SKIFF_SOAK_SEED=$(SEED)) \
+		SKIFF_SOAK_MINUTES=$(or $(MINUTES),60) SKIFF_SOAK_ONLY='$(ONLY)' SKIFF_SOAK_WITHOUT='$(WITHOUT)' && $(SOAK) soak::a_year
+
+endurance: soak-tools ## Memory and disk after many updates and pods: make endurance [UPDATES=1000000] [PODS=5000]
+	@scripts/build-images --own-names
+	@export SKIFF_ENDURANCE_UPDATES=$(or $(UPDATES),1000000) SKIFF_ENDURANCE_PODS=$(or $(PODS),5000) && $(SOAK) soak::endurance
+
+soak-tools:
+	@scripts/install-deps --soak
+	@$(if $(TEST_BINARIES),,$(MAKE) --no-print-directory build)
+	@scripts/build-tests e2e
 
 gateway-conformance: build ## Upstream's Gateway API conformance suite in a lab; needs Go
 	@scripts/gateway-conformance

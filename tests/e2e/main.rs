@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod address_change;
+mod api_only;
 mod apply;
 mod backup;
 mod bystanders;
@@ -19,6 +20,7 @@ mod extensions;
 mod failover;
 mod faults;
 mod gateway;
+mod home_lab;
 mod images;
 mod install;
 mod kubectl;
@@ -45,6 +47,7 @@ mod single_node;
 mod skiffctl;
 mod slow_motion;
 mod small_kernels;
+mod soak;
 mod statefulsets;
 mod storage_examples;
 mod strategies;

@@ -1,0 +1,178 @@
+//! Backups of the soak test: steps that make them, a trial restore of each, and a real restore.
+//!
+//! A trial runs in a network namespace of its own, as `docs/backup.md` demands: the restored
+//! master has the cluster's keys and knows the nodes' addresses.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use nix::mount::{MntFlags, umount2};
+use skiff_lab::process;
+use skiff_tests::{run, skiff, skiffctl};
+
+use super::ledger::{Entries, assert_complete, parse};
+use super::machines::lock;
+use super::objects::name;
+use super::plan::Step;
+use super::shop::{READ_SECRETS, Shop, home_of, scale};
+use super::world::{LIMIT, World};
+
+/// A backup that has reported success, with the entries that were acknowledged before it.
+pub(super) struct Backup {
+    file: PathBuf,
+    objects: Entries,
+    /// The rows of the dump and the files, if it has volumes.
+    volumes: Option<(Entries, Entries)>,
+}
+
+pub(super) fn back_up_store(world: &World, shop: &Shop, step: &Step) {
+    let objects = shop.objects.acknowledged();
+    let file = back_up(world, step, &[]);
+    lock(&shop.backups).push(Backup { file, objects, volumes: None });
+}
+
+/// Dumps the database into its volume, and backs up while all pods run.
+pub(super) fn back_up_volumes(world: &World, shop: &Shop, step: &Step) {
+    let rows = shop.rows.acknowledged();
+    let dump = "pg_dump -f /data/dump.new; mv /data/dump.new /data/dump.sql";
+    world.insist("pg_dump", || world.shell("db-0", dump));
+    let (objects, files) = (shop.objects.acknowledged(), shop.files.acknowledged());
+    let file = back_up(world, step, &["--volumes"]);
+    lock(&shop.backups).push(Backup { file, objects, volumes: Some((rows, files)) });
+}
+
+/// Repeats `skiff backup` on one master until it succeeds.
+fn back_up(world: &World, step: &Step, flags: &[&str]) -> PathBuf {
+    let file = world.scratch("backups").join(step.kind.to_string());
+    world.insist("backup", || {
+        let master = step.choose(&world.machines.members("master"));
+        let (program, dir) = (world.program_of(&master), world.lab.path().join(&master));
+        let line = [plain(&program), "backup", plain(&file), "--data-dir", plain(&dir)];
+        let result = world.lab.exec(&master, &[&line, flags].concat()).result();
+        assert_eq!(file.exists(), result.is_ok(), "only a success makes the file: {result:?}");
+        result
+    });
+    file
+}
+
+/// Backs up with the database stopped. Then loses all stores and the database's volume, and
+/// restores them as `docs/backup.md` says.
+pub(super) fn restore(world: &World, shop: &Shop, step: &Step) {
+    scale(world, "statefulset/db", 0);
+    let (objects, rows) = (shop.objects.acknowledged(), shop.rows.acknowledged());
+    let file = back_up(world, step, &["--volumes"]);
+    scale(world, "statefulset/db", 1);
+    let later_rows = shop.rows.wait_for_more(world, 2, LIMIT).pop_last().unwrap();
+    let later_object = shop.objects.wait_for_more(world, 2, LIMIT).pop_last().unwrap();
+    scale(world, "statefulset/db", 0);
+
+    let all = world.hold(|| world.machines.members(""));
+    let (masters, home) = (world.machines.members("master"), home_of(world, &shop.database_volume));
+    for machine in masters.iter().chain([&home]) {
+        world.lab.lab(&["stop", machine]).ok();
+    }
+    shop.objects.rewind(&objects);
+    shop.rows.rewind(&rows);
+    let volume = world.lab.path().join(&home).join("volumes").join(&shop.database_volume);
+    umount2(&volume, MntFlags::empty()).unwrap();
+    let [image, first] =
+        [volume.with_extension("img"), world.lab.path().join(step.choose(&masters))];
+    [&volume, &image].iter().for_each(|path| skiff_files::remove_tree(path).unwrap());
+    for dir in masters.iter().map(|master| world.lab.path().join(master)) {
+        skiff_files::remove_tree(&dir.join("store")).unwrap();
+        if dir != first {
+            skiff_files::remove_tree(&dir.join("master.json")).unwrap();
+        }
+    }
+    run(skiff(&["restore", plain(&file), "--data-dir", plain(&first)]), None).ok();
+    world.insist("lab up", || world.lab.lab(&["up"]).result());
+    drop(all);
+
+    scale(world, "statefulset/db", 1);
+    let found = world.until("the rows", || read_rows(world, "postgres"));
+    assert!(!found.contains(&later_rows), "the database is not that of the backup");
+    let found = world.until("the Secrets", || world.skiffctl(&READ_SECRETS, None).result());
+    assert!(!parse(&found).contains(&later_object), "the store is not that of the backup");
+    remove_newer_volumes(world);
+    std::fs::remove_file(file).unwrap();
+}
+
+/// Deletes the directories of volumes from after the backup, which stay until a person does that.
+fn remove_newer_volumes(world: &World) {
+    let dirs = world.machines.members("node").into_iter();
+    let dirs = dirs.flat_map(|node| std::fs::read_dir(world.lab.path().join(node).join("volumes")));
+    let dirs = Vec::from_iter(dirs.flatten().flatten().map(|entry| entry.path()));
+    let known = world.until("the volumes", || world.list("/api/v1/persistentvolumes"));
+    for dir in dirs {
+        if !known.iter().any(|volume| plain(&dir).contains(&name(volume))) {
+            skiff_files::remove_tree(&dir).unwrap();
+        }
+    }
+}
+
+pub(super) fn read_rows(world: &World, database: &str) -> Result<Entries, String> {
+    world.shell("db-0", &format!("psql -d {database} -Atc 'table orders'")).map(|it| parse(&it))
+}
+
+/// Restores each new backup on a spare machine, and looks for the entries from before it.
+pub(super) fn try_all(world: &World, shop: &Shop) {
+    for Backup { file, objects, volumes } in std::mem::take(&mut *lock(&shop.backups)) {
+        world.note(&format!("check: {} restores", file.file_name().unwrap().display()));
+        assert_complete("Secrets in a backup", &objects, &restore_objects(world, &file));
+        if let Some((rows, files)) = volumes {
+            let found = parse(&extract(&file, &shop.files_volume, "."));
+            assert_complete("files in a backup", &files, &found);
+            world.shell("db-0", "createdb trial").unwrap();
+            let dump = extract(&file, &shop.database_volume, "./dump.sql") + "\n";
+            let load = skiff_tests::words("-n shop exec -i db-0 -- psql -v ON_ERROR_STOP=1 trial");
+            world.skiffctl(&load, Some(&dump)).ok();
+            assert_complete("rows in a backup", &rows, &read_rows(world, "trial").unwrap());
+            world.shell("db-0", "dropdb trial").unwrap();
+        }
+        std::fs::remove_file(file).unwrap();
+    }
+}
+
+/// A master of a trial restore, which ends when this is dropped.
+struct Spare(tempfile::TempDir);
+
+impl Drop for Spare {
+    fn drop(&mut self) {
+        let _ = process::kill_now(&self.0.path().join("pid"));
+    }
+}
+
+/// Starts a master from a backup, and reads its Secrets.
+fn restore_objects(world: &World, file: &Path) -> Entries {
+    let (network, spare) =
+        (skiff_test_netns::Namespace::new(), Spare(tempfile::tempdir().unwrap()));
+    let [data, pid] = ["data", "pid"].map(|name| spare.0.path().join(name));
+    let pki = world.lab.path().join(&world.machines.members("master")[0]).join("pki");
+    let line = ["restore", plain(file), "--data-dir", plain(&data), "--pki", plain(&pki)];
+    run(skiff(&line), None).ok();
+    let apart = |outer: Command| {
+        let mut command = process::command(&network.name, outer.get_program().as_ref()).unwrap();
+        command.args(outer.get_args()).env("KUBECONFIG", data.join("admin.kubeconfig"));
+        command
+    };
+    let server = apart(skiff(&["server", "--node-ip", "127.0.0.1", "--data-dir", plain(&data)]));
+    process::start(server, &world.scratch("removed").join("trials.log"), &pid).unwrap();
+    parse(&world.until("the restored master", || {
+        assert!(process::running(&pid).is_some(), "the restored master has ended; see trials.log");
+        let kubeconfig = data.join("admin.kubeconfig");
+        std::fs::metadata(&kubeconfig).map_err(|error| error.to_string())?;
+        run(apart(skiffctl(&kubeconfig, &READ_SECRETS)), None).result()
+    }))
+}
+
+/// The content of the files at a path of a volume in a backup.
+fn extract(file: &Path, volume: &str, path: &str) -> String {
+    let script = r#"tar -xOf "$0" "volumes/$1.tar.gz" | tar -xzO "$2""#;
+    let mut command = Command::new("bash");
+    command.args(["-o", "pipefail", "-c", script, plain(file), volume, path]);
+    run(command, None).ok()
+}
+
+fn plain(path: &Path) -> &str {
+    path.to_str().unwrap()
+}

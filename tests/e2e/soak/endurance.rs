@@ -1,0 +1,131 @@
+//! Endurance test: a million updates and thousands of short-lived pods leave memory and disk
+//! within a fifth of their peak during the first tenth.
+//!
+//! Events stay for an hour by design, so the test deletes them after each tenth.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{Api, Patch, PatchParams};
+use serde_json::json;
+use skiff_tests::{Lab, client_of, eventually, step};
+
+use super::bounds::{disk_kib, resident_kib};
+use super::objects::ensure;
+use crate::faults::{number, plan};
+
+/// Number of ConfigMaps, each with a client of its own, and the size of their data.
+const OBJECTS: u64 = 32;
+const OBJECT_BYTES: usize = 1000;
+/// Pods of one Job, which are deleted with it, and the number of those that run at once.
+const BATCH: u64 = 50;
+const AT_ONCE: u64 = 6;
+/// Growth in KiB that counts as none: a node's directory has only a few blocks.
+const SLACK: u64 = 256;
+const LIMIT: Duration = Duration::from_secs(600);
+
+/// KiB by machine and resource.
+type Usage = BTreeMap<String, u64>;
+
+#[test]
+#[ignore = "make endurance"]
+fn updates_and_pods_leave_memory_and_disk_flat() {
+    let updates = number("SKIFF_ENDURANCE_UPDATES", 1_000_000) / 10;
+    let pods = number("SKIFF_ENDURANCE_PODS", 5_000) / 10;
+    let lab = Lab::up_with(3, 2);
+    for object in 0..OBJECTS {
+        lab.kubectl_line(&format!("create configmap object-{object}")).ok();
+    }
+    let (begun, mut first_peak) = (Instant::now(), Usage::new());
+    for tenth in 1..=10 {
+        let peak = with_peak(&lab, || update(&lab, tenth, updates), || run_pods(&lab, tenth, pods));
+        lab.kubectl_line("delete --raw /api/v1/namespaces/default/events").ok();
+        step(&format!("tenth {tenth} after {:.0?}, peaks in KiB: {peak:?}", begun.elapsed()));
+        if tenth == 1 {
+            first_peak = peak;
+        }
+    }
+    // A checkpoint may be under way, and the allocator trims with a delay.
+    let last = eventually("memory and disk", Duration::from_secs(60), || {
+        let last = measure(&lab);
+        let grown =
+            Vec::from_iter(last.iter().filter(|(what, now)| {
+                **now > first_peak[*what] + (first_peak[*what] / 5).max(SLACK)
+            }));
+        ensure(grown.is_empty(), || format!("{grown:?} KiB, after peaks of {first_peak:?}"))?;
+        Ok(last)
+    });
+    println!("| KiB | peak in the first tenth | at the end |\n|---|---|---|");
+    last.iter().for_each(|(what, now)| println!("| {what} | {} | {now} |", first_peak[what]));
+}
+
+/// Does both pieces of work at once, and returns the highest usage meanwhile.
+fn with_peak(lab: &Lab, one: impl FnOnce() + Send, other: impl FnOnce() + Send) -> Usage {
+    std::thread::scope(|scope| {
+        let (threads, mut peak) = ([scope.spawn(one), scope.spawn(other)], measure(lab));
+        while !threads.iter().all(|thread| thread.is_finished()) {
+            std::thread::sleep(Duration::from_millis(500));
+            for (what, now) in measure(lab) {
+                peak.entry(what).and_modify(|most| *most = now.max(*most));
+            }
+        }
+        peak
+    })
+}
+
+fn measure(lab: &Lab) -> Usage {
+    let mut usage = Usage::new();
+    for name in plan(lab).machines.iter().map(|machine| &machine.name) {
+        let pid = skiff_lab::process::running(&lab.path().join(format!("{name}.pid")));
+        let pid = pid.unwrap_or_else(|| panic!("{name} has ended"));
+        usage.insert(format!("{name} memory"), resident_kib(pid));
+        usage.insert(format!("{name} disk"), disk_kib(&lab.path().join(name)).unwrap());
+    }
+    assert!(usage.values().all(|amount| *amount > 0), "{usage:?}");
+    usage
+}
+
+/// Makes at least `count` updates, each with a new value.
+fn update(lab: &Lab, tenth: u32, count: u64) {
+    let server = format!("https://127.0.0.1:{}", plan(lab).port);
+    let write = async |object: u64| {
+        let client = client_of(&lab.kubeconfig(), &server).await;
+        let api = Api::<ConfigMap>::namespaced(client, "default");
+        let (name, how, mut failures) = (format!("object-{object}"), PatchParams::default(), 0);
+        for turn in 0..count.div_ceil(OBJECTS) {
+            let value = format!("{tenth}-{turn:x<OBJECT_BYTES$}");
+            let patch = Patch::Merge(json!({"data": {"value": value}}));
+            // A busy machine can cause an election.
+            while let Err(error) = api.patch_metadata(&name, &how, &patch).await {
+                failures += 1;
+                assert!(failures < 20, "{name}: {error}");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(join_all((0..OBJECTS).map(write)));
+}
+
+/// Runs `count` pods to their end, and deletes them.
+fn run_pods(lab: &Lab, tenth: u32, count: u64) {
+    for first in (0..count).step_by(BATCH as usize) {
+        let (name, completions) = (format!("batch-{tenth}-{first}"), BATCH.min(count - first));
+        lab.apply(&[json!({
+            "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name},
+            "spec": {"completions": completions, "parallelism": AT_ONCE, "template": {"spec": {
+                "restartPolicy": "Never",
+                "containers": [{
+                    "name": "c", "image": "skiff-example/busybox:latest",
+                    "imagePullPolicy": "Never", "command": ["true"],
+                }],
+            }}},
+        })]);
+        let wait = format!("job/{name} --timeout=300s");
+        lab.kubectl_line(&format!("wait --for=condition=Complete {wait}")).ok();
+        lab.kubectl_line(&format!("delete {wait}")).ok();
+        lab.wait("the end of the pods", LIMIT, &["get", "pods", "-o", "name"], str::is_empty);
+    }
+}

@@ -1,0 +1,227 @@
+//! Steps of the soak test, dealt from a shuffled deck of their kinds.
+//!
+//! A seed decides the kinds of each round, their targets, delays and durations, but not the exact
+//! moments at which they hit. The rounds of the upgrade come first, with only those kinds that
+//! meet no known fault of the released program.
+
+use std::fmt;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+use Kind::*;
+
+/// Number of machines that the upgrade restarts.
+const MACHINES: usize = 6;
+
+/// An operation or a fault. `README.md` describes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Upgrade,
+    ReplaceMaster,
+    ReplaceNode,
+    Rollout,
+    Push,
+    Drain,
+    MoveDatabase,
+    MoveFiles,
+    RotateKey,
+    RenewStudent,
+    EditSite,
+    Backup,
+    BackupVolumes,
+    Restore,
+    PowerCut,
+    Blackout,
+    Partition,
+    SlowLeader,
+    SlowMasters,
+    SlowBoot,
+    Stalls,
+    NarrowLink,
+    NarrowSnapshot,
+    FullMaster,
+    FullNode,
+    DockerRestart,
+    RateLimit,
+}
+
+#[rustfmt::skip]
+const OPERATIONS: [Kind; 14] = [
+    Upgrade, ReplaceMaster, ReplaceNode, Rollout, Push, Drain, MoveDatabase, MoveFiles, RotateKey,
+    RenewStudent, EditSite, Backup, BackupVolumes, Restore,
+];
+#[rustfmt::skip]
+const FAULTS: [Kind; 13] = [
+    PowerCut, Blackout, Partition, SlowLeader, SlowMasters, SlowBoot, Stalls, NarrowLink,
+    NarrowSnapshot, FullMaster, FullNode, DockerRestart, RateLimit,
+];
+/// Kinds that may run beside the upgrade.
+const WITH_OLD_PROGRAM: [Kind; 8] =
+    [Rollout, Drain, RenewStudent, EditSite, Backup, PowerCut, Partition, DockerRestart];
+
+impl Kind {
+    fn is_fault(self) -> bool {
+        FAULTS.contains(&self)
+    }
+
+    /// Things that the step needs for itself, because another one would undo its work.
+    fn claims(self) -> &'static [&'static str] {
+        match self {
+            Rollout | MoveFiles => &["web"],
+            Push | RateLimit => &["visitor"],
+            Drain | MoveDatabase => &["cordons"],
+            ReplaceNode => &["cordons", "web"],
+            RenewStudent => &["student"],
+            Stalls => &["student", "cordons", "timing"],
+            SlowLeader | SlowMasters | SlowBoot => &["timing"],
+            NarrowSnapshot => &["timing", "links"],
+            NarrowLink => &["links"],
+            // It would take back the changes of any other operation.
+            Restore => &["visitor", "timing"],
+            _ => &[],
+        }
+    }
+
+    fn excludes(self, other: Self) -> bool {
+        let are_operations = !self.is_fault() && !other.is_fault();
+        self == other
+            || (are_operations && [self, other].contains(&Restore))
+            || self.claims().iter().any(|claim| other.claims().contains(claim))
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+/// The kinds that `only` names, or all, less those that `without` names.
+pub(super) fn select(only: &str, without: &str) -> Vec<Kind> {
+    let all = Vec::from_iter(OPERATIONS.into_iter().chain(FAULTS));
+    let named = |names: &str| {
+        let find = |name: &str| {
+            let found = all.iter().find(|kind| kind.to_string().eq_ignore_ascii_case(name));
+            *found.unwrap_or_else(|| panic!("there is no step {name}, only {all:?}"))
+        };
+        Vec::from_iter(names.split([',', ' ']).filter(|name| !name.is_empty()).map(find))
+    };
+    let (only, without) = (named(only), named(without));
+    let is_wanted =
+        |kind: &Kind| (only.is_empty() || only.contains(kind)) && !without.contains(kind);
+    all.into_iter().filter(is_wanted).collect()
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Step {
+    pub(super) kind: Kind,
+    /// Delay from the start of the round.
+    pub(super) after: Duration,
+    /// Duration of a fault. One with a check of its own also lasts until that has passed.
+    pub(super) lasts: Duration,
+    /// Selects the target; for the upgrade, the number of machines.
+    pub(super) pick: usize,
+}
+
+impl Step {
+    /// One of `items`.
+    pub(super) fn choose<T: Clone>(&self, items: &[T]) -> T {
+        items[self.pick % items.len()].clone()
+    }
+}
+
+/// The endless rounds of a seed.
+pub(super) struct Rounds {
+    rng: StdRng,
+    /// All kinds of this run but the upgrade.
+    kinds: Vec<Kind>,
+    deck: Vec<Kind>,
+    /// Numbers of machines for the remaining rounds of the upgrade.
+    upgrades: Vec<usize>,
+}
+
+impl Rounds {
+    pub(super) fn new(seed: u64, kinds: &[Kind]) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let first = rng.random_range(1..MACHINES);
+        let upgrades =
+            if kinds.contains(&Upgrade) { vec![MACHINES - first, first] } else { vec![] };
+        let kinds = kinds.iter().copied().filter(|kind| *kind != Upgrade).collect();
+        Self { rng, kinds, deck: Vec::new(), upgrades }
+    }
+
+    fn shuffled(&mut self, is_wanted: impl Fn(&Kind) -> bool) -> Vec<Kind> {
+        let mut cards = Vec::from_iter(self.kinds.iter().copied().filter(is_wanted));
+        cards.shuffle(&mut self.rng);
+        cards
+    }
+
+    /// Adds the faults or the operations below the deck when it has run out of them.
+    fn refill(&mut self) {
+        let lacks = |faults| self.deck.iter().all(|kind| kind.is_fault() != faults);
+        let (faults, operations) = (lacks(true), lacks(false));
+        let cards = self.shuffled(|kind| if kind.is_fault() { faults } else { operations });
+        self.deck.extend(cards);
+    }
+
+    fn step(&mut self, kind: Kind) -> Step {
+        // Operations begin later, so that most of them meet a fault.
+        let after = if kind.is_fault() { 0..6_000 } else { 2_000..12_000 };
+        Step {
+            kind,
+            after: Duration::from_millis(self.rng.random_range(after)),
+            lasts: Duration::from_millis(self.rng.random_range(6_000..25_000)),
+            pick: self.rng.random_range(0..3600),
+        }
+    }
+}
+
+impl Iterator for Rounds {
+    type Item = Vec<Step>;
+
+    fn next(&mut self) -> Option<Vec<Step>> {
+        let upgrade = self.upgrades.pop();
+        let hand = if upgrade.is_some() {
+            deal(&mut self.shuffled(|kind| WITH_OLD_PROGRAM.contains(kind)), 2, 1)
+        } else {
+            self.refill();
+            deal(&mut self.deck, 3, self.rng.random_range(2..=3))
+        };
+        let mut steps = Vec::from_iter(hand.into_iter().map(|kind| self.step(kind)));
+        steps.extend(upgrade.map(|pick| Step { pick, ..self.step(Upgrade) }));
+        steps.sort_by_key(|step| step.after);
+        Some(steps)
+    }
+}
+
+/// Takes the topmost cards that go together. The top card always does, so none waits for ever.
+fn deal(deck: &mut Vec<Kind>, operations: usize, faults: usize) -> Vec<Kind> {
+    let mut hand: Vec<Kind> = Vec::new();
+    deck.retain(|&card| {
+        let alike = hand.iter().filter(|kind| kind.is_fault() == card.is_fault()).count();
+        let fits = alike < if card.is_fault() { faults } else { operations }
+            && !hand.iter().any(|kind| kind.excludes(card));
+        hand.extend(fits.then_some(card));
+        !fits
+    });
+    hand
+}
+
+#[test]
+fn a_seed_decides_the_steps_and_eleven_rounds_meet_every_kind() {
+    let all = select("", "");
+    let rounds = |seed| Vec::from_iter(Rounds::new(seed, &all).take(11));
+    assert_eq!(rounds(1), rounds(1));
+    assert_ne!(rounds(1), rounds(2));
+    for seed in 0..500 {
+        let steps = Vec::from_iter(rounds(seed).into_iter().flatten());
+        let unmet = all.iter().find(|kind| steps.iter().all(|step| step.kind != **kind));
+        assert_eq!(unmet, None, "seed {seed}");
+        let upgrades = steps.iter().filter(|step| step.kind == Upgrade);
+        assert_eq!(upgrades.map(|step| step.pick).sum::<usize>(), MACHINES, "seed {seed}");
+    }
+    assert_eq!(select("drain, Push,stalls", "push"), [Drain, Stalls]);
+}

@@ -1,0 +1,285 @@
+//! The lab of the soak test, and the commands with which steps and checks use it.
+//!
+//! Any command may fail while a fault is on. Steps repeat it, as a person would, and it has to
+//! succeed within [`LIMIT`]. After a failure the logs and objects are kept.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use skiff_lab::{Plan, Size};
+use skiff_tests::{Lab, Output, eventually, repository, run, skiff, skiffctl, words};
+use tempfile::TempDir;
+
+use super::journal::Journal;
+use super::machines::{Held, Machines, lock};
+use super::objects::{has_ended, items, revision_of, text};
+use super::registry::Registry;
+
+/// Time-out of waits. It outlasts the faults of a round and a container's longest back-off.
+pub(super) const LIMIT: Duration = Duration::from_secs(360);
+/// Time after which a wait prints its obstacle.
+const LONG_WAIT: Duration = Duration::from_secs(45);
+/// Pause between attempts, which leaves the processors to the cluster.
+const PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct World {
+    // Dropped in this order: the lab's clean-up needs the disks and the Docker daemons.
+    pub(super) lab: Lab,
+    pub(super) machines: Machines,
+    pub(super) registry: Arc<Registry>,
+    pub(super) journal: Journal,
+    /// Machines that still run the released program.
+    pub(super) outdated: Mutex<BTreeSet<String>>,
+    scratch: TempDir,
+}
+
+impl World {
+    /// Starts three masters and three nodes, on request with `TEST_OLD_PROGRAM`.
+    pub(super) fn start(seed: u64, is_outdated: bool) -> Self {
+        let mut lab = Lab::planned();
+        let scratch = tempfile::Builder::new().prefix("skiff-soak-").tempdir().unwrap();
+        let dir = |name: &str| scratch.path().join(name);
+        for name in ["docker", "slow", "record", "backups", "removed"] {
+            std::fs::create_dir(dir(name)).unwrap();
+        }
+        lab.set("LD_PRELOAD", compile_slow_sync(&dir("slow")).to_str().unwrap());
+        lab.set("SKIFF_EVICTION_PRESSURE_TRANSITION_PERIOD", "10s");
+        let socket = format!("{}/{{node}}/docker.sock", dir("docker").display());
+        let size = Size { masters: 3, nodes: 3, hollow: 0 };
+        let planned = skiff_lab::Lab::create(&lab.path(), size, Some(&socket), &new_program());
+        let planned = planned.unwrap();
+        planned.ensure_network().unwrap();
+        // No upgrade replaces the front proxy, which is no part of the cluster.
+        planned.ensure_front().unwrap();
+        let names = planned.plan.machines.iter().map(|machine| machine.name.clone());
+        let world = Self {
+            machines: Machines::new(&lab.path(), &dir("docker")),
+            registry: Registry::start(&planned.plan.switch),
+            journal: Journal::new(seed),
+            outdated: Mutex::new(names.filter(|_| is_outdated).collect()),
+            lab,
+            scratch,
+        };
+        for machine in &planned.plan.machines {
+            world.machines.equip(machine);
+            world.machines.admit(&machine.name);
+        }
+        let program = world.program_of("master-1");
+        world.note(&format!(
+            "{} starts a lab in {}",
+            program.display(),
+            planned.plan.dir.display()
+        ));
+        world.lab.lab_of(&program, &["up"]).ok();
+        world
+    }
+
+    pub(super) fn note(&self, text: &str) {
+        self.journal.note(text);
+    }
+
+    /// A path in the test's own directory.
+    pub(super) fn scratch(&self, name: &str) -> PathBuf {
+        self.scratch.path().join(name)
+    }
+
+    pub(super) fn plan(&self) -> Plan {
+        crate::faults::plan(&self.lab)
+    }
+
+    pub(super) fn pid(&self, machine: &str) -> Option<u32> {
+        skiff_lab::process::running(&self.lab.path().join(format!("{machine}.pid")))
+    }
+
+    pub(super) fn log(&self, machine: &str) -> String {
+        let log = std::fs::read(self.lab.path().join(format!("{machine}.log"))).unwrap();
+        String::from_utf8_lossy(&log).into_owned()
+    }
+
+    /// The `skiff` that is installed on a machine.
+    pub(super) fn program_of(&self, machine: &str) -> PathBuf {
+        let old = std::env::var_os("TEST_OLD_PROGRAM").map(PathBuf::from);
+        old.filter(|_| lock(&self.outdated).contains(machine)).unwrap_or_else(new_program)
+    }
+
+    /// Switches a machine on and starts its process, unless that runs.
+    pub(super) fn start_machine(&self, machine: &str) {
+        self.lab.lab_of(&self.program_of(machine), &["start", machine]).ok();
+    }
+
+    /// Waits until no other step holds the machines that `choose` names, and holds them.
+    pub(super) fn hold(&self, choose: impl Fn() -> Vec<String>) -> Held<'_> {
+        self.until("machines for a step", || self.machines.try_hold(choose()))
+    }
+
+    /// Repeats `check` until it returns a value.
+    #[track_caller]
+    pub(super) fn until<T>(&self, what: &str, check: impl FnMut() -> Result<T, String>) -> T {
+        self.within(what, LIMIT, check)
+    }
+
+    /// [`Self::until`] with another time-out.
+    #[track_caller]
+    pub(super) fn within<T>(
+        &self,
+        what: &str,
+        limit: Duration,
+        mut check: impl FnMut() -> Result<T, String>,
+    ) -> T {
+        let mut noted = Instant::now();
+        eventually(what, limit, || {
+            assert!(!self.journal.has_failed(), "{what}: given up, because another step failed");
+            check().inspect_err(|complaint| {
+                if noted.elapsed() > LONG_WAIT {
+                    noted = Instant::now();
+                    self.note(&format!("    still waiting for {what}: {:.300}", reason(complaint)));
+                }
+                std::thread::sleep(PAUSE);
+            })
+        })
+    }
+
+    /// Repeats a command until it succeeds, and notes its first failure.
+    #[track_caller]
+    pub(super) fn insist<T>(&self, what: &str, mut act: impl FnMut() -> Result<T, String>) -> T {
+        let mut has_failed = false;
+        self.until(what, || {
+            act().inspect_err(|error| {
+                if !std::mem::replace(&mut has_failed, true) {
+                    self.note(&format!("    `{what}` is repeated: {:.300}", reason(error)));
+                }
+            })
+        })
+    }
+
+    /// Repeats `kubectl` until it succeeds.
+    #[track_caller]
+    pub(super) fn kubectl(&self, line: &str) -> String {
+        self.insist(line, || self.try_kubectl(line))
+    }
+
+    pub(super) fn try_kubectl(&self, line: &str) -> Result<String, String> {
+        self.lab.kubectl_line(&format!("--request-timeout=60s {line}")).result()
+    }
+
+    /// Runs `skiffctl`, which starts faster than `kubectl`.
+    pub(super) fn skiffctl(&self, arguments: &[&str], input: Option<&str>) -> Output {
+        run(skiffctl(&self.lab.kubeconfig(), arguments), input)
+    }
+
+    /// Runs a shell script in a pod of the shop.
+    pub(super) fn shell(&self, pod: &str, script: &str) -> Result<String, String> {
+        self.skiffctl(&["-n", "shop", "exec", pod, "--", "sh", "-ec", script], None).result()
+    }
+
+    /// Runs a command of `skiff` for this cluster.
+    pub(super) fn skiff(&self, line: &str) -> Result<String, String> {
+        let mut command = skiff(&words(line));
+        command.arg("--data-dir").arg(self.lab.path());
+        run(command, None).result()
+    }
+
+    /// Reads a path of the API.
+    pub(super) fn raw(&self, path: &str) -> Result<String, String> {
+        self.skiffctl(&["get", "--request-timeout=20s", "--raw", path], None).result()
+    }
+
+    pub(super) fn get(&self, path: &str) -> Result<Value, String> {
+        serde_json::from_str(&self.raw(path)?).map_err(|error| format!("{path}: {error}"))
+    }
+
+    pub(super) fn list(&self, path: &str) -> Result<Vec<Value>, String> {
+        Ok(items(&self.get(path)?["items"]).to_vec())
+    }
+
+    /// The pods with this label `app`, except those that have ended.
+    pub(super) fn pods(&self, app: &str) -> Result<Vec<Value>, String> {
+        let mut pods = self.list(&format!("/api/v1/pods?labelSelector=app%3D{app}"))?;
+        pods.retain(|pod| !has_ended(pod));
+        Ok(pods)
+    }
+
+    /// The store's newest revision.
+    pub(super) fn revision(&self) -> Result<u64, String> {
+        self.get("/api/v1/namespaces").map(|list| revision_of(&list))
+    }
+
+    pub(super) fn leader(&self) -> Result<String, String> {
+        let group = self.get("/skiff/v1/members")?;
+        let leader = items(&group["members"]).iter().find(|member| member["leader"] == true);
+        leader.map(|member| text(&member["name"])).ok_or_else(|| format!("no leader: {group}"))
+    }
+
+    /// Copies the logs and the objects to a directory that stays.
+    fn keep_evidence(&self) -> std::io::Result<PathBuf> {
+        let kept = repository().join(format!("target/test-logs/soak/{}", self.journal.seed));
+        skiff_files::remove_tree(&kept)?;
+        std::fs::create_dir_all(&kept)?;
+        std::fs::write(kept.join("steps"), self.journal.text() + &self.journal.summary())?;
+        for log in self.log_files() {
+            std::fs::copy(&log, kept.join(log.file_name().unwrap()))?;
+        }
+        for node in self.machines.members("node") {
+            let log = self.scratch("docker").join(&node).join("log");
+            std::fs::copy(log, kept.join(format!("{node}.docker.log")))?;
+        }
+        for (file, line) in [
+            ("objects.yaml", "get nodes,all,pv,pvc,endpointslices -A -o yaml"),
+            ("events", "get events -A -o wide --sort-by=.metadata.creationTimestamp"),
+            ("mesh.log", "-n kube-system logs -l app.kubernetes.io/name --prefix --tail=2000"),
+        ] {
+            let said = self.lab.kubeconfig().exists().then(|| self.try_kubectl(line));
+            std::fs::write(kept.join(file), said.into_iter().flatten().collect::<String>())?;
+        }
+        Ok(kept)
+    }
+
+    /// The logs of all machines, also of those that have left.
+    pub(super) fn log_files(&self) -> Vec<PathBuf> {
+        let dirs = [self.lab.path(), self.scratch("removed")];
+        let files = dirs.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
+        let paths = files.map(|file| file.path());
+        paths.filter(|path| path.extension().is_some_and(|end| end == "log")).collect()
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        // A step that has failed leaves its fault on.
+        self.machines.free_disks();
+        for master in self.machines.members("master") {
+            let _ = std::fs::remove_file(self.scratch("slow").join(master));
+        }
+        match self.keep_evidence() {
+            Ok(dir) => eprintln!("{}\nThe logs are in {}.", self.journal.summary(), dir.display()),
+            Err(error) => eprintln!("{}\nThe logs are lost: {error}", self.journal.summary()),
+        }
+        // Otherwise the lab would print its logs and objects after the summary.
+        self.lab.lab(&["down"]);
+    }
+}
+
+/// The last line of an error. `Output::result` begins it with the command's quoted words.
+fn reason(error: &str) -> &str {
+    error.rsplit_once("\": ").map_or(error, |(_, rest)| rest).lines().last().unwrap_or_default()
+}
+
+fn new_program() -> PathBuf {
+    skiff(&[]).get_program().into()
+}
+
+/// Builds the library that slows the syncs of each machine with a file in `dir`.
+fn compile_slow_sync(dir: &Path) -> PathBuf {
+    let (library, mut cc) = (dir.with_extension("so"), Command::new("cc"));
+    cc.args(["-shared", "-fPIC", "-xc", "-", "-o"]).arg(&library);
+    cc.arg(format!("-DSLOW_DIR=\"{}\"", dir.display()));
+    run(cc, Some(include_str!("slow_sync.c"))).ok();
+    library
+}
