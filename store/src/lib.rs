@@ -32,6 +32,7 @@ mod members;
 mod peers;
 mod raft_node;
 
+mod ages;
 mod history;
 mod sleepers;
 mod state_machine;
@@ -53,6 +54,7 @@ mod sim;
 mod snapshot_file;
 mod state;
 
+pub use ages::Ages;
 pub use backup::{
     Backup, BackupError, Contents, REVISION_GAP, inspect, restore, restore_after, restore_with_keys,
 };
@@ -63,7 +65,7 @@ pub use etcd::{EtcdConfig, EtcdTls};
 pub use members::{Change, Contact};
 pub use peers::memory::MemoryNetwork;
 pub use peers::stream::{PeerConfig, PeerError};
-pub use stats::{MemberStatus, SYNC_BUCKETS_MICROS, Stats};
+pub use stats::{MemberStatus, SYNC_BUCKETS_MICROS, SlowSync, Stats};
 pub use store::{Store, StoreConfig};
 pub use types::{
     Committed, Compare, Draft, Entry, Event, Key, KeyRange, Leadership, Revision, StoreError, Txn,

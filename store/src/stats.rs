@@ -1,7 +1,8 @@
 //! Statistics of a running store, for metrics and status commands.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use crate::members::Contact;
 use crate::types::Revision;
@@ -10,6 +11,12 @@ use crate::types::Revision;
 /// is unbounded.
 pub const SYNC_BUCKETS_MICROS: [u64; 10] =
     [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 1_000_000];
+
+/// Duration from which a sync is slow: half of the default election time-out.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
+
+/// Least time between two warnings of slow syncs.
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// Statistics of the store at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -81,6 +88,27 @@ pub struct MemberStatus {
     pub active: Option<bool>,
 }
 
+/// Another member, as the leader sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Follower {
+    pub(crate) id: u64,
+    /// Newest log entry that it is known to hold.
+    pub(crate) matched: u64,
+    pub(crate) is_alive: bool,
+}
+
+/// A durable write to the log that took half a second or more.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct SlowSync {
+    /// Its duration.
+    pub took: Duration,
+    /// Its end.
+    pub ended: Instant,
+    /// Time of the last warning in the log.
+    warned: Instant,
+}
+
 /// Counters that the driver updates.
 #[derive(Default)]
 pub(crate) struct Counters {
@@ -91,9 +119,12 @@ pub(crate) struct Counters {
     pub(crate) log_bytes: AtomicU64,
     pub(crate) state_bytes: AtomicU64,
     pub(crate) transactions: AtomicU64,
+    /// The current election time-out; zero on etcd.
+    pub(crate) election_ticks: AtomicU64,
     syncs: AtomicU64,
     sync_micros: AtomicU64,
     sync_buckets: [AtomicU64; SYNC_BUCKETS_MICROS.len() + 1],
+    slow_sync: Mutex<Option<SlowSync>>,
 }
 
 impl Counters {
@@ -104,6 +135,19 @@ impl Counters {
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);
         let bucket = SYNC_BUCKETS_MICROS.partition_point(|bound| *bound < micros);
         self.sync_buckets[bucket].fetch_add(1, Ordering::Relaxed);
+        if took >= SLOW_SYNC {
+            let (mut last, now) = (self.slow_sync(), Instant::now());
+            let warned = last.map(|last| last.warned).filter(|at| at.elapsed() < WARNING_PAUSE);
+            if warned.is_none() {
+                tracing::warn!(?took, "the store's disk is slow, and each write waits for it");
+            }
+            *last = Some(SlowSync { took, ended: now, warned: warned.unwrap_or(now) });
+        }
+    }
+
+    /// The last slow sync.
+    pub(crate) fn slow_sync(&self) -> MutexGuard<'_, Option<SlowSync>> {
+        self.slow_sync.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Copies the counters into `stats`.
@@ -136,5 +180,7 @@ mod tests {
         counters.read(&mut stats);
         assert_eq!(stats.sync_histogram, [2, 1, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(stats.syncs, 5);
+        counters.synced(Duration::from_millis(499));
+        assert_eq!(counters.slow_sync().unwrap().took, Duration::from_micros(1_000_001));
     }
 }

@@ -14,12 +14,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::ages::Ages;
 use crate::history::History;
 use crate::log::Position;
 use crate::members::Members;
 use crate::sleepers::Sleepers;
 use crate::state_machine::{self, Entries};
-use crate::stats::Counters;
+use crate::stats::{Counters, Follower};
 use crate::types::{Entry, KeyRange, Leadership, Revision, StoreError};
 
 /// Maximum number and age of pinned snapshots.
@@ -99,8 +100,9 @@ pub(crate) struct Shared {
     pub(crate) leadership_tx: watch::Sender<Leadership>,
     /// Number of changes of the group.
     pub(crate) members_tx: watch::Sender<u64>,
-    /// Followers of this leader: id, matching index, recently active.
-    followers: Mutex<Vec<(u64, u64, bool)>>,
+    /// Followers of this leader.
+    followers: Mutex<Vec<Follower>>,
+    ages: Mutex<Ages>,
     /// Set once the store has stopped: the reason.
     pub(crate) ended_tx: watch::Sender<Option<StoreError>>,
     pub(crate) counters: Counters,
@@ -125,6 +127,7 @@ impl Shared {
             leadership_tx: watch::Sender::new(Leadership::default()),
             members_tx: watch::Sender::new(0),
             followers: Mutex::default(),
+            ages: Mutex::default(),
             ended_tx: watch::Sender::new(None),
             counters: Counters::default(),
         }
@@ -141,8 +144,12 @@ impl Shared {
         self.view.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn followers(&self) -> MutexGuard<'_, Vec<(u64, u64, bool)>> {
+    pub(crate) fn followers(&self) -> MutexGuard<'_, Vec<Follower>> {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn ages(&self) -> MutexGuard<'_, Ages> {
+        self.ages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn sleepers(&self) -> MutexGuard<'_, Sleepers> {

@@ -18,12 +18,12 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry};
 
-use super::{Core, Done, LEADERLESS, Ticket, fatal};
+use super::{Core, Done, Ticket, fatal};
 use crate::log::{LogStore, Position};
 use crate::members::{Change, Members, Proposal, Refusal};
-use crate::raft_node::ELECTION_TICKS;
 #[cfg(test)]
 use crate::sim::planted::{Bug, is_planted};
+use crate::stats::Follower;
 use crate::types::StoreError;
 use crate::wire::peer::PeerMessage;
 
@@ -33,27 +33,18 @@ const CAUGHT_UP: u64 = 64;
 /// Ticks between two changes that a member makes by itself.
 const OWN_CHANGE_TICKS: u64 = 10;
 
-/// Ticks since the last answer within which a member counts as alive: Raft
-/// resets its own activity flags with every election timeout.
-const LIVING_TICKS: u64 = 2 * ELECTION_TICKS as u64;
+/// Ticks between two questions of a member without a leader whether it was removed.
+const QUERY_TICKS: u64 = 30;
 
 impl<L: LogStore> Core<L> {
-    /// Records the followers, and which have answered since the last tick.
-    pub(super) fn note_followers(&mut self) {
-        let mut followers = self.group.followers();
-        for (id, _, _) in followers.iter().filter(|follower| is_heard(follower)) {
-            self.answered.insert(*id, self.ticks);
-        }
-        // Raft's own flags are false for all members once per election timeout.
-        followers.iter_mut().for_each(|(id, _, active)| *active = self.is_alive(*id));
-        *self.shared.followers() = followers;
+    /// Whether a member is this leader or one of its living followers.
+    fn is_alive(&self, id: u64) -> bool {
+        id == self.member || self.followers().iter().any(|other| other.id == id && other.is_alive)
     }
 
-    /// Whether this leader has heard from a member recently.
-    fn is_alive(&self, id: u64) -> bool {
-        let answered = self.answered.get(&id).is_some_and(|at| self.ticks < at + LIVING_TICKS);
-        let now = || self.group.followers().iter().any(|other| other.0 == id && is_heard(other));
-        id == self.member || answered || now()
+    /// Whether a follower is alive and has nearly all of the log.
+    fn is_caught_up(&self, follower: &Follower) -> bool {
+        follower.is_alive && follower.matched + CAUGHT_UP >= self.group.log().last_index()
     }
 
     /// Refuses a change of voters after which no majority would be alive.
@@ -87,9 +78,9 @@ impl<L: LogStore> Core<L> {
     /// response to its join request was lost, and it asks again.
     fn unjoined_learner(&self, address: &str) -> Option<u64> {
         let (id, _) = self.members().contacts.iter().find(|(_, known)| known.address == address)?;
-        let waits = |other: &(u64, u64, bool)| other.0 == *id && other.1 == 0;
+        let waits = |other: &Follower| other.id == *id && other.matched == 0;
         let learner = self.members().learners.contains(id);
-        (learner && self.group.followers().iter().any(waits)).then_some(*id)
+        (learner && self.followers().iter().any(waits)).then_some(*id)
     }
 
     /// Proposes an encoded change, from this leader or another member.
@@ -126,15 +117,16 @@ impl<L: LogStore> Core<L> {
             .map_err(|dropped| Refusal::for_now(dropped.to_string()))
     }
 
-    /// The most up-to-date voter among those heard from recently.
+    /// The living voter that can take over soonest.
     fn successor(&self) -> Option<u64> {
-        let voters = &self.applied.members.voters;
-        let followers = self.group.followers().into_iter();
-        let candidates = followers.filter(|(id, ..)| self.is_alive(*id) && voters.contains(id));
+        let mut candidates = self.followers();
+        candidates.retain(|other| other.is_alive && self.members().voters.contains(&other.id));
         // On a quiet cluster, a voter that has just stopped is as far as the others.
-        let rank =
-            |&(id, matched, active): &(u64, u64, bool)| (active, matched, self.answered.get(&id));
-        candidates.max_by_key(rank).map(|(id, ..)| id)
+        let rank = |other: &&Follower| {
+            let heard = self.peers.get(&other.id).map(|heard| heard.tick);
+            (heard.filter(|_| self.is_caught_up(other)), other.matched)
+        };
+        candidates.iter().max_by_key(rank).map(|successor| successor.id)
     }
 
     /// Transfers the leadership, if this member leads and another one can. Returns
@@ -173,7 +165,7 @@ impl<L: LogStore> Core<L> {
     /// it has not heard from a leader for a while.
     pub(super) fn query_membership(&mut self) {
         let silent = self.ticks - self.heard;
-        if self.leadership.is_leader || silent == 0 || !silent.is_multiple_of(LEADERLESS) {
+        if self.leadership.is_leader || silent == 0 || !silent.is_multiple_of(QUERY_TICKS) {
             return;
         }
         let others = self.members().ids().into_iter().filter(|id| *id != self.member);
@@ -226,12 +218,11 @@ impl<L: LogStore> Core<L> {
         if !self.leadership.is_leader {
             return None;
         }
-        let last = self.group.log().last_index();
-        self.group.followers().into_iter().find_map(|follower| {
-            let (id, matched, _) = follower;
+        self.followers().into_iter().find_map(|follower| {
+            let id = follower.id;
             let wanted = members.learners.contains(&id)
                 && members.contacts.get(&id).is_some_and(|contact| contact.promote);
-            (wanted && is_heard(&follower) && matched + CAUGHT_UP >= last)
+            (wanted && self.is_caught_up(&follower))
                 .then_some(Change::Promote { id, replaces: None })
         })
     }
@@ -251,10 +242,4 @@ impl<L: LogStore> Core<L> {
             self.change(None, change);
         }
     }
-}
-
-/// Whether a follower (id, matching index, active) has answered. Raft marks a
-/// new one as active before its first answer.
-fn is_heard((_, matched, active): &(u64, u64, bool)) -> bool {
-    *active && *matched > 0
 }

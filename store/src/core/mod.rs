@@ -12,12 +12,14 @@
 //! again. `reads` asks Raft whether a read is current. `snapshots` transfers
 //! the state to a member that is too far behind, `log_retention` decides how
 //! much log is kept for slower ones. `membership` changes the group, `rewrite`
-//! replaces the files for a new key. `scripts/` shows all of this in transcripts.
+//! replaces the files for a new key. `liveness` notes the peers' signs of life, and
+//! `timing` fits the election time-out to them. `scripts/` shows all of this in transcripts.
 //!
 //! An error from a turn is final: the caller drops the core and ends the
 //! process.
 
 mod id_set;
+mod liveness;
 mod log_retention;
 mod membership;
 mod proposals;
@@ -26,6 +28,7 @@ mod rewrite;
 pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,16 +47,18 @@ use crate::types::{Committed, Compare, Event, Leadership, StoreError, Txn};
 use crate::view::{Applied, Shared, Snapshot};
 use crate::wire;
 use crate::wire::peer::{PeerMessage, travels};
+use liveness::Heard;
 use log_retention::LogRetention;
 use proposals::Proposals;
 use reads::Reads;
 use snapshots::{IncomingSnapshot, OutgoingSnapshots, ReceivedSnapshot};
+use timing::{Timing, ticks_of};
 
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// Ticks without a leader after which requests fail at once: a few elections.
+/// Election time-outs without a leader after which requests fail at once.
 /// Clients may find a leader through another member.
-const LEADERLESS: u64 = 30;
+const LEADERLESS_TIMEOUTS: u64 = 3;
 
 /// Identifies a request until it is answered.
 pub(crate) type Ticket = u64;
@@ -74,8 +79,8 @@ pub(crate) enum Done {
 
 /// Receives the effects of a core, in order.
 pub(crate) trait Effects {
-    /// Monotonic time since some start. Used for the age of history and for
-    /// metrics only; no decision depends on it.
+    /// Monotonic time since some start. It measures the age of history and
+    /// the duration of syncs.
     fn now(&self) -> Duration;
 
     /// Sends a message, or loses it.
@@ -92,6 +97,8 @@ pub(crate) struct CoreParts<L> {
     pub(crate) run: u64,
     /// Seed of the election timeouts.
     pub(crate) seed: u64,
+    /// The least election time-out.
+    pub(crate) election_timeout: Duration,
     /// Ticks until a request without an answer from the group fails.
     pub(crate) timeout_ticks: u64,
     /// Address and name of this member, if it has peers.
@@ -121,6 +128,7 @@ pub(crate) struct Core<L: LogStore> {
     contact: Option<Contact>,
     /// Ticks since the start.
     ticks: u64,
+    timing: Timing,
     proposals: Proposals,
     reads: Reads,
     outgoing: OutgoingSnapshots,
@@ -131,8 +139,8 @@ pub(crate) struct Core<L: LogStore> {
     leaderless: Option<u64>,
     /// Tick of the last message from a leader.
     heard: u64,
-    /// Tick of the last answer from each other member, on a leader.
-    answered: BTreeMap<u64, u64>,
+    /// The last sign of life of each other member.
+    peers: BTreeMap<u64, Heard>,
     /// This member was removed from the group; it or another member has applied
     /// that change.
     removed: bool,
@@ -165,6 +173,7 @@ impl<L: LogStore> Core<L> {
             shared: parts.shared,
             contact: parts.contact,
             ticks: 0,
+            timing: Timing::new(parts.election_timeout),
             proposals: Proposals::new(parts.run, parts.timeout_ticks),
             reads: Reads::new(parts.run, parts.timeout_ticks),
             outgoing: OutgoingSnapshots::default(),
@@ -173,7 +182,7 @@ impl<L: LogStore> Core<L> {
             leadership: Leadership::default(),
             leaderless: Some(0),
             heard: 0,
-            answered: BTreeMap::new(),
+            peers: BTreeMap::new(),
             removed,
             damage: None,
             own_change_at: None,
@@ -205,7 +214,28 @@ impl<L: LogStore> Core<L> {
     /// Whether there was no leader for so long that waiting for one is
     /// pointless.
     fn is_leaderless_too_long(&self) -> bool {
-        self.leaderless.is_some_and(|since| self.ticks >= since + LEADERLESS)
+        let patience = LEADERLESS_TIMEOUTS * self.election_timeout();
+        self.leaderless.is_some_and(|since| self.ticks >= since + patience)
+    }
+
+    /// The current election time-out, in ticks.
+    fn election_timeout(&self) -> u64 {
+        #[cfg(test)]
+        if crate::sim::planted::is_planted(crate::sim::planted::Bug::FixedTimeout) {
+            return ticks_of(timing::DEFAULT_ELECTION_TIMEOUT);
+        }
+        self.timing.timeout(self.ticks, self.failed_elections())
+    }
+
+    /// The tick from which the time-out of a new request counts.
+    fn request_start(&self) -> u64 {
+        self.ticks + timing::extra_patience(self.election_timeout())
+    }
+
+    /// Number of earlier terms that have passed since the last one with a committed entry. A
+    /// member without a quorum begins no term, so an outage of the others adds none.
+    fn failed_elections(&self) -> u64 {
+        self.group.term().saturating_sub(self.applied.position.term + 1)
     }
 
     /// Whether the group has no other member, not even a learner.
@@ -217,13 +247,20 @@ impl<L: LogStore> Core<L> {
     /// Notes that a [`TICK`] has passed.
     pub(crate) fn tick(&mut self) {
         self.ticks += 1;
-        self.group.tick();
+        self.group.tick(self.election_timeout());
         self.retry_proposals();
         self.retry_reads();
         self.retry_snapshots();
         self.propose_own_change();
         self.query_membership();
-        self.note_followers();
+        *self.shared.followers() = self.followers();
+        let elapsed = self.timing.take_elapsed();
+        // A learner keeps its leader's name through any outage.
+        let is_led =
+            self.leadership.leader.is_some() && self.ticks < self.heard + self.election_timeout();
+        if self.leadership.is_leader || is_led {
+            self.shared.ages().advance(elapsed, self.machine.revision());
+        }
     }
 
     /// Takes a message from another member.
@@ -231,6 +268,7 @@ impl<L: LogStore> Core<L> {
         match message {
             PeerMessage::Raft(message) if !travels(message.get_msg_type()) => {}
             PeerMessage::Raft(message) => {
+                self.note_message(from, &message);
                 if is_of_a_leader(message.get_msg_type()) {
                     self.heard = self.ticks;
                 }
@@ -253,11 +291,6 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Notes that messages to `id` are being lost.
-    pub(crate) fn unreachable(&mut self, id: u64) {
-        self.group.unreachable(id);
-    }
-
     /// Does all work that is possible now.
     pub(crate) fn turn(&mut self, outside: &mut impl Effects) -> Result<(), StoreError> {
         if let Some(damage) = &self.damage {
@@ -275,6 +308,7 @@ impl<L: LogStore> Core<L> {
                     outgoing: &mut self.outgoing,
                     received: &mut self.received,
                     ticks: self.ticks,
+                    timing: &mut self.timing,
                     sync_began: Duration::ZERO,
                     failed: Vec::new(),
                 };
@@ -304,7 +338,13 @@ impl<L: LogStore> Core<L> {
         }
         self.finish_rewrite(outside)?;
         self.shared.counters.log_bytes.store(self.group.log().bytes(), Ordering::Relaxed);
-        if self.removed { Err(StoreError::Removed) } else { Ok(()) }
+        self.shared.counters.election_ticks.store(self.election_timeout(), Ordering::Relaxed);
+        if self.removed {
+            // A closed log needs no repair, however often a service starts this member again.
+            let _ = self.group.close();
+            return Err(StoreError::Removed);
+        }
+        Ok(())
     }
 
     /// Saves the state and closes the log cleanly.
@@ -422,6 +462,13 @@ impl<L: LogStore> Core<L> {
         if before.leader.is_some() != leadership.leader.is_some() {
             self.leaderless = leadership.leader.is_none().then_some(self.ticks);
         }
+        if before.term != leadership.term
+            && leadership.leader.is_none()
+            && self.failed_elections() > 1
+        {
+            let timeout = TICK * self.election_timeout() as u32;
+            tracing::warn!(?timeout, "elections fail; a master's disk or link may be slow");
+        }
         if (before.term, before.leader) != (leadership.term, leadership.leader) {
             self.retry_proposals();
             self.retry_reads();
@@ -473,6 +520,7 @@ struct TurnContext<'a, O> {
     outgoing: &'a mut OutgoingSnapshots,
     received: &'a mut Option<ReceivedSnapshot>,
     ticks: u64,
+    timing: &'a mut Timing,
     sync_began: Duration,
     /// Members to which no snapshot can be sent now.
     failed: Vec<u64>,
@@ -502,6 +550,7 @@ impl<L: LogStore, O: Effects> Turn<L> for TurnContext<'_, O> {
     fn synced(&mut self) {
         let took = self.outside.now().saturating_sub(self.sync_began);
         self.shared.counters.synced(took);
+        self.timing.note_sync(self.ticks, ticks_of(took));
     }
 
     fn restore(

@@ -33,11 +33,6 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Maximum bytes of proposals without an answer. Above it new ones are refused.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// Ticks until a forwarded proposal is sent again for the first time; each
-/// further wait is twice the last. Longer than a loaded group takes, and short
-/// enough for a few attempts within the request timeout of ten seconds.
-const SEND_AGAIN: u64 = 10;
-
 /// A batch or a change of members, with the requests that it answers.
 #[derive(Debug)]
 struct Waiting {
@@ -55,7 +50,8 @@ struct Waiting {
 #[derive(Debug)]
 struct Sent {
     number: u64,
-    /// Tick at which it is sent again, and the wait after that.
+    /// Tick at which it is sent again, and the wait after that. The first wait is an election
+    /// time-out, and each further one is twice the last.
     again: u64,
     wait: u64,
 }
@@ -179,14 +175,14 @@ impl<L: LogStore> Core<L> {
         let encode = |run, seq| {
             Payload::Batch(wire::encode_batch(run, seq, txns.iter().map(Vec::as_slice)).into())
         };
-        self.proposals.add(encode, tickets, self.ticks);
+        self.proposals.add(encode, tickets, self.request_start());
     }
 
     /// Proposes a change of members.
     pub(crate) fn change(&mut self, ticket: Option<Ticket>, change: crate::members::Change) {
         let encode =
             |origin, seq| Payload::Change(Proposal { origin, seq, change }.encode().into());
-        self.proposals.add(encode, ticket.into_iter().collect(), self.ticks);
+        self.proposals.add(encode, ticket.into_iter().collect(), self.request_start());
         self.send_waiting();
     }
 
@@ -194,7 +190,7 @@ impl<L: LogStore> Core<L> {
     pub(super) fn send_waiting(&mut self) {
         let term = self.group.term();
         let leads = self.group.is_raft_leader();
-        let leader = self.group.leadership().leader;
+        let (leader, timeout) = (self.group.leadership().leader, self.election_timeout());
         while let Some(seq) = self.proposals.idle.front().copied() {
             let Some(waiting) = self.proposals.waiting.get_mut(&seq) else {
                 self.proposals.idle.pop_front();
@@ -221,8 +217,8 @@ impl<L: LogStore> Core<L> {
             } else if let Some(leader) = leader {
                 self.proposals.forwarded += 1;
                 let (number, run) = (self.proposals.forwarded, self.proposals.run);
-                let again = self.ticks + SEND_AGAIN;
-                waiting.sent = Some(Sent { number, again, wait: 2 * SEND_AGAIN });
+                waiting.sent =
+                    Some(Sent { number, again: self.ticks + timeout, wait: 2 * timeout });
                 let payload = waiting.payload.clone();
                 let forward = Forward { term, run, number, seq, payload };
                 self.outbox.push((leader, PeerMessage::Forward(forward)));

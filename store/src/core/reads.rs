@@ -124,7 +124,7 @@ impl Reads {
 impl<L: LogStore> Core<L> {
     /// Requests a state that holds everything acknowledged before.
     pub(crate) fn read(&mut self, tickets: Vec<Ticket>) {
-        let until = self.ticks + self.reads.timeout_ticks;
+        let until = self.request_start() + self.reads.timeout_ticks;
         self.reads.gathering.extend(tickets.into_iter().map(|ticket| Waiting { ticket, until }));
         self.ask();
     }

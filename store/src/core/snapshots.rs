@@ -12,6 +12,10 @@
 //! costs only what is written meanwhile. It drops the state when the member
 //! follows the log again, or has not pulled for a while; then Raft makes a new
 //! offer.
+//!
+//! On a slow link a chunk takes any time, and heartbeats wait behind it in the same stream. So
+//! both sides count only the ticks in which they hear from each other: if heartbeats pass while
+//! the transfer stands still, a message was lost.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -28,15 +32,29 @@ use crate::view::Applied;
 use crate::wire::{self, peer::PeerMessage};
 
 /// Bytes of records in one chunk; a chunk has at least one record.
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// Ticks without a pull after which an offer fails.
-const OFFER_TICKS: u64 = 50;
+/// Heartbeats without a chunk after which a pull is repeated.
+const PULL_HEARTBEATS: u64 = 4;
 
-/// Ticks without a chunk after which a pull is repeated, and maximum number of
-/// pulls.
-const PULL_TICKS: u64 = 5;
-const PULLS: u64 = 20;
+/// Answered heartbeats without a pull after which an offer fails.
+const OFFER_HEARTBEATS: u64 = 15;
+
+/// Ticks without a pull or a chunk after which a transfer with a silent peer ends: two minutes.
+const SILENT_TICKS: u64 = 1200;
+
+/// The wait for the other side's next pull or chunk.
+struct Wait {
+    since: u64,
+    /// Ticks since then in which the other side was heard.
+    heartbeats: u64,
+}
+
+impl Wait {
+    fn begin(now: u64) -> Self {
+        Self { since: now, heartbeats: 0 }
+    }
+}
 
 /// Snapshots offered to other members, by member.
 #[derive(Default)]
@@ -45,8 +63,7 @@ pub(super) struct OutgoingSnapshots(BTreeMap<u64, OutgoingSnapshot>);
 struct OutgoingSnapshot {
     position: Position,
     entries: Entries,
-    /// Tick of the last pull.
-    pulled: u64,
+    wait: Wait,
 }
 
 /// A snapshot that is being pulled.
@@ -55,9 +72,7 @@ pub(super) struct IncomingSnapshot {
     offer: Message,
     meta: Meta,
     entries: Entries,
-    /// Tick of the last chunk or pull, and pulls since the last chunk.
-    asked: u64,
-    pulls: u64,
+    wait: Wait,
 }
 
 /// A snapshot that was received completely.
@@ -84,7 +99,7 @@ pub(super) fn summary(applied: &Applied, machine: &StateMachine) -> Meta {
 
 impl OutgoingSnapshots {
     pub(super) fn begin(&mut self, to: u64, position: Position, entries: Entries, now: u64) {
-        self.0.insert(to, OutgoingSnapshot { position, entries, pulled: now });
+        self.0.insert(to, OutgoingSnapshot { position, entries, wait: Wait::begin(now) });
     }
 
     pub(super) fn clear(&mut self) {
@@ -116,8 +131,8 @@ impl<L: LogStore> Core<L> {
                 incoming.offer = offer;
             }
             _ => {
-                let (entries, asked, pulls) = (Entries::new(), self.ticks, 0);
-                self.incoming = Some(IncomingSnapshot { from, offer, meta, entries, asked, pulls });
+                let (entries, wait) = (Entries::new(), Wait::begin(self.ticks));
+                self.incoming = Some(IncomingSnapshot { from, offer, meta, entries, wait });
             }
         }
         self.pull();
@@ -125,8 +140,7 @@ impl<L: LogStore> Core<L> {
 
     fn pull(&mut self) {
         let Some(incoming) = &mut self.incoming else { return };
-        incoming.asked = self.ticks;
-        incoming.pulls += 1;
+        incoming.wait = Wait::begin(self.ticks);
         let position = incoming.meta.applied.position;
         let after = incoming.entries.get_max().map(|(key, _)| key.to_string());
         self.outbox.push((incoming.from, PeerMessage::Pull { position, after }));
@@ -139,7 +153,7 @@ impl<L: LogStore> Core<L> {
         let (records, last) = match sending {
             None => (None, false),
             Some(sending) => {
-                sending.pulled = now;
+                sending.wait = Wait::begin(now);
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let mut rest = sending.entries.range::<_, str>((start, Bound::Unbounded));
                 let (mut records, mut bytes) = (Vec::new(), 0);
@@ -194,7 +208,6 @@ impl<L: LogStore> Core<L> {
                 }
             }
         }
-        incoming.pulls = 0;
         if last { self.complete() } else { self.pull() }
     }
 
@@ -225,27 +238,33 @@ impl<L: LogStore> Core<L> {
         self.group.applied(position.index);
     }
 
-    /// Repeats lost pulls, and drops offers that are not pulled.
+    /// Repeats a lost pull, and ends the transfers that the other side has given up.
     pub(super) fn retry_snapshots(&mut self) {
-        let now = self.ticks;
-        if let Some(incoming) = &self.incoming
-            && now >= incoming.asked + PULL_TICKS
-        {
-            if incoming.pulls < PULLS { self.pull() } else { self.incoming = None }
-        }
-        let mut over = Vec::new();
-        for (id, sending) in &self.outgoing.0 {
-            if !self.group.is_sending_snapshot(*id) {
-                over.push((*id, false));
-            } else if now >= sending.pulled + OFFER_TICKS {
-                over.push((*id, true));
+        if let Some(mut incoming) = self.incoming.take() {
+            let heartbeats = self.count_heartbeats(incoming.from, &mut incoming.wait);
+            self.incoming = heartbeats.and(Some(incoming));
+            if heartbeats >= Some(PULL_HEARTBEATS) {
+                self.pull();
             }
         }
-        for (id, failed) in over {
-            self.outgoing.0.remove(&id);
-            if failed {
-                self.group.snapshot_failed(id);
+        for (id, mut sending) in std::mem::take(&mut self.outgoing.0) {
+            if !self.group.is_sending_snapshot(id) {
+                continue;
+            }
+            match self.count_heartbeats(id, &mut sending.wait) {
+                Some(..OFFER_HEARTBEATS) => drop(self.outgoing.0.insert(id, sending)),
+                _ => self.group.snapshot_failed(id),
             }
         }
+    }
+
+    /// Advances a wait by a tick, and returns its heartbeats; `None` after too long a silence.
+    fn count_heartbeats(&self, peer: u64, wait: &mut Wait) -> Option<u64> {
+        wait.heartbeats += u64::from(self.was_just_heard(peer));
+        let is_silent = self.ticks >= wait.since + SILENT_TICKS;
+        if is_silent {
+            tracing::warn!(peer, "the transfer of a snapshot stands still and is given up");
+        }
+        (!is_silent).then_some(wait.heartbeats)
     }
 }

@@ -286,6 +286,10 @@ fn load_snapshot(
             dir.display(),
             truncated.index
         ))),
+        // Another attempt may succeed.
+        Err(snapshot_file::SnapshotError::Io(error)) if error.raw_os_error().is_some() => {
+            Err(disk(dir, &error))
+        }
         Err(error) => Err(StoreError::Damaged(format!("{}: {error}", dir.display()))),
     }
 }

@@ -154,6 +154,7 @@ impl EngineLog {
         while next <= self.last_index {
             let high = (next + 1024).min(self.last_index + 1);
             let page = self.read(next, high).map_err(|error| {
+                let LogError::Damaged(_) = error else { return error };
                 let bad = (next..high).find(|index| self.read(*index, *index + 1).is_err());
                 damaged(&format!("entry {} is unreadable", bad.unwrap_or(next)), &error)
             })?;
@@ -182,9 +183,14 @@ impl EngineLog {
 
     fn read(&self, low: u64, high: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::with_capacity((high - low) as usize);
-        self.engine
-            .fetch_entries_to::<RaftEntry>(GROUP, low, high, None, &mut entries)
-            .map_err(|error| LogError::Damaged(error.to_string()))?;
+        self.engine.fetch_entries_to::<RaftEntry>(GROUP, low, high, None, &mut entries).map_err(
+            |error| match error {
+                raft_engine::Error::Io(error) if error.raw_os_error().is_some() => {
+                    io("read", &error)
+                }
+                error => LogError::Damaged(error.to_string()),
+            },
+        )?;
         Ok(entries)
     }
 

@@ -10,6 +10,7 @@
 //! looks like a durable one. [`settle`] makes it durable.
 
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,23 +30,37 @@ const REWRITTEN: &str = "rewrite";
 #[error("{0}")]
 pub(super) struct Damage(pub(super) String);
 
-/// Rewrites the newest files, so that everything readable is durable. A plain
-/// sync is not enough: after a failed sync Linux treats the lost pages as
-/// written.
+/// Rewrites what the newest files may have only in the page cache, so that everything readable is
+/// durable. A plain sync is not enough: after a failed sync Linux treats the lost pages as written.
 pub(super) fn settle(dir: &Path) -> io::Result<()> {
     for suffix in [APPENDED, REWRITTEN] {
         let Some(newest) = files(dir, suffix)?.pop() else { continue };
-        match write_durably(&newest, &std::fs::read(&newest)?) {
-            // The copy needs more space than the log itself.
+        let content = std::fs::read(&newest)?;
+        let written = match suffix {
+            APPENDED => rewrite_end(&newest, &content),
+            // The engine syncs several of these batches together. There are few of them.
+            _ => write_durably(&newest, &content),
+        };
+        match written {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "no space to rewrite the newest log file, syncing it instead");
-                std::fs::remove_file(newest.with_extension("tmp"))?;
+                let _ = std::fs::remove_file(newest.with_extension("tmp"));
                 std::fs::File::open(&newest)?.sync_all()?;
             }
             written => written?,
         }
     }
     Ok(())
+}
+
+/// Writes the last batch again, in place. Zeros after it are reserved space.
+fn rewrite_end(path: &Path, content: &[u8]) -> io::Result<()> {
+    let start = tail::durable_length(content);
+    let end = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let file = std::fs::File::options().write(true).open(path)?;
+    file.write_all_at(&content[start..end], start as u64)?;
+    file.sync_all()?;
+    skiff_files::sync_parent(path)
 }
 
 /// The files of a queue, oldest first.

@@ -50,14 +50,24 @@ pub(super) fn check_closed(closed_at: u64, last: u64) -> Result<(), String> {
 
 /// Highest ordinal of all complete marks in `bytes`.
 pub(super) fn newest_mark(bytes: &[u8]) -> Option<u64> {
-    let ordinal = |at: usize| {
+    marks(bytes).map(|(_, ordinal)| ordinal).max()
+}
+
+/// An offset before which a file is durable: that of its second mark from the end.
+pub(super) fn durable_length(bytes: &[u8]) -> usize {
+    marks(bytes).nth(1).map_or(0, |(offset, _)| offset)
+}
+
+/// Offsets and ordinals of the complete marks in `bytes`, from the end.
+fn marks(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> {
+    let mark = |at: usize| {
         // The frame begins two bytes (version and kind) before the magic.
         let frame = bytes.get(at.checked_sub(2)?..)?.get(..MARK_LEN)?;
         let mut reader = wire::open_frame(Kind::HardState, frame).ok()?;
         reader.u64().ok()?;
-        reader.u64().ok()
+        Some((at, reader.u64().ok()?))
     };
-    memchr::memmem::find_iter(bytes, MAGIC).filter_map(ordinal).max()
+    memchr::memmem::rfind_iter(bytes, MAGIC).filter_map(mark)
 }
 
 #[cfg(test)]

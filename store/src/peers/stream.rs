@@ -33,13 +33,13 @@ const QUEUE: usize = 1024;
 /// Maximum size of a message: a full batch, or a chunk with one large record.
 const MAX_MESSAGE: u32 = 64 << 20;
 
-/// Time-outs for a connection and for the greeting on it.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Election time-outs for a connection, and for the handshake and greeting on it.
+const CONNECT_TIMEOUTS: u32 = 1;
+const GREETING_TIMEOUTS: u32 = 5;
 
-/// Time-out for unacknowledged bytes. Without it TCP would keep a stream
+/// Election time-outs for unacknowledged bytes. Without a limit TCP would keep a stream
 /// through a partition, and continue only long after its end.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(2);
+const UNACKNOWLEDGED_TIMEOUTS: u32 = 2;
 
 /// Pause before the next attempt to reach a peer.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -112,6 +112,8 @@ impl Greeting {
 /// Streams between one member and its peers.
 pub(crate) struct Streams {
     config: PeerConfig,
+    /// The configured election time-out.
+    timeout: Duration,
     runtime: Handle,
     state: Mutex<State>,
 }
@@ -132,10 +134,10 @@ struct Link {
 }
 
 impl Streams {
-    pub(crate) fn new(config: PeerConfig) -> Self {
+    pub(crate) fn new(config: PeerConfig, timeout: Duration) -> Self {
         let addresses = AddressBook::new(config.moved.iter().cloned());
         let state = Mutex::new(State { addresses, ..State::default() });
-        Self { config, runtime: Handle::current(), state }
+        Self { config, timeout, runtime: Handle::current(), state }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -147,9 +149,8 @@ impl Streams {
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
     ) -> Result<(), PeerError> {
-        let first = timeout(GREETING_TIMEOUT, read_frame(&mut stream));
-        let first =
-            first.await.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))??;
+        let first = timeout(self.timeout * GREETING_TIMEOUTS, read_frame(&mut stream));
+        let first = first.await.map_err(std::io::Error::from)??;
         let greeting = Greeting::decode(&first).map_err(|e| PeerError::Message(e.to_string()))?;
         let from = greeting.from;
         // This changes the driver's address book on the caller's task.
@@ -207,6 +208,7 @@ impl Transport for Streams {
                 to,
                 address: address.clone(),
                 tls: self.config.tls.clone(),
+                timeout: self.timeout,
                 requests,
             };
             self.runtime.spawn(outgoing.run(messages_rx));
@@ -236,6 +238,7 @@ struct Outgoing {
     to: u64,
     address: String,
     tls: Arc<rustls::ClientConfig>,
+    timeout: Duration,
     requests: mpsc::WeakSender<Request>,
 }
 
@@ -254,7 +257,7 @@ impl Outgoing {
                         Err(error) => error,
                     }
                 }
-                Err(error) => error,
+                Err(error) => error.into(),
             };
             if std::mem::replace(&mut reachable, false) {
                 tracing::info!(member = self.to, address = self.address, %error, "not reached");
@@ -268,20 +271,20 @@ impl Outgoing {
         }
     }
 
-    async fn connect(&self) -> Result<TlsStream<TcpStream>, PeerError> {
-        let connect = async {
-            let tcp = TcpStream::connect(&self.address).await?;
-            tcp.set_nodelay(true)?;
-            socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(UNACKNOWLEDGED))?;
+    async fn connect(&self) -> std::io::Result<TlsStream<TcpStream>> {
+        let dial = TcpStream::connect(&self.address);
+        let tcp = timeout(self.timeout * CONNECT_TIMEOUTS, dial).await??;
+        tcp.set_nodelay(true)?;
+        let unacknowledged = self.timeout * UNACKNOWLEDGED_TIMEOUTS;
+        socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(unacknowledged))?;
+        let greet = async {
             let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
             let name = skiff_http::server_name(host).map_err(std::io::Error::other)?;
             let mut stream = skiff_http::connect_tls(self.tls.clone(), name, tcp).await?;
             write_frame(&mut stream, &self.greeting).await?;
             Ok(stream)
         };
-        timeout(CONNECT_TIMEOUT, connect)
-            .await
-            .unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
+        timeout(self.timeout * GREETING_TIMEOUTS, greet).await?
     }
 
     /// Sends messages until the stream breaks, or the queue is closed (`Ok`).

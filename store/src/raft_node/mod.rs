@@ -42,17 +42,20 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 const MAX_INFLIGHT: usize = 64;
 
 /// Ticks (of 100 ms) between a leader's heartbeats.
-const HEARTBEAT_TICKS: usize = 2;
+pub(crate) const HEARTBEAT_TICKS: usize = 2;
 
-/// Ticks without contact after which a leader steps down, and a follower grants
+/// Steps of Raft's election clock in one election time-out. By default each tick is a step.
+const STEPS_PER_TIMEOUT: u64 = 10;
+
+/// Steps without contact after which a leader steps down, and a follower grants
 /// its vote to another member.
-pub(crate) const ELECTION_TICKS: usize = 7;
+const ELECTION_STEPS: usize = 7;
 
-/// Ticks without a leader after which a follower stands for election: minimum
+/// Steps without a leader after which a follower stands for election: minimum
 /// and exclusive maximum. The first of two followers does so after 0.9 s on
 /// average, so that half of all losses of a leader last less than a second. A
 /// disk or machine that stalls for half a second does not lose its leadership.
-const CAMPAIGN_TICKS: (usize, usize) = (8, 12);
+const CAMPAIGN_STEPS: (usize, usize) = (8, 12);
 
 /// A member of the group.
 pub(crate) struct Group<L: LogStore> {
@@ -61,6 +64,8 @@ pub(crate) struct Group<L: LogStore> {
     /// From then on it knows everything that was ever committed.
     own_term: u64,
     seed: u64,
+    /// Progress of the election clock towards its next step.
+    partial_step: u64,
 }
 
 /// Results of one turn.
@@ -125,10 +130,10 @@ impl<L: LogStore> Group<L> {
         let config = Config {
             id,
             applied,
-            election_tick: ELECTION_TICKS,
+            election_tick: ELECTION_STEPS,
             heartbeat_tick: HEARTBEAT_TICKS,
-            min_election_tick: CAMPAIGN_TICKS.0,
-            max_election_tick: CAMPAIGN_TICKS.1,
+            min_election_tick: CAMPAIGN_STEPS.0,
+            max_election_tick: CAMPAIGN_STEPS.1,
             check_quorum: true,
             pre_vote: true,
             max_size_per_msg: MAX_MESSAGE_BYTES,
@@ -141,7 +146,7 @@ impl<L: LogStore> Group<L> {
         let log = RaftLog { log, members: members.clone(), applied };
         let node = RawNode::new(&config, log, &logger())
             .map_err(|error| LogError::Damaged(format!("Raft refuses it: {error}")))?;
-        let mut group = Self { node, own_term: 0, seed };
+        let mut group = Self { node, own_term: 0, seed, partial_step: 0 };
         group.settle_timeout();
         Ok(group)
     }
@@ -153,9 +158,20 @@ impl<L: LogStore> Group<L> {
         result.map_err(|error| LogError::Damaged(format!("cannot campaign: {error}")))
     }
 
-    /// Notes that a tick has passed.
-    pub(crate) fn tick(&mut self) {
-        self.node.tick();
+    /// Notes that a tick has passed, while the election time-out is `timeout` ticks.
+    ///
+    /// Raft's time-outs are fixed, so a longer one slows its election clock down. Heartbeats keep
+    /// their pace, because the followers' time-outs may still be short.
+    pub(crate) fn tick(&mut self, timeout: u64) {
+        self.partial_step += STEPS_PER_TIMEOUT;
+        if self.partial_step >= timeout {
+            self.partial_step %= timeout;
+            self.node.tick();
+        } else {
+            let elapsed = std::mem::take(&mut self.node.raft.election_elapsed);
+            self.node.tick();
+            self.node.raft.election_elapsed = elapsed;
+        }
         self.settle_timeout();
     }
 
@@ -195,8 +211,8 @@ impl<L: LogStore> Group<L> {
         let mixed = [raft.id, raft.term]
             .into_iter()
             .fold(self.seed, |hash, part| (hash ^ part).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let span = (CAMPAIGN_TICKS.1 - CAMPAIGN_TICKS.0) as u64;
-        let ticks = CAMPAIGN_TICKS.0 + ((mixed >> 32) % span) as usize;
+        let span = (CAMPAIGN_STEPS.1 - CAMPAIGN_STEPS.0) as u64;
+        let ticks = CAMPAIGN_STEPS.0 + ((mixed >> 32) % span) as usize;
         raft.set_randomized_election_timeout(ticks);
     }
 
@@ -358,16 +374,15 @@ impl<L: LogStore> Group<L> {
         self.node.raft.raft_log.committed
     }
 
-    /// Progress of each other member, on a leader: id, last matching index,
-    /// whether it was active recently.
-    pub(crate) fn followers(&self) -> Vec<(u64, u64, bool)> {
+    /// Id and last matching index of each other member, on a leader.
+    pub(crate) fn matched(&self) -> Vec<(u64, u64)> {
         if !self.is_raft_leader() {
             return Vec::new();
         }
         let own = self.node.raft.id;
         let mut followers: Vec<_> = (self.node.raft.prs().iter())
             .filter(|(id, _)| **id != own)
-            .map(|(id, progress)| (*id, progress.matched, progress.recent_active))
+            .map(|(id, progress)| (*id, progress.matched))
             .collect();
         followers.sort_unstable();
         followers

@@ -173,11 +173,11 @@ impl Disk {
         (content.full, content.cramped) = (false, false);
     }
 
-    /// Disables all faults.
+    /// Disables all faults, but a disk whose every sync is slow stays so.
     pub(super) fn calm_down(&self) {
         self.make_room();
         let mut content = self.content();
-        (content.failpoint, content.slow_syncs) = (0.0, 0.0);
+        (content.failpoint, content.slow_syncs) = (0.0, content.slow_syncs.floor());
     }
 
     /// Index of the last log entry.

@@ -7,7 +7,8 @@
 //! or without a power cut, paused for longer than an election, disks full or
 //! damaged, syncs that take seconds, members added and removed under load, members
 //! that move to another address, return with a lost store, or remain when others
-//! are lost for good ([`world`], [`disk`]).
+//! are lost for good ([`world`], [`disk`]). In some runs all disks or all links are slow
+//! until the end.
 //! Meanwhile clients write, read and watch ([`callers`]). Two kinds of checks
 //! follow: what clients saw ([`checker`](crate::checker): linearizable, watches
 //! complete and in order), and invariants inside the group ([`oracle`]: one

@@ -29,6 +29,11 @@ pub(super) struct Plan {
     pub(super) damage: f64,
     /// Share of log writes whose sync takes seconds.
     pub(super) slow_syncs: f64,
+    /// Milliseconds of every sync, even after the faults; zero for fast disks.
+    pub(super) sync_millis: u64,
+    /// Milliseconds for which each value occupies a link, even after the faults; zero for wide
+    /// links.
+    pub(super) value_millis: u64,
     /// Restarts of one member with another address.
     pub(super) moves: f64,
     /// Most members are lost, and another one begins a new group.
@@ -75,6 +80,8 @@ impl Plan {
             failpoint,
             damage,
             slow_syncs: 0.0,
+            sync_millis: 0,
+            value_millis: 0,
             moves: 0.0,
             new_group: false,
             vanished: false,
@@ -96,6 +103,20 @@ impl Plan {
                 _ => {}
             }
         }
+        match rng.random_range(0..16) {
+            0 => {
+                (plan.slow_syncs, plan.sync_millis) = (1.0, rng.random_range(500..2_500));
+                // As in a real member, all that has arrived during a sync shares the next one.
+                plan.gather = plan.gather.max(2);
+            }
+            1 => plan.value_millis = rng.random_range(100..500),
+            _ => {}
+        }
         plan
+    }
+
+    /// Factor for the times in which clients and checks expect an answer.
+    pub(super) fn patience(&self) -> u64 {
+        if self.sync_millis + self.value_millis > 0 { 6 } else { 1 }
     }
 }

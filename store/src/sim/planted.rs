@@ -25,11 +25,13 @@ pub(crate) enum Bug {
     IgnoreAnnouncedAddresses,
     /// Members accept peers that belong to another group.
     AcceptOtherGroups,
+    /// The election time-out does not follow slow disks and links.
+    FixedTimeout,
 }
 
 impl Bug {
     /// Every bug, and the number of seeds within which it must be found.
-    pub(super) const ALL: [(Bug, u64); 10] = [
+    pub(super) const ALL: [(Bug, u64); 11] = [
         (Bug::AcknowledgeBeforeSync, 100),
         (Bug::ForgetVote, 2000),
         (Bug::SkipReadIndex, 50),
@@ -40,6 +42,7 @@ impl Bug {
         (Bug::ReportLearnersRemoved, 2000),
         (Bug::IgnoreAnnouncedAddresses, 200),
         (Bug::AcceptOtherGroups, 1000),
+        (Bug::FixedTimeout, 200),
     ];
 }
 

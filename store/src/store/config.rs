@@ -24,7 +24,7 @@ pub struct StoreConfig {
     pub history_bytes: usize,
     /// Maximum size of a transaction, keys and values together. Default: 4 MiB.
     pub max_txn_bytes: usize,
-    /// Time-out of commits and linearizable reads. Default: 10 s.
+    /// Time-out of commits and linearizable reads. Default: 10 s, and more on slow disks and links.
     pub request_timeout: Duration,
     /// Bytes of log after which a snapshot is written; more if the state itself
     /// is larger. Default: 8 MiB.

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::keys::{Medium, unusable};
 use super::{Inner, Store, StoreConfig};
 use crate::checkpointer::{self, Checkpointer, MemoryCheckpointer};
+use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
 use crate::core::{Core, CoreParts, TICK};
 use crate::disk;
 use crate::driver::{Driver, QUEUE, Request};
@@ -74,6 +75,7 @@ pub(super) struct Launch {
     pub(super) medium: Medium,
     pub(super) limits: Limits,
     pub(super) request_timeout: Duration,
+    pub(super) election_timeout: Duration,
     /// Address and name of this member.
     pub(super) contact: Option<Contact>,
     pub(super) transport: Arc<dyn Transport>,
@@ -93,6 +95,7 @@ impl Launch {
             medium: Medium::Memory,
             limits: Limits { txn_bytes: max_txn_bytes },
             request_timeout,
+            election_timeout: DEFAULT_ELECTION_TIMEOUT,
             contact: None,
             transport: Arc::new(Alone),
             streams: None,
@@ -160,6 +163,7 @@ pub(super) async fn start<L: LogStore>(
     let (ready_tx, ready_rx) = oneshot::channel();
     let wiring = Wiring {
         cipher: launch.cipher.clone(),
+        election_timeout: launch.election_timeout,
         timeout_ticks: launch.request_timeout.as_millis().div_ceil(TICK.as_millis()) as u64,
         contact: launch.contact.clone(),
         transport: launch.transport.clone(),
@@ -201,6 +205,7 @@ pub(super) async fn start<L: LogStore>(
 /// Settings for the driver's thread.
 struct Wiring {
     cipher: Arc<Cipher>,
+    election_timeout: Duration,
     timeout_ticks: u64,
     contact: Option<Contact>,
     transport: Arc<dyn Transport>,
@@ -233,6 +238,7 @@ fn prepare<L: LogStore>(
         member,
         run: rand::random(),
         seed: rand::random(),
+        election_timeout: wiring.election_timeout,
         timeout_ticks: wiring.timeout_ticks,
         contact: wiring.contact,
         log,

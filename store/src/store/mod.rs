@@ -7,6 +7,7 @@ mod launch;
 #[cfg(test)]
 mod tests;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -16,14 +17,17 @@ use tokio::runtime::Handle;
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::ages::Ages;
 use crate::backup::Backup;
+use crate::core::TICK;
+use crate::core::timing::{DEFAULT_ELECTION_TIMEOUT, extra_patience, ticks_of};
 use crate::driver::{QUEUE, Request};
 use crate::encryption::Cipher;
 use crate::etcd::{self, EtcdConfig};
 use crate::members::{Change, Members};
 use crate::peers::memory::MemoryNetwork;
 use crate::peers::stream::{PeerError, Streams};
-use crate::stats::{MemberStatus, Stats};
+use crate::stats::{MemberStatus, SlowSync, Stats};
 use crate::types::{Committed, KeyRange, Leadership, Revision, StoreError, Txn, Write};
 use crate::validate::{Limits, validate};
 use crate::view::{Shared, Snapshot, unpin_in_time};
@@ -67,11 +71,22 @@ impl Store {
         config: StoreConfig,
         other_keys: &[[u8; 32]],
     ) -> Result<Self, StoreError> {
+        Self::open_with_timeout(config, other_keys, DEFAULT_ELECTION_TIMEOUT).await
+    }
+
+    /// Like [`Store::open_with_keys`], with another least election time-out than one second. A
+    /// longer one also lengthens the time-outs of requests and of connections to peers.
+    pub async fn open_with_timeout(
+        config: StoreConfig,
+        other_keys: &[[u8; 32]],
+        election_timeout: Duration,
+    ) -> Result<Self, StoreError> {
         let mut launch = launch(&config)?.with_keys(other_keys)?;
+        launch.election_timeout = election_timeout.max(DEFAULT_ELECTION_TIMEOUT);
         launch.medium = Medium::Disk(config.dir.clone());
         if let Some(peers) = config.peers.clone() {
             launch.contact = Some(peers.contact.clone());
-            let streams = Arc::new(Streams::new(peers));
+            let streams = Arc::new(Streams::new(peers, launch.election_timeout));
             launch.streams = Some(streams.clone());
             launch.transport = streams;
         }
@@ -136,7 +151,7 @@ impl Store {
     }
 
     /// Transfers the leadership to another member, if this one leads and
-    /// another can. Waits up to a second for the new leader.
+    /// another can. Waits up to an election time-out for the new leader.
     pub async fn hand_over(&self) -> Result<(), StoreError> {
         let mut leadership = self.leadership();
         let term = leadership.borrow().term;
@@ -149,7 +164,7 @@ impl Store {
             }
         };
         // After a failed transfer the others elect a leader by themselves.
-        let _ = timeout(Duration::from_secs(1), transfer).await;
+        let _ = timeout(self.election_timeout(), transfer).await;
         Ok(())
     }
 
@@ -173,14 +188,14 @@ impl Store {
         let members = shared.view().applied.members.clone();
         let followers = shared.followers();
         let status = |id: &u64| {
-            let follower = followers.iter().find(|follower| follower.0 == *id);
+            let follower = followers.iter().find(|follower| follower.id == *id);
             MemberStatus {
                 id: *id,
                 contact: members.contacts.get(id).cloned().unwrap_or_default(),
                 voter: members.voters.contains(id),
                 leader: leader == Some(*id),
-                matched_index: follower.map(|follower| follower.1),
-                active: follower.map(|follower| follower.2),
+                matched_index: follower.map(|follower| follower.matched),
+                active: follower.map(|follower| follower.is_alive),
             }
         };
         members.ids().iter().map(status).collect()
@@ -292,7 +307,7 @@ impl Store {
         let leadership = *shared.leadership_tx.borrow();
         stats.term = leadership.term;
         stats.leader = leadership.leader.unwrap_or(0);
-        let slowest = shared.followers().iter().map(|follower| follower.1).min();
+        let slowest = shared.followers().iter().map(|follower| follower.matched).min();
         stats.lag = slowest.map_or(0, |matched| stats.last_index.saturating_sub(matched));
         let view = shared.view();
         stats.members = view.applied.members.ids().len() as u64;
@@ -305,6 +320,24 @@ impl Store {
         stats.history_events = view.history.len() as u64;
         stats.history_bytes = view.history.bytes() as u64;
         stats
+    }
+
+    /// The current election time-out. It exceeds a second while disks or links are slow, so other
+    /// waits for the group can follow it.
+    pub fn election_timeout(&self) -> Duration {
+        let ticks = self.inner.shared.counters.election_ticks.load(Ordering::Relaxed);
+        DEFAULT_ELECTION_TIMEOUT.max(TICK * ticks as u32)
+    }
+
+    /// This member's last slow sync.
+    pub fn slow_sync(&self) -> Option<SlowSync> {
+        *self.inner.shared.counters.slow_sync()
+    }
+
+    /// The time for which this member has known each revision. All are zero on etcd, and on a
+    /// member without peers.
+    pub fn ages(&self) -> Ages {
+        self.inner.shared.ages().clone()
     }
 
     /// Waits for a permanent failure of the store and returns it. The process
@@ -359,13 +392,11 @@ impl Store {
             }
             answer.await.unwrap_or_else(|_| Err(self.inner.shared.ended()))
         };
-        match timeout(self.inner.request_timeout, exchange).await {
-            Ok(result) => result,
-            Err(_) => Err(StoreError::Unavailable(format!(
-                "no answer within {} s",
-                self.inner.request_timeout.as_secs_f32()
-            ))),
-        }
+        let extra = TICK * extra_patience(ticks_of(self.election_timeout())) as u32;
+        let limit = self.inner.request_timeout.saturating_add(extra);
+        timeout(limit, exchange).await.unwrap_or_else(|_| {
+            Err(StoreError::Unavailable(format!("no answer within {} s", limit.as_secs_f32())))
+        })
     }
 }
 

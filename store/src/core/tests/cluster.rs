@@ -91,6 +91,7 @@ pub(super) fn parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts<Memo
         member: id,
         run: id * 100,
         seed: 7,
+        election_timeout: timing::DEFAULT_ELECTION_TIMEOUT,
         timeout_ticks: 50,
         contact: Some(contact(id)),
         log,

@@ -206,7 +206,7 @@ fn a_member_that_was_removed_while_down_is_told() {
         let term = cluster.core(leader).leadership.term;
 
         cluster.members.insert(gone, back());
-        cluster.tick(LEADERLESS as usize + 1);
+        cluster.tick(3 * SECOND + 1);
         assert!(cluster.removed.contains(&gone), "the {part} waits forever");
         assert_eq!(cluster.core(leader).leadership.term, term, "the others are not disturbed");
     }

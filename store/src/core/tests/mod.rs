@@ -3,6 +3,7 @@
 mod cluster;
 mod membership;
 mod scripts;
+mod slow_links;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -97,6 +97,8 @@ pub(super) struct World {
     scheduled: u64,
     members: BTreeMap<u64, Member>,
     cut: BTreeSet<(u64, u64)>,
+    /// Time until which each narrow link is occupied, by sender and receiver.
+    busy_until: BTreeMap<(u64, u64), u64>,
     calm: bool,
     cipher: Arc<Cipher>,
     next_run: u64,
@@ -141,6 +143,7 @@ impl World {
             scheduled: 0,
             members,
             cut: BTreeSet::new(),
+            busy_until: BTreeMap::new(),
             calm: false,
             cipher: Arc::new(Cipher::new(&[3; 32]).expect("a key of the right length")),
             next_run: 0,
@@ -299,19 +302,37 @@ impl World {
         (!ids.is_empty()).then(|| ids[self.rng.random_range(0..ids.len())])
     }
 
-    fn send(&mut self, from: u64, to: u64, message: Vec<u8>) {
+    fn send(&mut self, from: u64, to: u64, message: &PeerMessage) {
         if !self.calm && self.rng.random_bool(self.plan.loss) {
             return;
         }
         let dialed = self.members.get(&from).and_then(|member| member.dial(from, to));
         let Some((address, greeting)) = dialed else { return };
         let times = if !self.calm && self.rng.random_bool(self.plan.repeat) { 2 } else { 1 };
+        let (sent, message) = (self.occupy_link(from, to, message), message.encode());
         for _ in 0..times {
             // Each copy has its own delay, so that messages are reordered.
             let (address, greeting) = (address.clone(), greeting.clone());
             let message = message.clone();
-            self.after(self.plan.delay, Event::Arrive { address, greeting, message });
+            let time = sent + self.rng.random_range(1..=self.plan.delay);
+            self.at(time, Event::Arrive { address, greeting, message });
         }
+    }
+
+    /// The time at which a message has passed its link, after all earlier ones. Values count as
+    /// large, and a message has room for a few of them.
+    fn occupy_link(&mut self, from: u64, to: u64, message: &PeerMessage) -> u64 {
+        let values = match message {
+            PeerMessage::Raft(message) => {
+                message.entries.iter().filter(|entry| !entry.data.is_empty()).take(3).count()
+            }
+            PeerMessage::Chunk { records, .. } => records.as_ref().map_or(0, Vec::len),
+            PeerMessage::Forward(_) => 1,
+            _ => 0,
+        };
+        let until = self.busy_until.entry((from, to)).or_default();
+        *until = self.now.max(*until) + values as u64 * self.plan.value_millis;
+        *until
     }
 
     fn arrive(

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use super::calls::Waiting;
 use super::{Event, PATIENCE, TICK_MS, World};
 use crate::checker::Outcome;
+use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
 use crate::core::{Core, CoreParts, Done, Effects, Ticket};
 use crate::members::{Contact, Members};
 use crate::peers::address_book::AddressBook;
@@ -54,6 +55,8 @@ pub(super) struct Process {
 /// Messages and answers of one turn.
 pub(super) struct Outbox {
     now: Duration,
+    /// Duration of this turn's sync, if it is slow.
+    slow_sync: Duration,
     disk: Disk,
     /// Number of messages sent before a slow sync.
     early: usize,
@@ -69,7 +72,7 @@ pub(super) struct Output {
 
 impl Effects for Outbox {
     fn now(&self) -> Duration {
-        self.now
+        if self.disk.is_slow() { self.now + self.slow_sync } else { self.now }
     }
 
     fn send(&mut self, to: u64, message: PeerMessage) {
@@ -132,7 +135,8 @@ impl World {
             member: id,
             run: self.next_run,
             seed,
-            timeout_ticks: PATIENCE,
+            election_timeout: DEFAULT_ELECTION_TIMEOUT,
+            timeout_ticks: if self.plan.patience() > 1 { 100 } else { PATIENCE },
             contact: Some(Contact { address: member.address.clone(), ..contact(id) }),
             log,
             machine,
@@ -153,6 +157,7 @@ impl World {
             shared,
             outbox: Outbox {
                 now: Duration::default(),
+                slow_sync: Duration::from_millis(self.plan.sync_millis.max(100)),
                 disk: member.disk.clone(),
                 early: 0,
                 output: Output::default(),
@@ -196,6 +201,9 @@ impl World {
             return Ok(());
         };
         process.outbox.now = now;
+        if self.plan.slow_syncs > 0.0 && self.plan.sync_millis == 0 {
+            process.outbox.slow_sync = Duration::from_millis(self.rng.random_range(100..3_000));
+        }
         process.gathers = false;
         let turned = process.core.turn(&mut process.outbox);
         self.handle_turn(id, turned)
@@ -221,7 +229,8 @@ impl World {
             let late = output.messages.split_off(early);
             let answers = std::mem::take(&mut output.answers);
             process.held = Some(Output { messages: late, answers });
-            self.pause_for_sync(id);
+            let took = process.outbox.slow_sync;
+            self.pause_for_sync(id, took);
         }
         self.pass_on(id, output)?;
         if let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
@@ -250,8 +259,8 @@ impl World {
     }
 
     /// Pauses a member for the rest of a slow sync.
-    fn pause_for_sync(&mut self, id: u64) {
-        let until = self.now + self.rng.random_range(100..3_000);
+    fn pause_for_sync(&mut self, id: u64, took: Duration) {
+        let until = self.now + took.as_millis() as u64;
         let Some(member) = self.members.get_mut(&id) else { return };
         // What arrives meanwhile is handled after the output of this turn.
         member.paused_until = member.paused_until.max(until + 1);
@@ -270,7 +279,7 @@ impl World {
     fn pass_on(&mut self, id: u64, output: Output) -> Result<(), String> {
         for (to, message) in output.messages {
             self.oracle.sends(id, &message)?;
-            self.send(id, to, message.encode());
+            self.send(id, to, &message);
         }
         for (ticket, answer) in output.answers {
             self.answered(id, ticket, answer)?;

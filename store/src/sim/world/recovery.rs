@@ -4,7 +4,7 @@ use super::{Event, Member, Ticket, Waiting, World};
 use crate::sim::callers::Workload;
 
 /// Milliseconds after the faults within which the group must work again.
-const RECOVERY_MS: u64 = 20_000;
+const RECOVERY_MS: u64 = 40_000;
 
 /// Milliseconds that an earlier request may still take: its member may be
 /// paused for a while, and then waits for its time-out.
@@ -26,7 +26,7 @@ impl World {
             self.release(*id)?;
             self.start(*id)?;
         }
-        let deadline = self.now + RECOVERY_MS;
+        let deadline = self.now + RECOVERY_MS * self.plan.patience();
         let mut why = String::from("no attempt was made");
         while self.now < deadline {
             self.until(self.now + 500)?;
@@ -84,7 +84,7 @@ impl World {
         // Requests from the time of the faults end first: a single caller makes
         // no others meanwhile.
         let old: Vec<_> = self.tickets.keys().copied().collect();
-        let deadline = self.now + OLD_CALLS_MS;
+        let deadline = self.now + OLD_CALLS_MS * self.plan.patience();
         while old.iter().any(|ticket| self.tickets.contains_key(ticket)) {
             if self.now > deadline {
                 return Err(format!("a call is never answered\n{}", self.describe()));
@@ -93,13 +93,13 @@ impl World {
         }
         self.callers.iter_mut().for_each(|caller| caller.workload = Workload::Writes);
         let before = self.history.acknowledged();
-        self.until(self.now + 5_000)?;
+        self.until(self.now + 5_000 * self.plan.patience())?;
         if self.history.acknowledged() == before {
             return Err(format!("the mended group takes no writes\n{}", self.describe()));
         }
         self.queue.retain(|_, event| !matches!(event, Event::Call { .. }));
         self.callers.iter_mut().for_each(|caller| caller.workload = Workload::Reads);
-        self.until(self.now + 6_000)?;
+        self.until(self.now + 6_000 * self.plan.patience())?;
         let newest = self.history.newest();
         let Some(leader) = self.leader() else {
             return Err("the mended group has lost its leader again".into());

@@ -1,0 +1,112 @@
+//! The election time-out, which follows slow disks and links.
+//!
+//! A short time-out replaces a dead leader quickly. But a group whose votes and heartbeats take
+//! longer than that elects no leader, or deposes each one. So the configured time-out is only
+//! the least one, and each member lengthens its own in two ways:
+//!
+//! - It is three times the longest recent delay: a sync of this member's log, or a silence of a
+//!   peer that turned out to be alive. A dead peer causes no such delay, so one failover does
+//!   not slow down the next.
+//! - It doubles with each election that has failed since the last successful one.
+//!
+//! Members need not agree on it. Raft's safety depends on no time-out.
+
+use std::time::Duration;
+
+use super::TICK;
+
+/// The least election time-out, unless another is configured.
+pub(crate) const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Factor between a delay and the time-out that tolerates it.
+const MARGIN: u64 = 3;
+
+/// Greatest factor between the time-out and the configured one.
+const LONGEST: u64 = 10;
+
+/// Ticks in which a remembered delay shrinks by one tick.
+const FADE: u64 = 30;
+
+/// Converts a time to ticks, rounded down.
+pub(crate) const fn ticks_of(time: Duration) -> u64 {
+    (time.as_millis() / TICK.as_millis()) as u64
+}
+
+/// Ticks by which requests wait longer at this election time-out. A write through a follower
+/// can wait for a dozen slow syncs, and requests' usual ten seconds cover only part of that.
+pub(crate) const fn extra_patience(timeout: u64) -> u64 {
+    (4 * timeout).saturating_sub(ticks_of(Duration::from_secs(10)))
+}
+
+/// One member's election time-out. All numbers are ticks.
+#[derive(Debug)]
+pub(super) struct Timing {
+    configured: u64,
+    /// The longest recent delay, and the tick at which it ended.
+    delay: u64,
+    delay_at: u64,
+    /// Time in syncs since the last tick, during which no ticks arrive.
+    syncing: u64,
+}
+
+impl Timing {
+    pub(super) fn new(election_timeout: Duration) -> Self {
+        let configured = ticks_of(election_timeout.max(DEFAULT_ELECTION_TIMEOUT));
+        Self { configured, delay: 0, delay_at: 0, syncing: 0 }
+    }
+
+    /// The time-out at tick `now`, after this number of failed elections.
+    pub(super) fn timeout(&self, now: u64, failed_elections: u64) -> u64 {
+        let tolerant = self.configured.max(MARGIN * self.faded_delay(now));
+        (tolerant << failed_elections.min(LONGEST)).min(LONGEST * self.configured)
+    }
+
+    /// Notes a delay that has ended at tick `now`.
+    pub(super) fn note_delay(&mut self, now: u64, delay: u64) {
+        // A single long pause, such as a suspended machine's, only triples the time-out.
+        let delay = delay.min(self.timeout(now, 0)).min(LONGEST * self.configured / MARGIN);
+        if delay > self.faded_delay(now) {
+            (self.delay, self.delay_at) = (delay, now);
+        }
+    }
+
+    /// Notes a sync that has ended at tick `now`.
+    pub(super) fn note_sync(&mut self, now: u64, took: u64) {
+        self.note_delay(now, took);
+        self.syncing = (self.syncing + took).min(self.timeout(now, 0));
+    }
+
+    /// The time that a new tick stands for: itself and the syncs before it, but no suspension.
+    pub(super) fn take_elapsed(&mut self) -> u64 {
+        std::mem::take(&mut self.syncing).max(1)
+    }
+
+    fn faded_delay(&self, now: u64) -> u64 {
+        self.delay.saturating_sub((now - self.delay_at) / FADE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timeout_grows_with_delays_and_failures_and_shrinks_again() {
+        let cases: [(&str, u64, &[u64], u64, u64, u64); 9] = [
+            ("fast", 1, &[0, 3], 0, 0, 10),
+            ("one long pause", 1, &[600], 0, 0, 30),
+            ("a disk that stays slow", 1, &[15, 15, 2], 0, 0, 45),
+            ("half a minute later", 1, &[15, 15], 300, 0, 15),
+            ("a minute later", 1, &[15, 15], 600, 0, 10),
+            ("two failed elections", 1, &[], 0, 2, 40),
+            ("the limit", 1, &[900, 900, 900], 0, u64::MAX, 100),
+            ("configured", 5, &[15], 0, 0, 50),
+            ("configured too short", 0, &[], 0, 0, 10),
+        ];
+        for (name, seconds, delays, now, failed_elections, expected) in cases {
+            let mut timing = Timing::new(Duration::from_secs(seconds));
+            delays.iter().for_each(|delay| timing.note_delay(0, *delay));
+            assert_eq!(timing.timeout(now, failed_elections), expected, "{name}");
+        }
+    }
+}
