@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::{Cache, Shape};
+use crate::countdown::Watched;
 use crate::error::{Doing, Error};
 use crate::events::Recorder;
 use crate::meta::Key;
@@ -48,6 +49,7 @@ pub(crate) struct Context {
     pub(crate) events: Recorder,
     /// The configuration that `run` got.
     pub(crate) config: Arc<Config>,
+    pub(crate) watched: Watched,
 }
 
 impl Context {

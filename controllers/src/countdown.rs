@@ -5,18 +5,40 @@
 //! and the monotonic clock includes a stopped process and some paused virtual machines.
 //! So a countdown lives in memory and advances in short steps, and a long gap between two
 //! steps counts as one.
+//!
+//! A new leader has watched the cluster as a follower. Its countdowns begin with that time
+//! ([`Watched`]), or a cluster whose leader changes often would never finish one.
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::time::Instant;
 
 /// Time between two steps.
 const STEP: Duration = Duration::from_secs(2);
 /// Most time that one step counts.
 const LONGEST_STEP: Duration = Duration::from_secs(3);
+
+/// The time for which this master had watched each revision when its controllers started.
+/// By default it is zero.
+#[derive(Clone, Default)]
+pub struct Watched(Option<Arc<dyn Fn(u64) -> Duration + Send + Sync>>);
+
+impl Watched {
+    /// Takes the time from `age`, which counts only while the cluster could be written to.
+    pub fn new(age: impl Fn(u64) -> Duration + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(age)))
+    }
+
+    /// The time for which an object had been as it is.
+    pub(crate) fn unchanged(&self, object: &ObjectMeta) -> Duration {
+        let revision = object.resource_version.as_ref().and_then(|text| text.parse().ok());
+        self.0.as_ref().zip(revision).map_or(Duration::ZERO, |(age, revision)| age(revision))
+    }
+}
 
 /// The running countdowns of one controller, by object and reason.
 pub(crate) struct Countdowns<K>(Mutex<HashMap<K, Observed>>);
@@ -38,6 +60,17 @@ impl<K: Clone + Eq + Hash> Countdowns<K> {
     /// with the time that it may last; all others begin anew when they return. Returns the
     /// time until the next step, or `None` if a limit is reached.
     pub(crate) fn step(&self, key: &K, uid: &str, limits: &[(&str, Duration)]) -> Option<Duration> {
+        self.step_from(Duration::ZERO, key, uid, limits)
+    }
+
+    /// Like [`Self::step`], for reasons that are known to have held for the time `watched`.
+    pub(crate) fn step_from(
+        &self,
+        watched: Duration,
+        key: &K,
+        uid: &str,
+        limits: &[(&str, Duration)],
+    ) -> Option<Duration> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let before = all.remove(key).filter(|before| before.uid == uid);
         let mut now = Observed { uid: uid.to_owned(), at: Instant::now(), lasted: HashMap::new() };
@@ -47,7 +80,7 @@ impl<K: Clone + Eq + Hash> Countdowns<K> {
                 let gap = now.at.duration_since(before.at).min(LONGEST_STEP);
                 Some(before.lasted.get(reason)?.saturating_add(gap))
             });
-            let lasted = lasted.unwrap_or_default();
+            let lasted = lasted.unwrap_or(watched);
             wait = wait.min(limit.saturating_sub(lasted));
             now.lasted.insert(reason.to_owned(), lasted);
         }

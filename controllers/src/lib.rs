@@ -100,6 +100,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use skiff_ip::Cidrs;
 
+pub use self::countdown::Watched;
 pub use self::current_pass::current_pass;
 pub use self::election::{Election, Holder};
 pub use self::endpoints::MasterDns;

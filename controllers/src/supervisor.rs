@@ -16,6 +16,7 @@ use tracing::info;
 use crate::Config;
 use crate::autoscaler::Autoscalers;
 use crate::context::{Caches, Context};
+use crate::countdown::Watched;
 use crate::cronjob::CronJobs;
 use crate::daemonset::DaemonSets;
 use crate::deployment::Deployments;
@@ -52,6 +53,8 @@ pub struct Options {
     pub dns: Option<MasterDns>,
     /// The controllers to leave out.
     pub without: Without,
+    /// Lets the waits for lost nodes continue after a change of the leader.
+    pub watched: Watched,
 }
 
 /// Like [`run_with_tokens`], for a caller that cannot sign tokens: token Secrets stay as they are.
@@ -113,7 +116,8 @@ async fn run_once(
         RecorderOptions { warns: true, is_rate_limited: true, ..RecorderOptions::default() };
     let (recorder, write_events) = Recorder::new(client.clone(), recording);
     let caches = Arc::new(Caches::new());
-    let context = Context { client, caches, events: recorder, config: Arc::new(config) };
+    let (config, watched) = (Arc::new(config), options.watched.clone());
+    let context = Context { client, caches, events: recorder, config, watched };
 
     // Triggers are set before the caches start, so no change is missed. Passes start
     // after the caches are filled, so none acts on a part of the state.
@@ -173,7 +177,7 @@ fn task(
 
 /// All controllers, with their triggers set. A new one is one line here.
 fn controllers(context: &Context, options: Options, cancel: &CancellationToken) -> Vec<Start> {
-    let Options { issue, dns, without } = options;
+    let Options { issue, dns, without, .. } = options;
     let starter = Starter { without: &without, cancel };
     let caches = &context.caches;
     let quotas = ResourceQuotas::new(context);

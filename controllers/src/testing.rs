@@ -57,7 +57,7 @@ pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
 /// Empty caches around a client.
 pub(crate) fn context(client: Client) -> Context {
     let (caches, config) = (Arc::new(Caches::new()), Arc::new(Config::default()));
-    Context { client, caches, events: Recorder::silent(), config }
+    Context { client, caches, events: Recorder::silent(), config, watched: Default::default() }
 }
 
 /// Runs passes on a paused clock until none asks for another. Returns the seconds that took.

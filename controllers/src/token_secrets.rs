@@ -112,7 +112,7 @@ impl Controller for TokenSecrets {
     const NAME: &'static str = "serviceaccount-token";
 
     async fn pass(&self, task: &Task) -> Result<Next, Error> {
-        let (Context { client, caches, events, config }, key) = (&self.context, &task.secret);
+        let (Context { client, caches, events, config, .. }, key) = (&self.context, &task.secret);
         let Some(secret) = caches.token_secrets.get(key) else {
             return self.remove_reference(task).await.map(|()| Next::OnChange);
         };

@@ -4,10 +4,9 @@
 //! Reads Nodes and pods. Deletes pods, after giving them the condition
 //! `DisruptionTarget`, nothing else.
 //!
-//! `tolerationSeconds` count from the moment at which this controller first saw the pod
-//! under the taint, as upstream, and not from the taint's `timeAdded`. So they begin anew
-//! with each leader (`countdown`). If the taint is removed in time, the next pass has
-//! nothing to do.
+//! `tolerationSeconds` count from the moment at which this master first saw the pod under
+//! the taint (`countdown`), and not from the taint's `timeAdded`. If the taint is removed in
+//! time, the next pass has nothing to do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,8 +103,11 @@ impl Controller for TaintEvictions {
             .and_then(|pod| self.context.caches.nodes.get(&Key::new("", pods::node_name(pod))));
         let taints = node.as_deref().map_or_else(Vec::new, evicting);
         let limits = plan_limits(&taints, pod.as_deref().map_or(&[], tolerations));
-        if let Some(pod) = pod.filter(|_| !limits.is_empty()) {
-            if let Some(wait) = self.countdowns.step(key, meta::uid(&pod.metadata), &limits) {
+        if let Some((pod, node)) = pod.zip(node.as_ref()).filter(|_| !limits.is_empty()) {
+            let unchanged = |object| self.context.watched.unchanged(object);
+            let watched = unchanged(&pod.metadata).min(unchanged(&node.metadata));
+            let uid = meta::uid(&pod.metadata);
+            if let Some(wait) = self.countdowns.step_from(watched, key, uid, &limits) {
                 return Ok(Next::After(wait));
             }
             self.evict(key, &pod).await?;
@@ -199,5 +201,24 @@ mod tests {
         context.caches.nodes.apply(testing::node(vec![taint("a"), taint(UNREACHABLE)]));
         assert_eq!(testing::settle(&*controller, &key).await, 20);
         assert_eq!(asked.lock().unwrap()[1].0, "DELETE /api/v1/namespaces/default/pods/p");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_counts_the_time_that_it_has_watched() {
+        for (pod_revision, node_revision, seconds) in [(1, 2, 5), (2, 1, 5), (1, 3, 20)] {
+            let mut context = testing::context(testing::server([200]).0);
+            let age = |revision| Duration::from_secs([0, 900, 15, 0][revision as usize]);
+            context.watched = crate::Watched::new(age);
+            let (controller, _queue) = TaintEvictions::new(&context);
+            let mut pod = testing::ready_pod("p", Timestamp::UNIX_EPOCH);
+            pod.spec.as_mut().unwrap().tolerations = Some(vec![exists("a", Some(20))]);
+            pod.metadata.resource_version = Some(pod_revision.to_string());
+            let mut node = testing::node(vec![taint("a")]);
+            node.metadata.resource_version = Some(node_revision.to_string());
+            let key = Key::of(&pod.metadata);
+            context.caches.pods.apply(pod);
+            context.caches.nodes.apply(node);
+            assert_eq!(testing::settle(&*controller, &key).await, seconds);
+        }
     }
 }

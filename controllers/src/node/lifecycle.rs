@@ -10,7 +10,8 @@
 //! A heartbeat is any change of the lease's or the node status's time. The time of
 //! its arrival counts, not the time that the node wrote, since clocks differ. One
 //! timer per node waits for the end of the grace period; nothing polls. A node whose
-//! lease lasts longer than the grace period has until the end of its lease.
+//! lease lasts longer than the grace period has until the end of its lease. A new leader
+//! counts the time for which it has watched a node's silence as a follower.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,6 +21,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use skiff_client::Api;
@@ -40,6 +42,8 @@ const COMPONENT: &str = "node-controller";
 const LEASES: &str = "kube-node-lease";
 /// Delay of a timer from which this master counts as having been stopped.
 const LATE: Duration = Duration::from_secs(5);
+/// Time that every node gets to reach a new leader.
+const AFTER_ELECTION: Duration = Duration::from_secs(5);
 
 pub(crate) struct NodeLifecycle {
     context: Context,
@@ -73,14 +77,21 @@ impl NodeLifecycle {
         });
         let (heartbeats, zones) =
             (Arc::clone(&controller.heartbeats), Arc::clone(&controller.zones));
-        let grace = context.config.node_monitor_grace;
+        let (grace, watched) = (context.config.node_monitor_grace, context.watched.clone());
+        let silence = move |object: &ObjectMeta| {
+            watched.unchanged(object).min(grace.saturating_sub(AFTER_ELECTION))
+        };
+        let node_silence = silence.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new.or(old) else { return Vec::new() };
             let name = meta::name(&node.metadata).to_owned();
-            let node = new.map(|node| &**node);
+            let (silent, node) = (node_silence(&node.metadata), new.map(|node| &**node));
+            let grace = grace.saturating_sub(silent);
             let mut concerned = lock(&zones).update(&name, node, Instant::now(), grace);
             match new {
-                Some(node) => record(&heartbeats, &name, |known| known.status = reported(node)),
+                Some(node) => {
+                    record(&heartbeats, &name, silent, |known| known.status = reported(node));
+                }
                 None => drop(lock(&heartbeats).remove(&name)),
             }
             concerned.push(name);
@@ -90,7 +101,7 @@ impl NodeLifecycle {
         queue.watches(&caches.leases, move |old, new| {
             let lease = new.filter(|lease| meta::namespace(&lease.metadata) == LEASES)?;
             let name = meta::name(&lease.metadata);
-            record(&heartbeats, name, |known| {
+            record(&heartbeats, name, silence(&lease.metadata), |known| {
                 (known.lease, known.lasts) = (renewed(lease), duration(lease));
             });
             // The first lease starts the timer; later ones only move it.
@@ -234,24 +245,25 @@ impl Controller for NodeLifecycle {
     }
 }
 
-/// Updates the node's heartbeat. Only a changed value counts as a new one.
+/// Updates the node's heartbeat with one of this `age`. Only a changed value counts as a new one.
 fn record(
     heartbeats: &Mutex<HashMap<String, Heartbeat>>,
     name: &str,
+    age: Duration,
     update: impl FnOnce(&mut Heartbeat),
 ) {
     let mut heartbeats = lock(heartbeats);
-    let now = Instant::now();
+    let seen = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
     let last = heartbeats.entry(name.to_owned()).or_insert_with(|| Heartbeat {
         lease: None,
         status: None,
         lasts: Duration::ZERO,
-        seen: now,
+        seen,
     });
     let before = last.clone();
     update(last);
     if *last != before {
-        last.seen = now;
+        last.seen = last.seen.max(seen);
     }
 }
 
@@ -282,15 +294,39 @@ mod tests {
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
+    async fn a_new_leader_counts_the_silence_that_it_has_watched() {
+        tokio::time::advance(Duration::from_secs(60)).await;
+        for (node_age, lease_age, left) in
+            [(900, 25, 15), (25, 900, 15), (900, 900, 5), (900, 0, 40)]
+        {
+            let mut context = crate::testing::context(crate::testing::server([200]).0);
+            context.watched = crate::Watched::new(Duration::from_secs);
+            let (controller, _queue) = NodeLifecycle::new(&context);
+            let mut node = crate::testing::node(Vec::new());
+            node.metadata.resource_version = Some(node_age.to_string());
+            let name = meta::name(&node.metadata).to_owned();
+            let metadata = json!({"namespace": LEASES, "name": name, "resourceVersion": lease_age.to_string()});
+            let lease = json!({"metadata": metadata, "spec": {"leaseDurationSeconds": 40}});
+            context.caches.leases.apply(serde_json::from_value(lease).unwrap());
+            node.status = serde_json::from_value(json!({"conditions": [
+                {"type": "Ready", "status": "True", "lastHeartbeatTime": "2026-01-01T00:00:00Z"},
+            ]}))
+            .unwrap();
+            context.caches.nodes.apply(node.clone());
+            assert_eq!(controller.grace_left(&name, &node), Some(Duration::from_secs(left)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_a_changed_lease_is_a_heartbeat() {
         let heartbeats = Mutex::default();
         let at = |second| Some(Timestamp::from_second(second).unwrap());
-        record(&heartbeats, "node-1", |known| known.lease = at(1));
+        record(&heartbeats, "node-1", Duration::ZERO, |known| known.lease = at(1));
         let first = lock(&heartbeats)["node-1"].seen;
         tokio::time::advance(Duration::from_secs(10)).await;
-        record(&heartbeats, "node-1", |known| known.lease = at(1));
+        record(&heartbeats, "node-1", Duration::ZERO, |known| known.lease = at(1));
         assert_eq!(lock(&heartbeats)["node-1"].seen, first, "the same lease listed again");
-        record(&heartbeats, "node-1", |known| known.lease = at(2));
+        record(&heartbeats, "node-1", Duration::ZERO, |known| known.lease = at(2));
         assert_eq!(lock(&heartbeats)["node-1"].seen, first + Duration::from_secs(10));
     }
 
