@@ -118,6 +118,7 @@ pub async fn run_with(
     let pressures = node.pressures();
     let (ips, memory_bytes) = (node.ips.clone(), node.memory_bytes());
     let workers = Arc::new(PodWorkers::default());
+    workers.unsafe_sysctls.get_or_init(|| options.allowed_unsafe_sysctls);
     let images = open_images(&config, client.clone(), runtime.clone());
     tasks.spawn(named("images", images.clone().keep_room(cancel.clone())));
     let evictor = Evictor::new(

@@ -84,11 +84,14 @@ pub struct ContainerOptions {
     pub seccomp_default: bool,
     /// Whether an OOM kill on cgroup v2 spares the container's other processes. Default: false.
     pub single_process_oom_kill: bool,
+    /// Sysctls that pods may set besides the safe ones: names, or prefixes that end in `*`.
+    /// Default: none.
+    pub allowed_unsafe_sysctls: &'static [String],
 }
 
 impl Default for ContainerOptions {
     fn default() -> Self {
-        Self { seccomp_default: true, single_process_oom_kill: false }
+        Self { seccomp_default: true, single_process_oom_kill: false, allowed_unsafe_sysctls: &[] }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Finds and pulls images, each pull once.
 //!
 //! A local image is used without asking a registry unless the policy is `Always`. Pods
-//! that need the same image share one look-up and one pull. An image that no registry
+//! that need the same image share one look-up and one pull. A pull belongs to the node: it
+//! outlasts the pod that began it, because Docker discards an interrupted one. An image that no registry
 //! provides is fetched from another node ([`peers`]). Every pull is recorded
 //! ([`pull_records`]), its image is available only to pods that its registry authorized
 //! ([`access`]), and it is removed when the disk is full ([`garbage_collection`]).
@@ -15,13 +16,15 @@ pub mod pull_records;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
-use tokio::sync::{Mutex as AsyncMutex, Notify};
+use skiff_panics::{Work, subtask};
+use tokio::sync::{Mutex as AsyncMutex, Notify, watch};
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use access::{Access, PullSecret};
@@ -83,6 +86,7 @@ impl ImageError {
 pub struct Images {
     runtime: Arc<dyn Runtime>,
     slots: Arc<Mutex<HashMap<String, Arc<Slot>>>>,
+    running: Arc<Mutex<HashMap<String, AbortHandle>>>,
     peers: Arc<dyn Peers>,
     records: Arc<PullRecords>,
     /// Docker configuration with credentials for all pods.
@@ -101,6 +105,25 @@ pub struct Pulled {
     pub node: Option<String>,
 }
 
+/// A pulled image with its origin.
+#[derive(Clone)]
+pub(crate) struct Obtained {
+    pub(crate) image: Image,
+    /// Set if the registry has failed.
+    pub(crate) fallback: Option<Fallback>,
+}
+
+/// The use of another image than the registry's.
+#[derive(Clone)]
+pub(crate) struct Fallback {
+    /// The registry's error.
+    pub(crate) error: String,
+    /// Another node that has an image of this name.
+    pub(crate) node: String,
+    /// Whether this node has kept its own image instead.
+    pub(crate) is_kept: bool,
+}
+
 /// One image name. The lock is held during a look-up or pull, so others wait
 /// for the result instead of asking again.
 type Slot = AsyncMutex<Option<Known>>;
@@ -112,12 +135,13 @@ struct Known {
     pull: Option<Pull>,
 }
 
-/// Credentials of a pull.
+/// A finished pull.
 struct Pull {
+    began: Instant,
     /// Pods with the same secrets share the result; others must authenticate
     /// themselves.
     secrets: Vec<PullSecret>,
-    node: Option<String>,
+    fallback: Option<Fallback>,
 }
 
 /// A container's image pull policy.
@@ -158,6 +182,7 @@ impl Images {
         Self {
             runtime,
             slots: Arc::default(),
+            running: Arc::default(),
             peers: Arc::new(Alone),
             records: Arc::default(),
             logins: None,
@@ -217,21 +242,63 @@ impl Images {
         secrets: &[PullSecret],
         told: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Pulled, ImageError> {
-        let slot = self.slot(name);
-        let waiting_since = Instant::now();
-        let mut slot = slot.lock().await;
-        // Another task pulled it while this one waited for the lock.
+        let Obtained { image, fallback } =
+            self.obtain(name, Policy::IfNotPresent, secrets, told).await?;
+        Ok(Pulled { image, node: fallback.map(|fallback| fallback.node) })
+    }
+
+    /// Like [`Self::pull`], with the registry's error after a fallback. A pull that has begun
+    /// goes on if the caller is dropped.
+    pub(crate) async fn obtain(
+        &self,
+        name: &str,
+        policy: Policy,
+        secrets: &[PullSecret],
+        told: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<Obtained, ImageError> {
+        let asked = Instant::now();
+        let mut slot = self.slot(name).lock_owned().await;
+        // Another task pulled it while this one waited for the lock. For `Always`, a pull that
+        // began much earlier may have missed a push.
         if let Some(Known { image, at, pull: Some(pull) }) = slot.as_ref()
-            && *at > waiting_since
+            && *at > asked
+            && (policy != Policy::Always || asked.duration_since(pull.began) < LOOK_UP_LIFE)
             && pull.secrets == secrets
         {
-            return Ok(Pulled { image: image.clone(), node: pull.node.clone() });
+            return Ok(Obtained { image: image.clone(), fallback: pull.fallback.clone() });
         }
-        let pulled = self.pull_now(name, secrets, told).await?;
-        let pull = Pull { secrets: secrets.to_vec(), node: pulled.node.clone() };
-        let (image, at) = (pulled.image.clone(), Instant::now());
-        *slot = Some(Known { image, at, pull: Some(pull) });
-        Ok(pulled)
+        let (progress_tx, mut progress_rx) = watch::channel(None);
+        let (images, task_name) = (self.clone(), format!("pull of {name}"));
+        let (key, name, secrets) = (canonical(name), name.to_owned(), secrets.to_vec());
+        let mut pull = tokio::spawn(subtask(Work::Pod, move || task_name.clone(), async move {
+            let (began, tell) = (Instant::now(), |now| _ = progress_tx.send_replace(Some(now)));
+            let obtained = images.pull_now(&name, &secrets, &tell).await?;
+            let pull = Some(Pull { began, secrets, fallback: obtained.fallback.clone() });
+            *slot = Some(Known { image: obtained.image.clone(), at: Instant::now(), pull });
+            Ok(obtained)
+        }));
+        self.running().insert(key, pull.abort_handle());
+        let ended = loop {
+            tokio::select! {
+                biased;
+                Ok(()) = progress_rx.changed() => progress_rx.borrow().iter().copied().for_each(told),
+                ended = &mut pull => break ended,
+            }
+        };
+        ended.unwrap_or_else(|error| match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => {
+                let message = "the image was loaded or removed during its pull".to_owned();
+                Err(ImageError::Pull { message })
+            }
+        })
+    }
+
+    /// The pulls in progress, by canonical name.
+    fn running(&self) -> MutexGuard<'_, HashMap<String, AbortHandle>> {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        running.retain(|_, pull| !pull.is_finished());
+        running
     }
 
     async fn pull_now(
@@ -239,7 +306,7 @@ impl Images {
         name: &str,
         secrets: &[PullSecret],
         told: &(dyn Fn(Progress) + Send + Sync),
-    ) -> Result<Pulled, ImageError> {
+    ) -> Result<Obtained, ImageError> {
         // Without this answer the user's own image would pass for a pulled one.
         let before = self.runtime.image(name).await;
         let before = before.map_err(|error| ImageError::Pull { message: error.to_string() })?;
@@ -261,16 +328,25 @@ impl Images {
             match pull.await {
                 Ok(image) => {
                     self.note(name, &image, known_id, access);
-                    return Ok(Pulled { image, node: None });
+                    self.records.note_origin(&image.id, true);
+                    return Ok(Obtained { image, fallback: None });
                 }
                 Err(error) => why.push(error.to_string()),
             }
         }
         why.dedup();
-        let pod = Access::of(secrets);
-        if let Some((pulled, access)) = self.fetch(name, &pod, own, &mut why).await {
-            self.note(name, &pulled.image, known_id, access);
-            return Ok(pulled);
+        let (pod, error) = (Access::of(secrets), why.join("; "));
+        // Another node's copy may be older than the user's own image, or than the registry's.
+        let kept = own.or(known.filter(|image| self.records.is_from_registry(image)));
+        // The user may have built one while the registry was asked.
+        let now = self.runtime.image(name).await.map(|now| now.map(|image| image.id));
+        if now.is_ok_and(|now| now.as_ref() == before.as_ref().map(|image| &image.id))
+            && let Some((image, node, access)) = self.fetch(name, &pod, kept, &mut why).await
+        {
+            self.note(name, &image, known_id, access);
+            self.records.note_origin(&image.id, kept.is_some());
+            let fallback = Some(Fallback { error, node, is_kept: kept.is_some() });
+            return Ok(Obtained { image, fallback });
         }
         // Docker may have finished a pull whose answer was lost.
         match self.runtime.image(name).await {
@@ -322,18 +398,18 @@ impl Images {
         Err(RuntimeError::Refused(format!("cannot record the pull in {file}; is its disk full?")))
     }
 
-    /// Fetches the image from another node that has it for `pod`, with its access;
-    /// appends errors to `why`. Only names with a tag: only registries can resolve a
-    /// digest. After a broken transfer the next node is tried. The user's `own` image of
-    /// that name is never replaced: the other node's copy may be of an earlier build.
+    /// Fetches the image from another node that has it for `pod`. Returns it with that node
+    /// and its access; appends errors to `why`. Only names with a tag: only registries can
+    /// resolve a digest. After a broken transfer the next node is tried. A local image that must
+    /// be `kept` stands in for the other node's.
     async fn fetch(
         &self,
         name: &str,
         pod: &Access,
-        own: Option<&Image>,
+        kept: Option<&Image>,
         why: &mut Vec<String>,
-    ) -> Option<(Pulled, Access)> {
-        if name.contains('@') || own.is_some_and(|image| !self.access(image).permits(pod)) {
+    ) -> Option<(Image, String, Access)> {
+        if name.contains('@') || kept.is_some_and(|image| !self.access(image).permits(pod)) {
             return None;
         }
         let mut offers = self.peers.offers(name, pod).await;
@@ -345,11 +421,8 @@ impl Images {
                     continue;
                 }
             };
-            if let Some(image) = own {
-                return Some((
-                    Pulled { image: image.clone(), node: Some(offer.node) },
-                    Access::of([]),
-                ));
+            if let Some(image) = kept {
+                return Some((image.clone(), offer.node, Access::of([])));
             }
             self.begin(name, &offer.access).map_err(|error| why.push(error.to_string())).ok()?;
             let (tar, broken) = watched(offer.tar);
@@ -359,7 +432,7 @@ impl Images {
             };
             match (loaded, broken.get()) {
                 (Ok(Some(image)), _) => {
-                    return Some((Pulled { image, node: Some(offer.node) }, offer.access));
+                    return Some((image, offer.node, offer.access));
                 }
                 (_, Some(error)) => why.push(format!("from node {}: {error}", offer.node)),
                 (Err(RuntimeError::NotFound(what)), None) => {
@@ -408,6 +481,7 @@ impl Images {
             let known = before.iter().find(|image| image.tags.iter().any(is_named));
             if let Some(image) = self.runtime.image(name).await? {
                 self.note(name, &image, known.map(|image| &image.id), Access::Everybody);
+                self.records.note_origin(&image.id, false);
             }
         }
         Ok(names)
@@ -431,9 +505,10 @@ impl Images {
         Ok(())
     }
 
-    /// Removes the image from the cache.
+    /// Removes the image from the cache, and ends a pull that would take its name.
     fn forget(&self, name: &str) {
-        // A look-up or pull in progress replaces the entry itself.
+        self.running().remove(&canonical(name)).iter().for_each(AbortHandle::abort);
+        // A look-up in progress replaces the entry itself.
         if let Ok(mut known) = self.slot(name).try_lock() {
             *known = None;
         }

@@ -16,7 +16,7 @@ use std::io;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -52,11 +52,23 @@ impl PullRecord {
     }
 }
 
+/// A record in the file.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Saved {
+    #[serde(flatten)]
+    record: PullRecord,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_registry: Option<bool>,
+}
+
 /// Records by canonical name.
 #[derive(Debug, Default)]
 pub struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
+    /// Whether a registry has provided the image, by its id. Locked after `images`.
+    origins: Mutex<HashMap<String, bool>>,
     /// Whether the last write of the file failed.
     unsaved: AtomicBool,
     damage: Option<Damage>,
@@ -88,10 +100,36 @@ impl PullRecords {
                 return Self { damage, ..Self::default() };
             }
         };
+        let origin = |saved: &Saved| Some((saved.record.id.clone(), saved.from_registry?));
+        let origins = Mutex::new(images.values().filter_map(origin).collect());
         // Early versions stored names as pods spell them.
-        let images =
-            images.into_iter().map(|(name, image)| (canonical(&name), image)).collect_by_insert();
-        Self { file: Some(file), images: Mutex::new(images), ..Self::default() }
+        let images = images.into_iter().map(|(name, saved)| (canonical(&name), saved.record));
+        Self {
+            file: Some(file),
+            images: Mutex::new(images.collect_by_insert()),
+            origins,
+            ..Self::default()
+        }
+    }
+
+    /// Notes the origin of an image that has a record. A copy of a registry's image stays one.
+    pub(super) fn note_origin(&self, id: &str, is_registry: bool) {
+        self.change(|images| {
+            let mut origins = self.origins();
+            let origin = is_registry || origins.get(id) == Some(&true);
+            images.values().any(|record| record.id == id)
+                && origins.insert(id.to_owned(), origin) != Some(origin)
+        });
+    }
+
+    /// Whether a registry has provided the image. Records of earlier releases do not tell; then
+    /// a digest is the sign, although the containerd image store gives every image one.
+    pub(super) fn is_from_registry(&self, image: &Image) -> bool {
+        self.origins().get(&image.id).copied().unwrap_or(!image.digests.is_empty())
+    }
+
+    fn origins(&self) -> MutexGuard<'_, HashMap<String, bool>> {
+        self.origins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The error, if the file is unreadable.
@@ -250,22 +288,33 @@ impl PullRecords {
         if edit(&mut images)
             && let Some(file) = &self.file
         {
-            let written = write(file, &images).inspect_err(|error| {
+            let written = write(file, &self.to_save(&images)).inspect_err(|error| {
                 tracing::warn!(%error, file = %file.display(), "the image pull records were not written");
             });
             self.unsaved.store(written.is_err(), Ordering::Relaxed);
         }
     }
+
+    /// The records with their origins. Forgets the origins of all other images.
+    fn to_save(&self, images: &BTreeMap<String, PullRecord>) -> BTreeMap<String, Saved> {
+        let mut origins = self.origins();
+        origins.retain(|id, _| images.values().any(|record| record.id == *id));
+        let saved = |(name, record): (&String, &PullRecord)| {
+            let from_registry = origins.get(&record.id).copied();
+            (name.clone(), Saved { record: record.clone(), from_registry })
+        };
+        images.iter().map(saved).collect_by_insert()
+    }
 }
 
-fn read(file: &Path) -> io::Result<BTreeMap<String, PullRecord>> {
+fn read(file: &Path) -> io::Result<BTreeMap<String, Saved>> {
     match std::fs::read(file) {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(BTreeMap::new()),
         text => Ok(serde_json::from_slice(&text?)?),
     }
 }
 
-fn write(file: &Path, images: &BTreeMap<String, PullRecord>) -> io::Result<()> {
+fn write(file: &Path, images: &BTreeMap<String, Saved>) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }

@@ -1,6 +1,5 @@
 //! Tests of look-ups and pulls, on the fake runtime.
 
-use futures::FutureExt as _;
 use futures::stream::{self, BoxStream};
 use serde_json::json;
 
@@ -200,7 +199,7 @@ async fn damaged_records_open_no_image() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     struct Silent;
     #[async_trait::async_trait]
@@ -212,7 +211,9 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
     let (fake, dir) = (Arc::new(FakeRuntime::new()), tempfile::tempdir().unwrap());
     fake.add_image("a:1");
     let start = || Images::new(fake.clone()).with(Arc::new(Silent), PullRecords::open(dir.path()));
-    assert!(start().pull("a:1", &[secret("a")], &|_| {}).now_or_never().is_none());
+    assert!(
+        tokio::time::timeout(SILENCE, start().pull("a:1", &[secret("a")], &|_| {})).await.is_err()
+    );
     let images = start();
     let own = images.now("a:1").await.unwrap().unwrap();
     assert_eq!(images.access(&own), Access::Everybody);
@@ -229,4 +230,47 @@ async fn a_pull_without_news_protects_the_image_from_garbage_collection() {
     images.records.used("a:1", Timestamp::UNIX_EPOCH);
     images.pull("a:1", &[], &|_| {}).await.unwrap();
     assert_eq!(images.remove_unused(before).await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pull_outlasts_its_caller() {
+    let fake = Arc::new(FakeRuntime::new());
+    let others = Arc::new(Others(vec![("z", Does::GoSilent), ("n", Does::Send)]));
+    let images = Images::new(fake).with(others, PullRecords::default());
+    let early = tokio::time::timeout(SILENCE / 2, images.pull("a:1", &[], &|_| {})).await;
+    assert!(early.is_err());
+    tokio::time::sleep(SILENCE).await;
+    assert!(images.local("a:1").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn another_nodes_image_never_replaces_that_of_a_registry() {
+    for is_registry in [true, false] {
+        let (dir, fake) = (tempfile::tempdir().unwrap(), Arc::new(FakeRuntime::new()));
+        fake.add_image("a:1");
+        let id = fake.image("a:1").await.unwrap().unwrap().id;
+        let records = PullRecords::open(dir.path());
+        records.brought("a:1", &id, Access::Everybody, Timestamp::now());
+        records.note_origin(&id, is_registry);
+        // The origin outlasts the agent.
+        let others = Arc::new(Others(vec![("n", Does::Send)]));
+        let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
+        let fallback =
+            images.obtain("a:1", Policy::Always, &[], &|_| {}).await.unwrap().fallback.unwrap();
+        assert_eq!(fallback.error, "manifest for a:1 not found");
+        assert_eq!(fallback.is_kept, is_registry);
+        assert_eq!(fake.calls().iter().any(|call| call.starts_with("load")), !is_registry);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_ends_the_pull_of_its_name() {
+    let others = Arc::new(Others(vec![("z", Does::GoSilent), ("n", Does::Send)]));
+    let images = Images::new(Arc::new(FakeRuntime::new())).with(others, PullRecords::default());
+    let load = async {
+        tokio::time::sleep(SILENCE / 2).await;
+        images.load(archive("a:1")).await.unwrap();
+    };
+    let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), load);
+    assert_eq!(pulled.unwrap_err().to_string(), "the image was loaded or removed during its pull");
 }

@@ -6,6 +6,11 @@ use std::{fs, io};
 
 use super::machine::meminfo;
 
+/// The memory of this machine or container, in bytes.
+pub fn memory_bytes() -> Option<u64> {
+    meminfo(&read().ok()?, "MemTotal")
+}
+
 /// The lines `MemTotal` and `MemAvailable` as `/proc/meminfo` has them.
 pub(crate) fn read() -> io::Result<String> {
     let machine = fs::read_to_string("/proc/meminfo")?;

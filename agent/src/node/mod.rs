@@ -55,6 +55,7 @@ pub use facts::NodeFacts;
 pub(crate) use lease::new_lease;
 pub use machine::Machine;
 pub(crate) use machine::meminfo;
+pub use memory::memory_bytes;
 pub(crate) use pressure::pids;
 pub use pressure::{Kind, Pressures, Shortage};
 use pressure_watch::Watch;
@@ -68,7 +69,7 @@ const RENEWALS_PER_LEASE: u32 = 4;
 /// Time after a restart of the agent during which a ready node stays ready while it
 /// connects to the runtime and finds its pods.
 const WARM_UP: Duration = Duration::from_secs(8);
-/// Time-out for heartbeat requests.
+/// Least time-out for heartbeat requests.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry delay while the API is unavailable.
 const SILENCE_RETRY: Duration = Duration::from_secs(1);
@@ -237,7 +238,7 @@ impl NodeAgent {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep_until(beat_at) => match in_time(self.heartbeat(seen.is_missing)).await {
+                () = tokio::time::sleep_until(beat_at) => match in_time(&self.config, self.heartbeat(seen.is_missing)).await {
                     Ok(registered) => {
                         if let Some(node) = registered {
                             seen.revision = None;
@@ -330,7 +331,7 @@ impl NodeAgent {
             if written.as_ref().is_some_and(|known| condition::same(known, &status)) {
                 continue;
             }
-            match in_time(self.write_status(&status, &withdrawn)).await {
+            match in_time(&self.config, self.write_status(&status, &withdrawn)).await {
                 Ok(node) => {
                     self.tell(&seen.conditions, &status);
                     seen.take(node);
@@ -575,8 +576,12 @@ fn known_gpus(registered: &Node) -> Vec<String> {
 }
 
 /// Runs an API call with a time-out, so that a hanging one does not expire the lease.
-async fn in_time<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T, String> {
-    match tokio::time::timeout(ANSWER_TIMEOUT, call).await {
+async fn in_time<T>(
+    config: &Config,
+    call: impl Future<Output = kube::Result<T>>,
+) -> Result<T, String> {
+    let period = config.lease_duration.checked_div(RENEWALS_PER_LEASE).unwrap_or_default();
+    match tokio::time::timeout(ANSWER_TIMEOUT.max(period), call).await {
         Ok(answer) => answer.map_err(|error| chain(&error)),
         Err(_) => Err("the API does not answer".into()),
     }

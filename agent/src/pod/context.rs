@@ -16,7 +16,7 @@ use tracing::debug;
 
 use super::admit::fit::{Place, misfit, rests_on_node};
 use super::admit::preempt::victims;
-use super::admit::{Host, Refusal, refusal, was_taken, without_devices};
+use super::admit::{Host, Refusal, refusal_with, was_taken, without_devices};
 use super::container::Owner;
 use super::image_users::ImageUsersCache;
 use super::objects::Objects;
@@ -150,7 +150,9 @@ impl Context {
             pressures: *self.pressures.borrow(),
             shutting_down: *self.shutting_down.borrow(),
         };
-        let refused = refusal(pod, &host).or_else(|| without_devices(&self.devices, pod));
+        let sysctls = self.pods.unsafe_sysctls.get().copied().unwrap_or_default();
+        let refused =
+            refusal_with(pod, &host, sysctls).or_else(|| without_devices(&self.devices, pod));
         // Pods that an earlier agent admitted stay admitted.
         if refused.is_some() || was_taken(pod) {
             return refused;

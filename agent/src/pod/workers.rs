@@ -27,6 +27,8 @@ pub struct PodWorkers {
     pub(crate) drivers: Drivers,
     /// The add-ons beside NetworkPolicies; absent beside a fake network.
     pub(crate) add_ons: OnceLock<Vec<Arc<dyn AddOn>>>,
+    /// See [`crate::config::ContainerOptions::allowed_unsafe_sysctls`].
+    pub(crate) unsafe_sysctls: OnceLock<&'static [String]>,
     /// The pod network, once it is open.
     pub(crate) network: OnceLock<Arc<PodNetwork>>,
 }

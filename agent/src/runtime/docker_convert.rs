@@ -92,6 +92,8 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
         pids_limit: limits.pids,
         oom_score_adj: Some(spec.oom_score_adj),
         privileged: Some(spec.privileged),
+        // The container's own program is process 1, whatever Docker's default is.
+        init: Some(false),
         cap_add: not_empty(&spec.cap_add),
         cap_drop: not_empty(&spec.cap_drop),
         security_opt: not_empty(&spec.security_opt),

@@ -177,6 +177,9 @@ impl Node {
     pub(crate) fn with_options(mut self, options: ContainerOptions) -> Self {
         self.settings.put(&["seccompDefault"], Value::from(options.seccomp_default));
         self.settings.put(&["singleProcessOOMKill"], Value::from(options.single_process_oom_kill));
+        if let allowed @ [_, ..] = options.allowed_unsafe_sysctls {
+            self.settings.put(&["allowedUnsafeSysctls"], Value::from(allowed));
+        }
         self
     }
 }

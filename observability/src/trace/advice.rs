@@ -175,7 +175,7 @@ pub(super) fn ended_by_node(pod: &Object) -> String {
         "DeadlineExceeded" => "Raise or remove activeDeadlineSeconds.".into(),
         "Evicted" if has_any(&pod.status.message, &["emptydir"]) => "Raise the volume's sizeLimit, or write less to it.".into(),
         "Evicted" if has_any(&pod.status.message, &["exceed"]) => "Raise resources.limits.ephemeral-storage, or write to a claim.".into(),
-        "SysctlForbidden" => "Remove the sysctl from securityContext, or allow it on the node.".into(),
+        "SysctlForbidden" => "Remove the sysctl from securityContext, or start the node with --allowed-unsafe-sysctls.".into(),
         "Terminated" | "NodeShutdown" | "Preempting" => "Create the pod again; a Deployment does so by itself.".into(),
         "Evicted" => "Raise the pod's requests and limits to its real use, or free that resource on the node.".into(),
         _ => format!("Create the pod again with a spec that node {} accepts, or without spec.nodeName.", pod.spec.node_name),

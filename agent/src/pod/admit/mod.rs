@@ -11,6 +11,9 @@
 
 pub mod fit;
 pub mod preempt;
+mod sysctls;
+
+pub use sysctls::{sysctl_name, sysctl_pattern};
 
 use std::borrow::Cow;
 
@@ -63,30 +66,8 @@ pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     }
 }
 
-/// Sysctls that a pod may set, because a namespace isolates them. Kubernetes' list for
-/// 1.35.
-const SAFE_SYSCTLS: [&str; 12] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-    "net.ipv4.tcp_keepalive_probes",
-    "net.ipv4.tcp_rmem",
-    "net.ipv4.tcp_wmem",
-];
-
 /// Label with the operating system that a pod needs.
 const OS_LABEL: &str = "kubernetes.io/os";
-
-/// A sysctl's name with dots; slashes are equivalent.
-pub fn sysctl_name(name: &str) -> String {
-    name.replace('/', ".")
-}
 
 /// State of the node that admission depends on.
 #[derive(Debug, Clone, Copy, Default)]
@@ -101,6 +82,11 @@ pub struct Host {
 
 /// The reason why `pod` may not run on this node; `None` if it may.
 pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
+    refusal_with(pod, host, &[])
+}
+
+/// Like [`refusal`], on a node that allows these unsafe sysctls.
+pub(crate) fn refusal_with(pod: &Pod, host: &Host, unsafe_sysctls: &[String]) -> Option<Refusal> {
     let spec = spec(pod);
     if host.shutting_down {
         let message = "Pod was rejected as the node is shutting down.";
@@ -122,18 +108,7 @@ pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
         return Some(Refusal::new("PodOSNotSupported", message));
     }
     let context = spec.security_context.as_ref();
-    for sysctl in context.and_then(|context| context.sysctls.as_ref()).into_iter().flatten() {
-        let name = sysctl_name(&sysctl.name);
-        let why = if !SAFE_SYSCTLS.contains(&name.as_str()) {
-            "not allowlisted"
-        } else if name.starts_with("net.") && spec.host_network == Some(true) {
-            "not allowed with host net enabled"
-        } else if name.starts_with("kernel.") && spec.host_ipc == Some(true) {
-            "not allowed with host ipc enabled"
-        } else {
-            continue;
-        };
-        let message = format!("forbidden sysctl: {name:?} {why}");
+    if let Some(message) = sysctls::forbidden(spec, unsafe_sysctls) {
         return Some(Refusal::new("SysctlForbidden", message));
     }
     let confines = |profile: Option<&AppArmorProfile>| {

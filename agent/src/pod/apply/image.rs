@@ -11,7 +11,7 @@ use super::super::context::Context;
 use super::Failed;
 use crate::events::Severity;
 use crate::images::access::{Access, PullSecret};
-use crate::images::{self, ImageError, Policy};
+use crate::images::{self, Fallback, ImageError, Policy};
 use crate::runtime::{Image, Progress, program_image};
 
 /// Interval of progress events during a long pull.
@@ -75,11 +75,16 @@ pub(in crate::pod) async fn find_image(
         Some(secrets) => secrets,
         None => pull_secrets(ctx, pod, &name).await,
     };
-    pull(&report, &name, &secrets).await
+    pull(&report, &name, policy, &secrets).await
 }
 
 /// Pulls the image `name` with these secrets.
-async fn pull(report: &Report<'_>, name: &str, secrets: &PullSecrets<'_>) -> Result<Image, Failed> {
+async fn pull(
+    report: &Report<'_>,
+    name: &str,
+    policy: Policy,
+    secrets: &PullSecrets<'_>,
+) -> Result<Image, Failed> {
     let asked = report.asked;
     if !secrets.missing.is_empty() {
         let message = format!(
@@ -99,12 +104,19 @@ async fn pull(report: &Report<'_>, name: &str, secrets: &PullSecrets<'_>) -> Res
             report.event(Severity::Normal, "Pulling", message);
         }
     };
-    let pulled = report.ctx.images.pull(name, &secrets.found, &told).await;
+    let pulled = report.ctx.images.obtain(name, policy, &secrets.found, &told).await;
     let pulled = pulled.map_err(|error| report.failed(&error))?;
     report.ctx.metrics.pull_seconds.observe(since.elapsed().as_secs_f64());
     let took = since.elapsed().as_millis();
     let size = pulled.image.size;
-    let from = pulled.node.map(|node| format!(" from node {node}")).unwrap_or_default();
+    let mut from = String::new();
+    if let Some(Fallback { error, node, is_kept }) = pulled.fallback {
+        from = if is_kept { " from this node".to_owned() } else { format!(" from node {node}") };
+        let message = format!(
+            "The registry did not provide \"{asked}\", so the image{from} runs, which may be outdated: {error}"
+        );
+        report.event(Severity::Warning, "RegistryFailed", message);
+    }
     let message = format!(
         "Successfully pulled image \"{asked}\"{from} in {took}ms. Image size: {size} bytes."
     );

@@ -27,6 +27,12 @@ impl Subject<'_> {
             );
         }
         if let Some(pulled) = self.event("Pulled", "") {
+            let is_fallback = pulled.message.contains("\" from ");
+            if let Some(failure) = self.event("RegistryFailed", "").filter(|_| is_fallback) {
+                let remedy =
+                    "If the registry has a newer image, mend its error and create the pod again.";
+                return step.at_creation(pulled).warning(&failure.message, remedy);
+            }
             let is_local = pulled.message.contains("already present");
             let message =
                 if is_local { &format!("{image} is on the node") } else { &pulled.message };
