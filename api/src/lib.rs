@@ -7,6 +7,7 @@ pub mod catalogue;
 pub mod conditions;
 pub mod csi;
 pub mod custom;
+pub mod dns;
 pub mod expressions;
 pub mod field;
 pub mod gateway;

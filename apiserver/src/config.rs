@@ -68,12 +68,24 @@ pub struct Limits {
     pub store_bytes: Option<u64>,
     /// Open watches of one user; more get a 429. Default 10,000.
     pub watches_per_user: usize,
+    /// The machine's memory, from which a new cluster gets a lower default quota. Default none.
+    pub memory_bytes: Option<u64>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { store_bytes: None, watches_per_user: 10_000 }
+        Self { store_bytes: None, watches_per_user: 10_000, memory_bytes: None }
     }
+}
+
+/// The purpose of an API server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// It is part of a cluster.
+    Cluster,
+    /// It runs alone for a test suite, as kube-apiserver does in envtest: pods need no
+    /// ServiceAccount, nothing signs certificates, and Skiff's own objects are left out.
+    Alone,
 }
 
 /// An invalid configuration.

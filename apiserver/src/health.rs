@@ -13,13 +13,13 @@ use std::time::Duration;
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::fmt::rfc2822::DateTimePrinter;
-use skiff_store::Revision;
+use skiff_store::{Revision, Store};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::registry::Registry;
 
-/// Time-out of the read, and the time for which a success answers further checks.
+/// Least time-out of the read, and the time for which a success answers further checks.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_VALID: Duration = Duration::from_secs(1);
 
@@ -76,7 +76,8 @@ impl Health {
             _ => return None,
         };
         let has_leader = registry.store.leadership().borrow().leader.is_some();
-        let read = async { registry.store.snapshot_latest().await.is_ok() };
+        let read = timeout(read_timeout(&registry.store), registry.store.snapshot_latest());
+        let read = async { matches!(read.await, Ok(Ok(_))) };
         let can_read = ready && has_leader && self.can_read(registry.store.revision(), read).await;
         let state = State {
             has_leader,
@@ -104,13 +105,13 @@ impl Health {
         }
     }
 
-    /// Whether `read` succeeds in time, or another has just done so.
+    /// Whether `read` succeeds, or another has just done so.
     async fn can_read(&self, revision: Revision, read: impl Future<Output = bool>) -> bool {
         let reads = || self.reads.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(*reads(), Some(Reads::SucceededAt(at)) if at.elapsed() < READ_VALID) {
             return true;
         }
-        let succeeded = timeout(READ_TIMEOUT, read).await == Ok(true);
+        let succeeded = read.await;
         let mut last = reads();
         match *last {
             _ if succeeded => *last = Some(Reads::SucceededAt(Instant::now())),
@@ -123,6 +124,11 @@ impl Health {
         }
         succeeded
     }
+}
+
+/// Time-out of the read, which waits for the disks of several masters.
+pub(crate) fn read_timeout(store: &Store) -> Duration {
+    READ_TIMEOUT.max(store.election_timeout())
 }
 
 /// The checks of a page: liveness, and with `ready` also readiness.
@@ -217,7 +223,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_store_is_unready_and_only_one_without_progress_is_stalled() {
-        let (health, hangs) = (Health::default(), std::future::pending::<bool>);
+        let (health, hangs) = (Health::default(), || async { false });
         assert!(health.can_read(Revision(1), async { true }).await);
         for (pause, at, ready, stalled) in [
             (0, 1, true, false),

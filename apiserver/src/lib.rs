@@ -34,6 +34,7 @@ pub mod backup;
 mod bootstrap;
 pub mod cluster_id;
 pub mod key_rotation;
+pub mod master_reports;
 mod masters;
 pub mod members;
 pub mod object_keys;
@@ -70,4 +71,6 @@ mod watch_limit;
 pub use config::Config;
 pub use discovery::KUBERNETES_VERSION;
 pub use slow_motion::CurrentPass;
-pub use start::{ApiServer, StartError, open_pki, open_pki_with, serve, serve_with, start};
+pub use start::{
+    ApiServer, StartError, open_pki, open_pki_with, serve, serve_alone, serve_with, start,
+};

@@ -23,14 +23,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster_id::{self, Stamp};
+use crate::health;
 use crate::pki::Pki;
 
 /// Prefix of the registrations on etcd: the key ends in the address, the value is the id.
 const REGISTERED: &str = "/~store/masters/";
 
-/// Pause between health checks, and their time-out.
+/// Pause between health checks, and the time that one may take besides its read.
 const PAUSE: Duration = Duration::from_secs(2);
-const TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE: Duration = Duration::from_secs(1);
 
 /// Difference between clocks that ServiceAccount tokens tolerate.
 const SKEW_SECONDS: i64 = 60;
@@ -132,7 +133,8 @@ impl Masters {
         let request = http::Request::get("/readyz").header(cluster_id::HEADER, cluster_id::ANY);
         let request = request.body(Body::empty()).ok()?;
         let client = self.pki.master_client(master).ok()?;
-        let answer = timeout(TIMEOUT, client.send(request)).await.ok()?.ok()?;
+        let limit = health::read_timeout(&self.store).saturating_add(HANDSHAKE);
+        let answer = timeout(limit, client.send(request)).await.ok()?.ok()?;
         if let Some((other, own)) = Stamp::read(answer.headers()).zip(Stamp::of(&self.store))
             && !other.shares_store_with(&own)
         {

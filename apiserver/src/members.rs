@@ -14,6 +14,7 @@
 //! | `POST members/ID/promote` | gives a learner a vote |
 //! | `POST join` | adds the caller as a learner; it becomes a voter once it has caught up |
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,13 +23,17 @@ use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use skiff_api::untyped::items;
 use skiff_store::{Change, Contact, MemberStatus, Store, StoreError};
 
 use crate::config::Config;
 use crate::error::ApiError;
+use crate::object_keys;
 use crate::pki::encryption_key::HISTORY;
 use crate::pki::{self, files};
 use crate::response::json_response;
+use crate::stored::object;
 
 /// Path that lists and changes members.
 pub const MEMBERS_PATH: &str = "/skiff/v1/members";
@@ -106,6 +111,18 @@ pub struct JoinAttempt {
     pub request: JoinRequest,
     /// Id from its earlier attempt, under which it has received nothing.
     pub replaces: Option<u64>,
+}
+
+/// Body of a request to join from a master that may also be a node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeJoin {
+    /// The new master.
+    #[serde(flatten)]
+    pub attempt: JoinAttempt,
+    /// Whether it also runs the node of its name.
+    #[serde(default)]
+    pub runs_node: bool,
 }
 
 /// Response to a new master: its id, and the cluster's keys and settings.
@@ -200,10 +217,14 @@ impl From<MemberStatus> for Member {
 }
 
 async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Body>, ApiError> {
-    let JoinAttempt { request, replaces } = serde_json::from_slice(&read(body).await?)
-        .map_err(|error| ApiError::bad_request(format!("not a request to join: {error}")))?;
+    let NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node } =
+        serde_json::from_slice(&read(body).await?)
+            .map_err(|error| ApiError::bad_request(format!("not a request to join: {error}")))?;
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return Err(ApiError::bad_request("the address of a master is HOST:PORT"));
+    }
+    if runs_node {
+        check_node_name(&request, store).await?;
     }
     // A master without its keys adds no member.
     shared_keys(&config.data_dir)?;
@@ -217,6 +238,24 @@ async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Bod
     let keys = shared_keys(&config.data_dir)?;
     let (cluster_cidr, service_cidr) = (config.cluster_cidr, config.service_cidr);
     json(&JoinAnswer { id, keys, cluster_cidr, service_cidr })
+}
+
+/// Refuses the name of a living node at another address: both machines would run its pods.
+async fn check_node_name(request: &JoinRequest, store: &Store) -> Result<(), ApiError> {
+    let key = object_keys::object("", "nodes", "", &request.name);
+    let Some(entry) = store.snapshot_latest().await?.get(&key) else { return Ok(()) };
+    let status = &object::decode_entry(&entry)?["status"];
+    let own = request.address.parse::<SocketAddr>().ok().map(|own| own.ip().to_string());
+    let is_ready = |one: &Value| one["type"] == "Ready" && one["status"] == "True";
+    let is_own = |one: &Value| one["address"].as_str() == own.as_deref();
+    if items(&status["conditions"]).iter().any(is_ready)
+        && !items(&status["addresses"]).iter().any(is_own)
+    {
+        let why = "this node is Ready at another address; if it is this machine, give that address \
+                   with --node-ip, and else choose another --node-name";
+        return Err(ApiError::conflict("", "nodes", &request.name, why));
+    }
+    Ok(())
 }
 
 fn shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
@@ -255,7 +294,7 @@ async fn read(body: Body) -> Result<Bytes, ApiError> {
     }
 }
 
-fn json(value: &impl Serialize) -> Result<Response<Body>, ApiError> {
+pub(crate) fn json(value: &impl Serialize) -> Result<Response<Body>, ApiError> {
     let text = serde_json::to_vec(value).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(json_response(StatusCode::OK, Body::from(text)))
 }

@@ -23,7 +23,7 @@ use crate::authn::Authenticator;
 use crate::authz::policy_cache::PolicyCache;
 use crate::authz::{self, Authorizer, aggregation as role_aggregation};
 use crate::bootstrap::attempt;
-use crate::config::{Config, ConfigError, Limits};
+use crate::config::{Config, ConfigError, Limits, Mode};
 use crate::definitions::{self, Kinds};
 use crate::discovery::Discovery;
 use crate::error::ApiError;
@@ -31,6 +31,7 @@ use crate::health::Health;
 use crate::in_flight::InFlightLimits;
 use crate::key_rotation::master::Master;
 use crate::leader_tasks::while_leading;
+use crate::master_reports::{Backups, Reports};
 use crate::masters::{self, Masters};
 use crate::metrics::Metrics;
 use crate::observability::{self, Observability};
@@ -156,6 +157,27 @@ pub async fn serve_with(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
+    serve_in(Mode::Cluster, config, limits, pki, store).await
+}
+
+/// Like [`serve_with`], for a server without scheduler, controllers and nodes. Pods need no
+/// ServiceAccount, and it starts with the objects of kube-apiserver.
+pub async fn serve_alone(
+    config: Config,
+    limits: Limits,
+    pki: Arc<Pki>,
+    store: skiff_store::Store,
+) -> Result<ApiServer, StartError> {
+    serve_in(Mode::Alone, config, limits, pki, store).await
+}
+
+async fn serve_in(
+    mode: Mode,
+    config: Config,
+    limits: Limits,
+    pki: Arc<Pki>,
+    store: skiff_store::Store,
+) -> Result<ApiServer, StartError> {
     config.validate()?;
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
         (Some(policy), Some(log)) => Some(Arc::new(Audit::open(policy, log)?)),
@@ -190,14 +212,14 @@ pub async fn serve_with(
     let kinds = Arc::new(Kinds::new(store.clone()));
     let registry = Arc::new(Registry {
         kinds: Arc::clone(&kinds),
-        store_quota: StoreQuota::new(store.clone(), limits.store_bytes),
+        store_quota: StoreQuota::new(store.clone(), limits),
         watch_limit: WatchLimit::new(limits.watches_per_user),
         pod_nodes: PodNodes::new(store.clone()),
         store,
         authenticator: Arc::clone(&authenticator),
         authorizer: Arc::clone(&authorizer),
         admission: Chain::new(objects, Arc::clone(&policy_cache), Arc::clone(&services))
-            .with_optional(&config),
+            .with_optional(&config, mode),
         services,
         streams,
         allocator: Allocator::new(config.service_cidr, config.node_port_range.clone()),
@@ -211,6 +233,8 @@ pub async fn serve_with(
     let observability =
         Observability::new(registry.clone(), scheduling.clone(), pki.clone(), large.clone());
     let service = ApiService(Arc::new(State {
+        reports: Reports::new(registry.store.clone(), Arc::clone(&pki), advertise),
+        mode,
         registry,
         authenticator,
         authorizer,
@@ -259,7 +283,9 @@ pub async fn serve_with(
     let (until, leads) = (cancel.clone(), leadership.clone());
     tasks.spawn(while_leading(client_of.clone(), aggregate, leads.clone(), until.clone()));
     tasks.spawn(while_leading(client_of.clone(), control, leads, until.clone()));
-    tasks.spawn(while_leading(client_of, sign, leadership, until));
+    if mode == Mode::Cluster {
+        tasks.spawn(while_leading(client_of, sign, leadership, until));
+    }
     tasks.spawn(
         server::run(listener, tls, service.clone(), Arc::clone(&pki), timeouts, shutdown).boxed(),
     );
@@ -293,14 +319,9 @@ impl ApiServer {
                 drop(self.spawn(keep_running("initial objects", retry)));
             }
         }
-        // The cluster works without these classes, so its policies and webhooks have a say.
-        let client = self.client(UserInfo::loopback());
-        let class = self.spawn(async move {
-            let write = || bootstrap::storage_classes::ensure(&client);
-            keep_running("StorageClasses", || attempt::until_accepted(write)).await;
-        });
-        let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
-        self.keep_stand_ins(self.install_bundled().await);
+        if self.service.0.mode == Mode::Cluster {
+            self.install_own_objects().await;
+        }
         // Until then, users with the roles `admin`, `edit` and `view` may be refused.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
@@ -316,12 +337,24 @@ impl ApiServer {
         });
         self.service.0.health.set_bootstrapped();
         self.keep_masters();
-        self.keep_cluster_info();
         self.spawn(async {
             tokio::time::sleep(SETTLING).await;
             skiff_malloc::trim();
         });
         Ok(())
+    }
+
+    /// Installs and keeps the objects of Skiff's add-ons.
+    async fn install_own_objects(&self) {
+        // The cluster works without these classes, so its policies and webhooks have a say.
+        let client = self.client(UserInfo::loopback());
+        let class = self.spawn(async move {
+            let write = || bootstrap::storage_classes::ensure(&client);
+            keep_running("StorageClasses", || attempt::until_accepted(write)).await;
+        });
+        let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
+        self.keep_stand_ins(self.install_bundled().await);
+        self.keep_cluster_info();
     }
 
     /// Runs a task until it ends or the server stops.
@@ -396,6 +429,17 @@ impl ApiServer {
     /// Sets the scheduler that explains its decisions, while this master leads.
     pub fn set_scheduler(&self, explain: Option<Explain>) {
         self.service.0.scheduling.set(explain);
+    }
+
+    /// Sets the state of this master's scheduled backups, for its report.
+    pub fn report_backups(&self, backups: Backups) {
+        self.service.0.reports.set_backups(backups);
+    }
+
+    /// The store's quota, if the cluster has fixed its default, as that of a small machine has.
+    pub fn fixed_quota(&self) -> Option<u64> {
+        let quota = &self.service.0.registry.store_quota;
+        quota.fixed().map(|_| quota.bytes())
     }
 
     /// Lets administrators pause the scheduler, the controllers and the agents. For labs.
@@ -478,9 +522,13 @@ impl ApiServer {
 /// Writes the objects without which no cluster works.
 async fn ensure_essentials(service: ApiService, masters: Masters) -> Result<(), kube::Error> {
     let client = service.unreviewed_client(UserInfo::loopback());
-    let State { registry, config, .. } = &*service.0;
+    let State { registry, config, mode, .. } = &*service.0;
     // As the first step, this also finds out whether there is a quorum.
-    kind_check::repair(&registry.store).await.map_err(|error| {
+    let prepare = async {
+        kind_check::repair(&registry.store).await?;
+        registry.store_quota.fit_to_memory().await
+    };
+    prepare.await.map_err(|error| {
         if !registry.store.is_etcd() && registry.store.members().is_empty() {
             tracing::warn!(
                 "waiting for the leading master to connect to {}; if it cannot reach that \
@@ -493,6 +541,6 @@ async fn ensure_essentials(service: ApiService, masters: Masters) -> Result<(), 
     })?;
     // The endpoints of several masters are left to the leader, which knows their health.
     let alone = Some(masters.all()).filter(|all| *all == [masters.own]).unwrap_or_default();
-    let objects = bootstrap::ensure(&client, config, &masters.pki, &alone).await;
-    authz::bootstrap::ensure(&client).await.and(objects)
+    let objects = bootstrap::ensure(&client, config, &masters.pki, &alone, *mode).await;
+    authz::bootstrap::ensure_for(&client, *mode).await.and(objects)
 }

@@ -16,6 +16,8 @@ use skiff_api::catalogue::Resource;
 use skiff_store::{Compare, Draft, Entry, Snapshot, Store, StoreError, Txn, Write};
 
 use crate::authz::node;
+use crate::cluster_id::Stamp;
+use crate::config::Limits;
 use crate::error::ApiError;
 use crate::in_flight::is_system;
 use crate::user::UserInfo;
@@ -23,7 +25,12 @@ use crate::user::UserInfo;
 /// Quota without a flag, as in etcd.
 const DEFAULT: u64 = 2 << 30;
 
-/// Key that fixes the default quota of a large store. No API group begins with `~`.
+/// Least default quota of a new cluster, which is otherwise this part of its first master's memory.
+/// Controllers' caches, watch history and lists multiply each stored byte.
+const LEAST_DEFAULT: u64 = 64 << 20;
+const PART_OF_MEMORY: u64 = 8;
+
+/// Key that fixes the default quota of a large store or a small machine. No API group begins with `~`.
 const KEY: &str = "/~store/quota";
 
 /// Greatest growth in bytes that may use the reserve, and greatest size of an ordinary Lease.
@@ -37,6 +44,7 @@ pub(crate) struct StoreQuota {
     /// The flag's value.
     configured: Option<u64>,
     default: u64,
+    memory_bytes: Option<u64>,
 }
 
 /// A creation or an update.
@@ -59,27 +67,48 @@ enum Priority {
 }
 
 impl StoreQuota {
-    pub(crate) fn new(store: Store, configured: Option<u64>) -> Self {
-        Self { store, configured, default: DEFAULT }
+    pub(crate) fn new(store: Store, limits: Limits) -> Self {
+        let Limits { store_bytes: configured, memory_bytes, .. } = limits;
+        Self { store, configured, default: DEFAULT, memory_bytes }
     }
 
     /// The quota. A store that grew large without one gets half its size as room.
     pub(crate) fn bytes(&self) -> u64 {
-        self.configured.unwrap_or_else(|| {
-            let fixed = self.store.snapshot().get(KEY);
-            let fixed = fixed.and_then(|entry| serde_json::from_slice(&entry.value).ok());
-            fixed.unwrap_or_else(|| self.default.max(self.store.bytes() / 2 * 3))
-        })
+        let default = || self.default.max(self.store.bytes() / 2 * 3);
+        self.configured.or_else(|| self.fixed()).unwrap_or_else(default)
+    }
+
+    /// The default quota that the store has recorded.
+    pub(crate) fn fixed(&self) -> Option<u64> {
+        serde_json::from_slice(&self.store.snapshot().get(KEY)?.value).ok()
+    }
+
+    /// Records a lower default quota if the cluster is new and the machine small.
+    pub(crate) async fn fit_to_memory(&self) -> Result<(), StoreError> {
+        let fitting = self.memory_bytes.map(|bytes| LEAST_DEFAULT.max(bytes / PART_OF_MEMORY));
+        let Some(fitting) =
+            fitting.filter(|bytes| *bytes < self.default && self.configured.is_none())
+        else {
+            return Ok(());
+        };
+        self.store.snapshot_latest().await?;
+        if Stamp::of(&self.store).is_some() {
+            return Ok(());
+        }
+        self.fix(fitting).await
     }
 
     /// Fails with a 507 if the store has no room for `txn`, which makes `change`.
     pub(crate) async fn admit(&self, change: Change<'_>, txn: &Txn) -> Result<(), ApiError> {
         let written = written(txn);
-        if self.store.bytes() + written <= self.configured.unwrap_or(self.default / 2) {
+        let total = self.store.bytes() + written;
+        if total <= self.configured.unwrap_or(LEAST_DEFAULT.min(self.default / 2)) {
             return Ok(());
         }
-        // Boxed, so that the future of every other write stays small.
-        Box::pin(self.ensure_fixed()).await?;
+        if total > self.default / 2 {
+            // Boxed, so that the future of every other write stays small.
+            Box::pin(self.ensure_fixed()).await?;
+        }
         let quota = self.bytes();
         let fits = |snapshot: Snapshot| {
             let growth = written.saturating_sub(replaced(txn, &snapshot));
@@ -111,8 +140,11 @@ impl StoreQuota {
             return Ok(());
         }
         self.store.snapshot_latest().await?;
-        let draft =
-            Draft { bytes: self.bytes().to_string().into(), revision_at: None, encrypted: false };
+        self.fix(self.bytes()).await
+    }
+
+    async fn fix(&self, quota: u64) -> Result<(), StoreError> {
+        let draft = Draft { bytes: quota.to_string().into(), revision_at: None, encrypted: false };
         let txn = Txn::default().when(Compare::Absent(KEY.into()));
         match self.store.commit(txn.write(Write::Put(KEY.into(), draft))).await {
             Ok(_) | Err(StoreError::Conflict { .. }) => Ok(()),
@@ -199,7 +231,12 @@ mod tests {
         for (brought, expected) in [(0, 100_000), (6, 100_000), (9, 135_000), (20, 300_000)] {
             let store = Store::memory().await.unwrap();
             // Each write meets a master that has just started.
-            let quota = || StoreQuota { store: store.clone(), configured: None, default: 100_000 };
+            let quota = || StoreQuota {
+                store: store.clone(),
+                configured: None,
+                default: 100_000,
+                memory_bytes: None,
+            };
             for name in 0..40 {
                 let change =
                     Change { user, resource, subresource: "", old: None, new: &Value::Null };
@@ -209,6 +246,24 @@ mod tests {
             }
             assert_eq!(quota().bytes(), expected);
             assert!((expected - 10_000..=expected).contains(&store.bytes()), "{brought}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_new_cluster_follows_its_machines_memory() {
+        let cases = [(true, 1, 128), (true, 0, 64), (true, 64, 2048), (false, 1, 2048)];
+        for (is_new, memory_gib, quota_mib) in cases {
+            let store = Store::memory().await.unwrap();
+            if !is_new {
+                let key = crate::object_keys::object("", "namespaces", "", "kube-system");
+                let bytes = r#"{"metadata": {"uid": "1"}}"#.into();
+                let draft = Draft { bytes, revision_at: None, encrypted: false };
+                store.commit(Txn::default().write(Write::Put(key.into(), draft))).await.unwrap();
+            }
+            let limits = Limits { memory_bytes: Some(memory_gib << 30), ..Limits::default() };
+            StoreQuota::new(store.clone(), limits).fit_to_memory().await.unwrap();
+            let of_another_master = StoreQuota::new(store, Limits::default());
+            assert_eq!(of_another_master.bytes(), quota_mib << 20, "{memory_gib} GiB");
         }
     }
 }

@@ -185,7 +185,7 @@ async fn failures_end_as_the_failure_policy_says() {
     wrong_ca["caBundle"] = json!(slow.bundle());
     let nowhere = json!({ "service": { "namespace": "default", "name": "none" } });
     let cases = [
-        ("slow", slow.by_url("/delay"), "/delay?timeout=1s\": context deadline exceeded"),
+        ("slow", slow.by_url("//delay"), "/delay?timeout=1s\": context deadline exceeded"),
         ("moved", moved.by_url("/"), "redirects are not followed"),
         ("garbage", garbage.by_url("/"), "the answer is no JSON"),
         ("ca", wrong_ca, "x509: certificate signed by unknown authority"),
@@ -201,6 +201,7 @@ async fn failures_end_as_the_failure_policy_says() {
         let refused = server.post(MAPS, configmap(name)).await.expect(500);
         assert!(name != "slow" || slow.calls() <= 1, "a time-out is not retried");
         let message = refused["message"].as_str().unwrap();
+        assert!(!message.contains("//delay"), "repeated slashes are sent as one: {message}");
         let start = format!(
             "Internal error occurred: failed calling webhook \"{name}.example.com\": failed to call webhook: Post "
         );

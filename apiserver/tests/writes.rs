@@ -28,6 +28,24 @@ async fn created_objects_get_server_metadata() {
 }
 
 #[tokio::test]
+async fn a_dry_run_takes_a_copy_with_its_revision_and_validation_comes_first() {
+    let server = start().await;
+    let copy = |name| json!({"metadata": {"name": name, "resourceVersion": "5"}});
+    server.post(&format!("{MAPS}?dryRun=All"), copy("a")).await.expect(201);
+    server.post(MAPS, copy("A!")).await.expect(422);
+}
+
+#[tokio::test]
+async fn an_unknown_type_of_patch_is_refused_before_its_options() {
+    let server = start().await;
+    let cbor = [("content-type", "application/apply-patch+cbor")];
+    for path in [format!("{MAPS}/a"), format!("{DEPLOYMENTS}/a/status")] {
+        let uri = format!("{path}?fieldManager=me&force=false");
+        server.send(Method::PATCH, &uri, &cbor, "").await.expect(415);
+    }
+}
+
+#[tokio::test]
 async fn invalid_creates_have_upstreams_errors() {
     let server = start().await;
     let elsewhere = json!({"metadata": {"name": "a", "namespace": "other"}});

@@ -1,7 +1,7 @@
 //! Service proxy with nftables, and cluster DNS.
 //!
-//! Reads Services, EndpointSlices and the labels of its Node, one watch each. Writes
-//! nothing to the API. Owns, in the network namespace it runs in: an nftables table
+//! Reads Services, EndpointSlices, the labels of its Node and the ConfigMap with the settings of
+//! DNS, one watch each. Writes nothing to the API. Owns, in the network namespace it runs in: an nftables table
 //! `skiff-proxy` and a route to the service range (protocol 116) for each IP family, a
 //! DNS server on the loopback behind the cluster's DNS address, and the health check
 //! node ports.
@@ -98,8 +98,9 @@ pub async fn run(
 
     // If one part ends, all end: a node without DNS or without updates should restart.
     let cancel = cancel.child_token();
+    let serving = server.serve_cluster(client.clone(), cancel.clone());
     let names = async {
-        let ended = server.serve(cancel.clone()).await.context("the DNS server ended");
+        let ended = serving.await.context("the DNS server ended");
         cancel.cancel();
         ended
     };

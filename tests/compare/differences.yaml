@@ -57,7 +57,7 @@ openapi:
 ClusterRole, ClusterRoleBinding, Role, RoleBinding:
   - meant: Rights of Skiff's own components, and of nodes that join or renew a serving certificate.
     class: object
-    case: ^tables (skiff:.*|kube-(system|public)/skiff:(ingress-ca-reader|mesh|slow-motion-reader)|kube-public/skiff-cluster|system:node-bootstrapper|system:certificates\.k8s\.io:.*:selfnodeserver)$
+    case: ^tables (skiff:.*|kube-(system|public)/skiff:(dns-reader|ingress-ca-reader|mesh|slow-motion-reader)|kube-public/skiff-cluster|system:node-bootstrapper|system:certificates\.k8s\.io:.*:selfnodeserver)$
     where: ^$
     upstream: <absent>
   - meant: The users' roles include the APIs that Skiff has built in.

@@ -24,6 +24,7 @@ mod certificates;
 pub(crate) mod conditions;
 mod conversion;
 mod device_admin_access;
+mod dns_settings;
 mod endpoint_topology;
 mod expressions;
 mod external_ips;
@@ -58,6 +59,7 @@ use skiff_api::untyped::Place as _;
 
 use crate::{
     authz::{self, Decision, policy_cache::PolicyCache},
+    config::Mode,
     definitions::Kinds,
     error::ApiError,
     request_info::RequestInfo,
@@ -96,12 +98,18 @@ static PLUGINS: &[&dyn Plugin] = &[
     &cel_policy::ParamAccess,
     &storage::PersistentVolumeClaimResize,
     &pem_fields::PemFields,
+    &dns_settings::DnsSettings,
     // Last, so that a refused request gets no warnings about the object.
     &warnings::ObjectWarnings,
 ];
 
 /// One admission step.
 trait Plugin: Sync {
+    /// Whether the step relies on objects that a controller creates.
+    fn needs_controllers(&self) -> bool {
+        false
+    }
+
     /// Edits the object that a request creates or updates.
     fn mutate(&self, _request: &Attributes<'_>, _object: &mut Value) -> Result<(), ApiError> {
         Ok(())
@@ -255,6 +263,7 @@ pub struct Chain {
     pub(crate) quota_locks: resource_quota::QuotaLocks,
     /// Validating plug-ins that the configuration turns on.
     optional: Vec<&'static dyn Plugin>,
+    mode: Mode,
     policies: cel_policy::Policies,
     webhooks: webhook::Webhooks,
 }
@@ -274,13 +283,15 @@ impl Chain {
             policy_cache,
             quota_locks: Default::default(),
             optional: Vec::new(),
+            mode: Mode::Cluster,
             policies,
             webhooks,
         }
     }
 
-    /// Adds the plug-ins that `config` turns on.
-    pub(crate) fn with_optional(mut self, config: &crate::Config) -> Self {
+    /// Selects the plug-ins of `config` and `mode`.
+    pub(crate) fn with_optional(mut self, config: &crate::Config, mode: Mode) -> Self {
+        self.mode = mode;
         if config.deny_service_external_ips {
             self.optional.push(&external_ips::DenyServiceExternalIps);
         }
@@ -294,7 +305,7 @@ impl Chain {
         request: &Attributes<'_>,
         object: &mut Value,
     ) -> Result<bool, ApiError> {
-        if request.creates("", "pods") {
+        if request.creates("", "pods") && self.mode == Mode::Cluster {
             self.await_service_account(&request.info.namespace, object).await;
         }
         let mut rounds = Rounds::default();
@@ -317,7 +328,7 @@ impl Chain {
         object: &mut Value,
         rounds: &mut Rounds,
     ) -> Result<(), ApiError> {
-        PLUGINS.iter().try_for_each(|plugin| plugin.mutate(request, object))?;
+        self.plugins().try_for_each(|plugin| plugin.mutate(request, object))?;
         self.policies.mutate(request, object, &mut rounds.policies).await?;
         self.webhooks.mutate(request, Some(object), &mut rounds.webhooks).await
     }
@@ -338,7 +349,12 @@ impl Chain {
 
     /// Lets every plug-in refuse the object, without webhooks.
     pub fn check(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        self.optional.iter().chain(PLUGINS).try_for_each(|plugin| plugin.validate(request, object))
+        self.plugins().try_for_each(|plugin| plugin.validate(request, object))
+    }
+
+    fn plugins(&self) -> impl Iterator<Item = &&'static dyn Plugin> {
+        let all = self.optional.iter().chain(PLUGINS);
+        all.filter(|plugin| self.mode == Mode::Cluster || !plugin.needs_controllers())
     }
 
     /// Lets the webhooks edit and refuse an object that is only sent: a Binding, a

@@ -24,6 +24,10 @@ pub(super) fn name(pod: &Value) -> &str {
 }
 
 impl Plugin for ServiceAccount {
+    fn needs_controllers(&self) -> bool {
+        true
+    }
+
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
         if !request.creates("", "pods") {
             return Ok(());

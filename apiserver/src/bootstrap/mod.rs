@@ -26,7 +26,7 @@ use skiff_api::meta;
 
 use crate::aggregation;
 use crate::client::send;
-use crate::config::Config;
+use crate::config::{Config, Mode};
 use crate::pki::Pki;
 use crate::stored::workload::VALIDATED_SINCE;
 
@@ -54,11 +54,13 @@ pub(crate) async fn ensure(
     config: &Config,
     pki: &Pki,
     masters: &[SocketAddr],
+    mode: Mode,
 ) -> Result<(), kube::Error> {
     let trust = aggregation::authentication_objects(pki).into_iter();
     let trust = trust.map(|(collection, object)| Desired::new(collection, object));
-    let mut ensured =
-        apply_all(client, plan(config, masters).into_iter().chain(trust).collect()).await;
+    let dns = (mode == Mode::Cluster).then(|| dns_service(config));
+    let all = plan(config, masters).into_iter().chain(dns).chain(trust);
+    let mut ensured = apply_all(client, all.collect()).await;
     if config.service_cidr.secondary().is_some() {
         match apply(client, &Desired { once: false, ..service_range(config) }).await {
             // The object has other ranges, which cannot change.
@@ -95,7 +97,7 @@ fn namespace(name: &str) -> Desired {
     Desired { once: true, ..Desired::new("/api/v1/namespaces", json!({"metadata": metadata})) }
 }
 
-/// All objects, each after those that it depends on.
+/// The objects that kube-apiserver creates, each after those that it depends on.
 fn plan(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     let mut plan = Vec::from(["default", "kube-system", "kube-public", LEASES].map(namespace));
     for (name, value, what) in [
@@ -113,7 +115,6 @@ fn plan(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     }
     plan.extend(kubernetes_service(config, masters));
     plan.push(service_range(config));
-    plan.push(dns_service(config));
     plan
 }
 
@@ -288,7 +289,8 @@ mod tests {
     #[test]
     fn services_have_their_reserved_addresses() {
         let config = Config::new("/x", ([0, 0, 0, 0], 6443).into(), [192, 168, 0, 1].into());
-        let plan = plan(&config, &[([192, 168, 0, 1], 6443).into()]);
+        let mut plan = plan(&config, &[([192, 168, 0, 1], 6443).into()]);
+        plan.push(dns_service(&config));
         let addresses: Vec<&str> = plan
             .iter()
             .filter_map(|desired| desired.object["spec"]["clusterIP"].as_str())

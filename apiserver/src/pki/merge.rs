@@ -116,11 +116,15 @@ impl Entries<'_> {
         matches!(self.login, Login::Renewal(_))
     }
 
-    /// Whether the user has put another address of the master in place of the loopback.
+    /// Whether the user has put another address of the master in place of the loopback, or a
+    /// name in place of any address.
     fn keeps_server(&self, cluster: &Map<String, Value>) -> bool {
         let is_loopback = |url: &str| url.starts_with("https://127.0.0.1:");
         let known = cluster.get("server").and_then(Value::as_str);
-        self.is_renewal() && is_loopback(self.server) && known.is_some_and(|url| !is_loopback(url))
+        let is_name =
+            |url: &str| url.trim_start_matches("https://").parse::<std::net::SocketAddr>().is_err();
+        let is_users = |url| !is_loopback(url) && (is_loopback(self.server) || is_name(url));
+        self.is_renewal() && known.is_some_and(is_users)
     }
 
     /// Whether the file has no context, or its current one is for a former cluster at this URL.

@@ -62,7 +62,7 @@ impl Registry {
         let seen = self.store.revision();
 
         // Default: fill in what the client left out, and note the fields that it manages.
-        let given = managed::take(&mut object);
+        let (given, unversioned) = (managed::take(&mut object), check_unversioned(call, &object));
         let mut name_base = set_metadata(call, &mut object)?;
         match &kind {
             Some(kind) if applied.is_some() => kind.default_applied(&mut object),
@@ -80,7 +80,7 @@ impl Registry {
         }
 
         // Validate: the rules of the kind, and then admission, may refuse the final object.
-        check_new(call, &self.admission.objects, &object, sent)?;
+        check_new(call, &self.admission.objects, &object, sent).and(unversioned)?;
         cel_policy::check_types(&self.kinds, call.stored, &mut object);
         let attributes = self.attributes(call, &info, Operation::Create, None);
         if Allocator::serves(call.stored) {
@@ -215,15 +215,20 @@ pub(super) fn custom_kind(call: &Call) -> Result<Option<Kind>, ApiError> {
     Err(error)
 }
 
+/// Refuses to store a copy that still has its revision. As upstream, a dry run passes, and 0 and
+/// values that are no number count as unset.
+fn check_unversioned(call: &Call, object: &Value) -> Result<(), ApiError> {
+    match object::meta(object, "resourceVersion").parse::<u64>() {
+        Ok(1..) if !call.options.dry_run => {
+            Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Sets the metadata that the server controls: namespace, uid, creation time and a
 /// generated name. Returns `generateName` if it was used.
 fn set_metadata(call: &Call, object: &mut Value) -> Result<Option<String>, ApiError> {
-    // As upstream, 0 and values that are no number count as unset.
-    if object::meta(object, "resourceVersion").parse::<u64>().is_ok_and(|version| version != 0) {
-        return Err(ApiError::bad_request(
-            "resourceVersion should not be set on objects to be created",
-        ));
-    }
     set_namespace(call, object)?;
     let generate = object::meta(object, "generateName").to_owned();
     let metadata = object::meta_mut(object)?;

@@ -225,6 +225,7 @@ impl Registry {
         if !call.resource.verbs.contains(&call.info.verb) || (on_one && call.info.name.is_empty()) {
             return Err(ApiError::method_not_allowed());
         }
+        patch::check_type(&call)?;
         call.options.check(call.info.verb, managed::is_apply(&call))?;
         if !call.resource.is_stored() {
             return Box::pin(self.review(&call, body)).await;

@@ -115,6 +115,15 @@ impl PatchRequest {
     }
 }
 
+/// Refuses a patch of an unknown type, before options that depend on the type.
+pub(super) fn check_type(call: &Call) -> Result<(), ApiError> {
+    let known = [JSON, MERGE, STRATEGIC, APPLY];
+    if call.info.verb == "patch" && !known.contains(&body::media_type(&call.headers).as_str()) {
+        return Err(ApiError::unsupported_media_type(&known));
+    }
+    Ok(())
+}
+
 impl Patch {
     /// Parses a patch by its content type.
     pub(super) fn parse(

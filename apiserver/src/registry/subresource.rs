@@ -29,6 +29,7 @@ impl Registry {
             return Err(ApiError::method_not_allowed());
         }
         if !is_stream {
+            super::patch::check_type(&call)?;
             call.options.check(call.info.verb, managed::is_apply(&call))?;
         }
         match (name, call.info.verb) {

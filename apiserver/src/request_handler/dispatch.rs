@@ -21,7 +21,8 @@ use crate::scheduling::Scheduling;
 use crate::stream::watch_socket::WatchSocket;
 use crate::user::UserInfo;
 use crate::{
-    backup, key_rotation, members, mesh_certificates, pod_identity, resource_metrics, watch_limit,
+    backup, key_rotation, master_reports, members, mesh_certificates, pod_identity,
+    resource_metrics, watch_limit,
 };
 
 impl State {
@@ -173,6 +174,8 @@ impl State {
                 return Ok(self.metrics.page(store, quota, self.aggregation.metric()));
             }
             backup::PATH => return backup::answer(&self.registry.store).await,
+            master_reports::PATH => return members::json(&self.reports.all().await),
+            master_reports::OWN_PATH => return members::json(&self.reports.own()),
             "/.well-known/openid-configuration" => {
                 return Ok(json(&self.authenticator.openid_configuration()));
             }

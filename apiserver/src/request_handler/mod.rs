@@ -59,6 +59,8 @@ pub(crate) struct State {
     pub(crate) aggregation: Arc<Aggregation>,
     pub(crate) health: Health,
     pub(crate) metrics: Metrics,
+    pub(crate) reports: crate::master_reports::Reports,
+    pub(crate) mode: crate::config::Mode,
     /// Limits for requests other than watches and streams.
     pub(crate) in_flight: InFlightLimits,
     /// Permits for requests with large bodies.

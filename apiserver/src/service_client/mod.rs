@@ -231,7 +231,10 @@ pub(crate) fn target(config: &Value) -> Result<(Server, String), String> {
             (place, path.unwrap_or_else(|| "/".to_owned()))
         }
     };
-    Ok((Server { place, trust, front_proxy: false }, path))
+    // As client-go does. A Go server would answer repeated slashes with a redirect.
+    let mut path = Vec::from_iter(path.chars());
+    path.dedup_by(|next, last| (*last, *next) == ('/', '/'));
+    Ok((Server { place, trust, front_proxy: false }, String::from_iter(path)))
 }
 
 /// Reads a response of limited size.

@@ -1,10 +1,12 @@
-//! Forwards queries for external names to the host's name servers.
+//! Forwards queries for external names to the host's name servers, unless [`OwnNames`] has
+//! the name or its zone.
 //!
 //! The servers are those in the host's `/etc/resolv.conf`, which is read again when it
 //! changes. If there is none other than this one, the response is SERVFAIL at once, so
 //! that clients in a cluster without network do not wait for a time-out. The same
 //! applies when too many queries are pending.
 
+use std::convert::Infallible;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -13,8 +15,10 @@ use std::time::SystemTime;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
+use tokio::sync::watch;
 use tracing::debug;
 
+use super::own_names::{self, OwnNames};
 use super::places::Places;
 use super::upstream::{Server, ask_any};
 
@@ -59,6 +63,8 @@ pub struct Forwarder {
     /// Locked for look-ups and updates, never across an await.
     upstream: Mutex<Upstream>,
     places: Places,
+    /// `None` while the settings are awaited.
+    names_tx: watch::Sender<Option<Arc<OwnNames>>>,
 }
 
 #[derive(Default)]
@@ -76,7 +82,14 @@ impl Forwarder {
             own: own.collect(),
             upstream: Mutex::default(),
             places: Places::default(),
+            names_tx: watch::Sender::new(Some(Arc::default())),
         }
+    }
+
+    /// Keeps the cluster's own names current. Queries wait for them from this call on.
+    pub(super) fn follow(&self, client: kube::Client) -> impl Future<Output = Infallible> + use<> {
+        self.names_tx.send_replace(None);
+        own_names::follow(client, self.own.clone(), self.names_tx.clone())
     }
 
     /// Forwards a query of `client`. Returns SERVFAIL on errors.
@@ -85,7 +98,13 @@ impl Forwarder {
             debug!(%client, "too many queries wait for upstream name servers");
             return Reply::failure(ResponseCode::ServFail);
         };
-        ask_any(&self.servers(), &name, kind).await
+        let mut names_rx = self.names_tx.subscribe();
+        let names = names_rx.wait_for(Option::is_some).await.ok().and_then(|names| names.clone());
+        let names = names.unwrap_or_default();
+        if let Some(reply) = names.answer(&name, kind) {
+            return reply;
+        }
+        ask_any(&names.servers(&name).unwrap_or_else(|| self.servers()), &name, kind).await
     }
 
     /// The servers of the current resolv.conf.

@@ -12,6 +12,7 @@
 
 pub mod answer;
 pub mod forward;
+mod own_names;
 mod places;
 mod upstream;
 mod wire;
@@ -104,6 +105,19 @@ impl DnsServer {
     /// The server's address.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Like [`Self::serve`], with the host names and stub zones of the cluster of `client`.
+    pub(crate) async fn serve_cluster(
+        self,
+        client: kube::Client,
+        cancel: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let follow = self.handler.forwarder.follow(client);
+        tokio::select! {
+            ended = self.serve(cancel) => ended,
+            never = follow => match never {},
+        }
     }
 
     /// Answers queries until cancelled.

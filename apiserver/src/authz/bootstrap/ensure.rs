@@ -14,12 +14,19 @@ use super::{gateway, mesh, namespaced, policy, retired};
 use crate::authz::coverage::uncovered;
 use crate::authz::rbac::{Rule, read_rules};
 use crate::client::send;
+use crate::config::Mode;
 
 /// Creates and repairs all default roles and bindings. Safe to repeat.
 pub async fn ensure(client: &Client) -> Result<(), kube::Error> {
+    ensure_for(client, Mode::Cluster).await
+}
+
+/// Like [`ensure`]; a server that runs alone gets only upstream's roles and bindings.
+pub(crate) async fn ensure_for(client: &Client, mode: Mode) -> Result<(), kube::Error> {
     let (roles, bindings) = policy();
     let mut desired = Vec::from_iter(roles.iter().map(RoleSpec::to_value));
     desired.extend(bindings.iter().map(BindingSpec::to_value).chain(namespaced::objects()));
+    desired.retain(|object| mode == Mode::Cluster || !meta::name(object).starts_with("skiff:"));
 
     let paths = BTreeSet::from_iter(desired.iter().map(collection));
     let lists = Vec::from_iter(paths.iter().map(|path| send(client, Method::GET, path, None)));

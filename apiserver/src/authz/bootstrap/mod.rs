@@ -22,6 +22,7 @@ mod user_roles;
 mod tests;
 
 pub use self::ensure::ensure;
+pub(crate) use self::ensure::ensure_for;
 pub use self::spec::{BindingSpec, RoleSpec, Subject};
 
 use self::spec::{bind, paths, role, rule};
@@ -55,7 +56,13 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![paths("post", crate::members::JOIN_PATH)]),
         // Masters ask the leading one for its scheduler's reasons.
-        role("skiff:master", vec![rule("get", "core", "pods/scheduling")]),
+        role(
+            "skiff:master",
+            vec![
+                rule("get", "core", "pods/scheduling"),
+                paths("get", crate::master_reports::OWN_PATH),
+            ],
+        ),
         role(
             "system:monitoring",
             vec![

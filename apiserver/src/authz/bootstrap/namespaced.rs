@@ -31,6 +31,11 @@ fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
             ),
             bind("skiff:ingress-ca-reader", &[Group("system:authenticated")]),
         ),
+        (
+            skiff_api::dns::NAMESPACE,
+            role("skiff:dns-reader", vec![named(READ, "core", "configmaps", skiff_api::dns::NAME)]),
+            bind("skiff:dns-reader", &[Group("system:nodes")]),
+        ),
         // The agents of a lab follow its pause.
         (
             "kube-system",

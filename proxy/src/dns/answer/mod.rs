@@ -106,7 +106,7 @@ pub enum Answer {
 
 /// Resolves a query with the view.
 pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer {
-    let text = name.to_ascii().trim_end_matches('.').to_ascii_lowercase();
+    let text = lower_case(name);
     if let Some(ip) = parse_reversed(&text) {
         return answer_reverse(name, ip, kind, zone, view);
     }
@@ -197,7 +197,7 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
         return Answer::NoData;
     }
     for _ in 0..MAX_ALIASES {
-        let text = target.to_ascii().trim_end_matches('.').to_ascii_lowercase();
+        let text = lower_case(&target);
         let labels = text.strip_suffix(&format!(".{}", zone.domain)).unwrap_or_default();
         let next = match labels.split('.').collect::<Vec<_>>().as_slice() {
             [service, namespace, "svc"] => view
@@ -308,8 +308,13 @@ fn host_of(endpoint: &Endpoint, ip: IpAddr) -> String {
     })
 }
 
+/// A name in lower case, without the final dot.
+pub(super) fn lower_case(name: &Name) -> String {
+    name.to_ascii().trim_end_matches('.').to_ascii_lowercase()
+}
+
 /// The address in a name below `in-addr.arpa` or `ip6.arpa`.
-fn parse_reversed(name: &str) -> Option<IpAddr> {
+pub(super) fn parse_reversed(name: &str) -> Option<IpAddr> {
     if let Some(octets) = name.strip_suffix(".in-addr.arpa") {
         return octets.rsplit('.').collect::<Vec<_>>().join(".").parse().map(IpAddr::V4).ok();
     }
@@ -337,7 +342,7 @@ fn addresses_answer(name: &Name, kind: RecordType, addresses: BTreeSet<IpAddr>) 
     }
 }
 
-fn address_data(ip: IpAddr) -> RData {
+pub(super) fn address_data(ip: IpAddr) -> RData {
     match ip {
         IpAddr::V4(ip) => RData::A(A(ip)),
         IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
@@ -351,7 +356,7 @@ fn one(name: &Name, kind: RecordType, data: RData) -> Answer {
     }
 }
 
-fn record(name: &Name, data: RData) -> Record {
+pub(super) fn record(name: &Name, data: RData) -> Record {
     Record::from_rdata(name.clone(), TTL, data)
 }
 

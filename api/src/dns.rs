@@ -1,0 +1,151 @@
+//! Own host names and stub zones of the cluster DNS, in the ConfigMap `kube-system/skiff-dns`.
+//!
+//! ```yaml
+//! data:
+//!   hosts: |
+//!     192.168.1.10 nas.home.example *.apps.home.example
+//!   stubZones: |
+//!     corp.example 10.0.0.53 10.0.1.53:5353
+//! ```
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::validation::names::dns1123_subdomain;
+
+/// Namespace of the ConfigMap.
+pub const NAMESPACE: &str = "kube-system";
+/// Name of the ConfigMap.
+pub const NAME: &str = "skiff-dns";
+
+/// The settings. Names are in lower case, without a final dot.
+#[derive(Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Settings {
+    /// Names with their addresses, in the order of the text. A name may begin with `*.`.
+    pub hosts: Vec<(String, IpAddr)>,
+    /// Zones with their name servers, likewise. The root zone is empty.
+    pub stub_zones: Vec<(String, SocketAddr)>,
+}
+
+/// A mistake in the ConfigMap.
+#[derive(Debug, thiserror::Error, PartialEq)]
+#[error("data.{key}, line {line}: {why}")]
+pub struct Mistake {
+    key: String,
+    line: usize,
+    why: String,
+}
+
+impl Settings {
+    /// Reads the ConfigMap's keys and values.
+    pub fn read<'a>(data: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, Mistake> {
+        let mut settings = Self::default();
+        for (key, text) in data {
+            for (line, text) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+                let before_comment = text.split('#').next().unwrap_or_default();
+                let words = Vec::from_iter(before_comment.split_whitespace());
+                let mistake = |why| Mistake { key: key.to_owned(), line, why };
+                settings.add(key, &words).map_err(mistake)?;
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Adds the words of one line.
+    fn add(&mut self, key: &str, words: &[&str]) -> Result<(), String> {
+        match (key, words) {
+            (_, []) => {}
+            ("hosts", [address, names @ ..]) if !names.is_empty() => {
+                let address =
+                    address.parse().map_err(|_| format!("{address:?} is no IP address"))?;
+                for host in names {
+                    self.hosts.push((name(host, "*.")?, address));
+                }
+            }
+            ("stubZones", [zone, servers @ ..]) if !servers.is_empty() => {
+                let zone = if *zone == "." { String::new() } else { name(zone, "")? };
+                for server in servers {
+                    let address =
+                        server.parse().or(server.parse().map(|ip| SocketAddr::new(ip, 53)));
+                    let address =
+                        address.map_err(|_| format!("{server:?} is not IP or IP:PORT"))?;
+                    self.stub_zones.push((zone.clone(), address));
+                }
+            }
+            ("hosts", _) => return Err("expected an address and its names".into()),
+            ("stubZones", _) => return Err("expected a zone and its name servers".into()),
+            _ => return Err("the only keys are hosts and stubZones".into()),
+        }
+        Ok(())
+    }
+
+    /// The addresses of a name, or else those of a wildcard. That stands for one label, or else
+    /// it would capture every name to which a pod appends its search domain.
+    pub fn addresses(&self, name: &str) -> Vec<IpAddr> {
+        let wildcard = zones_of(name).nth(1).map(|zone| format!("*.{zone}"));
+        first_listed(&self.hosts, [name.to_owned()].into_iter().chain(wildcard))
+    }
+
+    /// The name servers of the smallest stub zone that has a name.
+    pub fn servers(&self, name: &str) -> Vec<SocketAddr> {
+        first_listed(&self.stub_zones, zones_of(name).map(str::to_owned))
+    }
+}
+
+/// The values of the first of `names` that `list` has.
+fn first_listed<T: Copy>(list: &[(String, T)], names: impl Iterator<Item = String>) -> Vec<T> {
+    let values = |name| list.iter().filter(|one| one.0 == name).map(|one| one.1).collect();
+    names.map(values).find(|values: &Vec<T>| !values.is_empty()).unwrap_or_default()
+}
+
+/// A name and the zones above it, up to the root.
+fn zones_of(name: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1)).chain([""])
+}
+
+/// Reads a domain name that may have the `prefix`. Hosts files often have underscores.
+fn name(text: &str, prefix: &str) -> Result<String, String> {
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    let labels = name.strip_prefix(prefix).unwrap_or(&name).replace('_', "x");
+    match dns1123_subdomain(&labels).is_empty() && labels.parse::<IpAddr>().is_err() {
+        true => Ok(name),
+        false => Err(format!("{text:?} is no domain name, such as nas.home.example")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_closest_name_or_zone_decides() {
+        let hosts = "\u{feff}# lab\r\n10.0.0.1\tNAS.Home. *.home # all\r\n\r\n::2 nas.home\n10.0.0.3 *.a.home";
+        let zones = "corp 10.0.0.53 [::1]:54\nlab.corp. 10.0.1.53:5353\n. 10.0.2.53";
+        let settings = Settings::read([("hosts", hosts), ("stubZones", zones)]).unwrap();
+        let addresses = |name| format!("{:?}", settings.addresses(name));
+        assert_eq!(addresses("nas.home"), "[10.0.0.1, ::2]");
+        assert_eq!(addresses("y.a.home"), "[10.0.0.3]");
+        assert_eq!(addresses("example.com.home"), "[]");
+        assert_eq!(addresses("a.home"), "[10.0.0.1]");
+        assert_eq!(addresses("home"), "[]");
+        let servers = |name| format!("{:?}", settings.servers(name));
+        assert_eq!(servers("corp"), "[10.0.0.53:53, [::1]:54]");
+        assert_eq!(servers("x.lab.corp"), "[10.0.1.53:5353]");
+        assert_eq!(servers("notcorp"), "[10.0.2.53:53]");
+    }
+
+    #[test]
+    fn a_mistake_names_its_line() {
+        let cases = [
+            ("hosts", "nas 10.0.0.1", "\"nas\" is no IP address"),
+            ("hosts", "10.0.0.1", "expected an address and its names"),
+            ("hosts", "10.0.0.1 a,b", "\"a,b\" is no domain name, such as nas.home.example"),
+            ("stubZones", "corp ns.corp", "\"ns.corp\" is not IP or IP:PORT"),
+            ("Corefile", "corp:53 {", "the only keys are hosts and stubZones"),
+        ];
+        for (key, line, why) in cases {
+            let mistake = Settings::read([(key, &*format!("\n{line}"))]).unwrap_err();
+            assert_eq!(mistake.to_string(), format!("data.{key}, line 2: {why}"));
+        }
+    }
+}
