@@ -1,6 +1,6 @@
 //! `skiff agent`: a node that joins a master.
 
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use anyhow::{Context, bail};
 use skiff_agent::address;
@@ -18,11 +18,15 @@ use super::{advertised, cluster_info, node, node_name, overlaps, preflight, reac
 const DEFAULT_PORT: u16 = 6443;
 
 /// Joins the cluster if necessary, and runs a node until it is stopped.
-pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::Result<Next> {
+pub(super) async fn run(
+    args: AgentArgs,
+    bind: Option<IpAddr>,
+    options: ContainerOptions,
+) -> anyhow::Result<Next> {
     // All checks come before the first change.
     preflight::need_root("skiff agent")?;
     preflight::need_unused(&args.common.data_dir)?;
-    let lock = preflight::lock_namespace(&args.node, &args.common.data_dir).await?;
+    let lock = preflight::lock_namespace(&args.node, bind, &args.common.data_dir).await?;
     let servers =
         usable_servers(&args.server, cluster_info::remembered_masters(&args.common.data_dir))?;
     let Some(server) = servers.first().copied() else { bail!("--server names no master") };
@@ -36,6 +40,7 @@ pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::R
         None => address::for_node(server)?.into(),
     };
     advertised::warn_if_useless(known.primary());
+    super::master_args::warn_if_unbound(bind, known.primary());
     let rerouted = address::rerouted(known.primary(), server);
     let name = node_name::choose(&args.node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
@@ -110,7 +115,7 @@ pub(super) async fn run(args: AgentArgs, options: ContainerOptions) -> anyhow::R
         failed.map_or(Ok(()), |error| Err(error.into()))
     });
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
-    let machine = node::Machine { lock, name: name.clone(), ips, options };
+    let machine = node::Machine { lock, name: name.clone(), ips, bind, options };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
     let joined = async {

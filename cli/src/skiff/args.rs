@@ -86,6 +86,7 @@ pub enum Command {
 
 /// Flags of every daemon.
 #[derive(Debug, Clone, Args)]
+#[command(arg = super::master_args::bind_flag())]
 pub struct CommonArgs {
     /// YAML file with these flags, without the dashes
     #[arg(long, value_name = "FILE", env = "SKIFF_CONFIG")]
@@ -117,6 +118,7 @@ pub struct CommonArgs {
 /// Settings of a cluster, given to its masters.
 #[derive(Debug, Clone, Args)]
 #[command(args = super::limit_args::flags(), arg = super::without::flag())]
+#[command(args = super::scheduled_backups::flags(), arg = super::master_args::election_flag())]
 pub struct ClusterArgs {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "SKIFF_API_PORT", default_value_t = 6443)]
@@ -211,6 +213,7 @@ impl NodeArgs {
 
 /// `skiff up`.
 #[derive(Debug, Args)]
+#[command(args = super::master_args::group_flags())]
 pub struct UpArgs {
     /// Every daemon's flags.
     #[command(flatten)]
@@ -225,6 +228,7 @@ pub struct UpArgs {
 
 /// `skiff server`.
 #[derive(Debug, Args)]
+#[command(arg = super::api_only::flag())]
 pub struct ServerArgs {
     /// Every daemon's flags.
     #[command(flatten)]

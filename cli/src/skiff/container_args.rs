@@ -1,13 +1,15 @@
 //! Flags for the kernel's treatment of a node's containers.
 
-use clap::{Arg, ArgMatches, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use skiff_agent::config::ContainerOptions;
+use skiff_agent::pod::admit::sysctl_pattern;
 
 const SECCOMP: &str = "seccomp-default";
 const SINGLE_KILL: &str = "single-process-oom-kill";
+const SYSCTLS: &str = "allowed-unsafe-sysctls";
 
 /// The flags. They are no fields of `NodeArgs`, which other crates build by literal.
-pub(super) fn flags() -> [Arg; 2] {
+pub(super) fn flags() -> [Arg; 3] {
     let flag = |name| {
         let flag = Arg::new(name).long(name).value_name("BOOL").value_parser(value_parser!(bool));
         flag.num_args(0..=1).default_missing_value("true")
@@ -21,6 +23,14 @@ pub(super) fn flags() -> [Arg; 2] {
             "Let the OOM killer end one process instead of its whole container, as on cgroup v1 \
              [default: false]",
         ),
+        Arg::new(SYSCTLS)
+            .long(SYSCTLS)
+            .value_name("NAMES")
+            .env("SKIFF_ALLOWED_UNSAFE_SYSCTLS")
+            .value_delimiter(',')
+            .action(ArgAction::Append)
+            .value_parser(sysctl_pattern)
+            .help("Further sysctls that pods may set, such as net.core.somaxconn,kernel.msg*"),
     ]
 }
 
@@ -30,6 +40,9 @@ pub(super) fn options(skiff: &ArgMatches) -> ContainerOptions {
     let mut options = ContainerOptions::default();
     options.seccomp_default = given(SECCOMP).unwrap_or(options.seccomp_default);
     options.single_process_oom_kill = given(SINGLE_KILL).unwrap_or(options.single_process_oom_kill);
+    let sysctls = skiff.subcommand().and_then(|(_, given)| given.get_many::<String>(SYSCTLS));
+    // The flags last as long as the process.
+    options.allowed_unsafe_sysctls = Vec::from_iter(sysctls.into_iter().flatten().cloned()).leak();
     options
 }
 

@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::FutureExt as _;
 use skiff_agent::address;
 use skiff_apiserver::ApiServer;
-use skiff_apiserver::config::Limits;
 use skiff_apiserver::pki::Pki;
-use skiff_controllers::Without;
 use skiff_ip::{Family, Ips};
 use skiff_store::{Contact, PeerConfig, Store, StoreConfig};
 use tokio_util::sync::CancellationToken;
@@ -20,17 +19,24 @@ use super::args::{ClusterArgs, CommonArgs};
 use super::cluster_info::{self, ClusterInfo};
 use super::etcd_url::open_store;
 use super::leader::Leader;
+use super::master_args::MasterOptions;
 use super::overlaps;
 use super::ranges::Ranges;
 use super::recovery_hint::RecoveryHint;
 use super::stale_store::{self, JoinFlags};
 use super::store_marker::{self, Backend, store_dir};
 use super::supervise::Supervisor;
-use super::volume_restore;
+use super::{api_only, scheduled_backups, volume_restore};
 
 /// File in the data directory of a master whose cluster has IPv6 as its primary family.
 /// The store knows that too, but opens only with the master's address.
 const IPV6_MARKER: &str = "primary-ipv6";
+
+/// Part of the machine's memory that the store's watch history may take.
+const HISTORY_PART: u64 = 32;
+
+/// Bytes of a small store's quota for each ended pod that it keeps.
+const QUOTA_PER_ENDED_POD: u64 = 64 << 10;
 
 /// The addresses of a master, that of the cluster's primary family first. `named` is
 /// that family according to the command line.
@@ -52,10 +58,11 @@ pub(super) struct ControlPlane {
     backend: Backend,
     data_dir: PathBuf,
     address: IpAddr,
+    name: String,
+    options: MasterOptions,
 }
 
 /// Identity of this master among the others.
-#[derive(Default)]
 pub(super) struct Identity {
     pub(super) name: String,
     /// Id that it was assigned when it joined.
@@ -75,10 +82,11 @@ impl ControlPlane {
         address: IpAddr,
         identity: Identity,
         cluster: &ClusterArgs,
-        limits: Limits,
+        options: MasterOptions,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Self> {
-        let used = overlaps::used().await?;
+        let used = if options.is_api_only { Vec::new() } else { overlaps::used().await? };
+        let bind = options.bind.unwrap_or(Family::of(address).unspecified());
         let ranges = Ranges::plan(cluster.ranges, None, &used)?;
         let mut config = skiff_apiserver::Config {
             names: cluster.tls_san.clone(),
@@ -90,7 +98,7 @@ impl ControlPlane {
             otlp_endpoint: cluster.otlp_endpoint.clone(),
             ..skiff_apiserver::Config::new(
                 data_dir,
-                SocketAddr::from((Family::of(address).unspecified(), cluster.api_port)),
+                SocketAddr::new(bind, cluster.api_port),
                 address,
             )
         };
@@ -109,10 +117,10 @@ impl ControlPlane {
         let mut pki = skiff_apiserver::open_pki_with(&config, addresses.clone())?;
         let contact = Contact {
             address: SocketAddr::new(address, cluster.api_port).to_string(),
-            name: identity.name,
+            name: identity.name.clone(),
             promote: false,
         };
-        let store = StoreConfig {
+        let mut store = StoreConfig {
             peers: Some(PeerConfig {
                 contact,
                 tls: pki.peer_client_config()?,
@@ -122,8 +130,12 @@ impl ControlPlane {
             force_new_group: identity.force_new_group,
             ..StoreConfig::new(store_dir(data_dir), encryption_key)
         };
-        let opened = open_store(store, &other_keys, &cluster.store, marker.is_some()).await;
-        let store = opened.map_err(|error| hint.add_to(error))?;
+        if let Some(memory) = options.limits.memory_bytes {
+            store.history_bytes = store.history_bytes.min((memory / HISTORY_PART) as usize);
+        }
+        let timeout = options.election_timeout;
+        let opened = open_store(store, &other_keys, &cluster.store, marker.is_some(), timeout);
+        let store = opened.await.map_err(|error| hint.add_to(error))?;
         let checked = async {
             marker.map_or(Ok(()), |own| own.check_cluster(data_dir, backend, &store))?;
             stale_store::check(&store, &pki, identity.join.as_ref(), &hint).await
@@ -133,6 +145,7 @@ impl ControlPlane {
             let _ = store.close().await;
             return Err(error);
         }
+        api_only::note(data_dir, options.is_api_only)?;
         // A member votes before it has a cluster; etcd is noted once it holds one.
         if backend == Backend::BuiltIn {
             store_marker::write(data_dir, backend, &store)?;
@@ -174,8 +187,12 @@ impl ControlPlane {
             masters: Vec::new(),
         };
         volume_restore::hold(data_dir, &store).await?;
-        config.bundled = skiff_gateway_control::bundled;
-        let api = skiff_apiserver::serve_with(config, limits, pki, store.clone()).await?;
+        let api = if options.is_api_only {
+            skiff_apiserver::serve_alone(config, options.limits, pki, store.clone()).await?
+        } else {
+            config.bundled = skiff_gateway_control::bundled;
+            skiff_apiserver::serve_with(config, options.limits, pki, store.clone()).await?
+        };
         let watch = stale_store::watch_successor(api.successor(), hint, supervisor.cancel.clone());
         supervisor.spawn("master", watch);
         if skiff_lab::is_machine() {
@@ -188,6 +205,8 @@ impl ControlPlane {
             backend,
             data_dir: data_dir.to_owned(),
             address,
+            name: identity.name,
+            options,
         })
     }
 
@@ -197,7 +216,6 @@ impl ControlPlane {
     pub(super) async fn ready(
         &self,
         common: &CommonArgs,
-        without: Without,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Option<()>> {
         let bootstrap = async { Ok(self.api.bootstrap().await?) };
@@ -206,18 +224,31 @@ impl ControlPlane {
         }
         store_marker::write(&common.data_dir, self.backend, &self.store)?;
         self.api.register();
+        if let Some(settings) = self.options.backups.clone() {
+            let (dir, name) = (self.data_dir.clone(), self.name.clone());
+            let run =
+                scheduled_backups::run(settings, dir, name, self.store.clone(), self.api.clone());
+            let run = supervisor.cancel.clone().run_until_cancelled_owned(run);
+            supervisor.spawn("scheduled backups", run.map(|_| Ok(())));
+        }
+        if self.options.is_api_only {
+            return Ok(Some(()));
+        }
         volume_restore::spawn(&common.data_dir, &self.api, supervisor)?;
+        let default = skiff_controllers::Config::default();
+        let fitting = self.api.fixed_quota().map_or(u64::MAX, |bytes| bytes / QUOTA_PER_ENDED_POD);
         let leader = Leader {
             api: self.api.clone(),
             info: self.info.clone(),
             store: self.store.clone(),
             address: self.address,
-            without,
+            without: self.options.without.clone(),
             config: skiff_controllers::Config {
                 cluster_cidr: self.info.cluster_cidr,
                 ca_pem: self.api.pki().ca_pem().to_owned(),
                 node_monitor_grace: Duration::from_secs(common.node_lease_seconds.into()),
-                ..skiff_controllers::Config::default()
+                terminated_pods_kept: default.terminated_pods_kept.min(fitting as usize),
+                ..default
             },
         };
         let lead = leader.lead(self.store.leadership(), supervisor.cancel.clone());

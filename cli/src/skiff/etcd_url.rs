@@ -51,9 +51,10 @@ pub(super) async fn open_store(
     other_keys: &[[u8; 32]],
     args: &StoreArgs,
     has_cluster: bool,
+    election_timeout: std::time::Duration,
 ) -> anyhow::Result<Store> {
     let Some(EtcdUrl(endpoints)) = &args.store else {
-        return Ok(Store::open_with_keys(config, other_keys).await?);
+        return Ok(Store::open_with_timeout(config, other_keys, election_timeout).await?);
     };
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
@@ -105,7 +106,10 @@ mod tests {
             ..StoreArgs::default()
         };
         let config = StoreConfig::new(dir.path(), [0; 32]);
-        let error = format!("{:#}", open_store(config, &[], &args, false).await.unwrap_err());
+        let error = format!(
+            "{:#}",
+            open_store(config, &[], &args, false, Default::default()).await.unwrap_err()
+        );
         assert!(error.contains("cannot use etcd at 127.0.0.1:1"), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
-use skiff_apiserver::members::{JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, save_keys};
+use skiff_apiserver::members::{
+    JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, NodeJoin, save_keys,
+};
 use skiff_ip::Cidrs;
 
 use super::args::{ClusterArgs, ServerArgs};
@@ -46,14 +48,16 @@ pub(super) struct Membership {
 
 impl Membership {
     /// Loads the saved membership, or joins the cluster if requested. `None`
-    /// for the first master of a cluster.
+    /// for the first master of a cluster. With `runs_node`, `name` is also that of its node.
     pub(super) async fn ensure(
         args: &ServerArgs,
         data_dir: &Path,
         name: &str,
         address: SocketAddr,
+        runs_node: bool,
     ) -> anyhow::Result<Option<Self>> {
         let request = JoinRequest { name: name.to_owned(), address: address.to_string() };
+        let request = NodeJoin { attempt: JoinAttempt { request, replaces: None }, runs_node };
         if let Some(saved) = Self::read(data_dir)? {
             return saved.resume(args, data_dir, request).await.map(Some);
         }
@@ -76,7 +80,7 @@ impl Membership {
         let Some(token) = &args.token else {
             bail!("--join needs a token; make one with `skiff token create --master`");
         };
-        let answer = ask_any(url, token, &JoinAttempt { request, replaces: None }).await?;
+        let answer = ask_any(url, token, &request).await?;
         Self::save(data_dir, &answer, token).map(Some)
     }
 
@@ -85,14 +89,15 @@ impl Membership {
         self,
         args: &ServerArgs,
         data_dir: &Path,
-        request: JoinRequest,
+        mut request: NodeJoin,
     ) -> anyhow::Result<Self> {
         let (Some(urls), Some(token)) = (&args.join, &args.token) else { return Ok(self) };
         let store = store_marker::store_dir(data_dir);
         if !skiff_store::awaits_group(&store) {
             return Ok(self);
         }
-        match ask_any(urls, token, &JoinAttempt { request, replaces: Some(self.id) }).await {
+        request.attempt.replaces = Some(self.id);
+        match ask_any(urls, token, &request).await {
             Ok(answer) => {
                 skiff_store::renumber(&store, answer.id)?;
                 Self::save(data_dir, &answer, token)
@@ -163,7 +168,7 @@ fn hash(token: &str) -> String {
 }
 
 /// Asks the masters in `urls` in turn, until one agrees.
-async fn ask_any(urls: &str, token: &str, request: &JoinAttempt) -> anyhow::Result<JoinAnswer> {
+async fn ask_any(urls: &str, token: &str, request: &NodeJoin) -> anyhow::Result<JoinAnswer> {
     let mut refusals = Vec::new();
     for url in urls.split(',').map(str::trim) {
         match ask(url, token, request).await {
@@ -178,7 +183,7 @@ async fn ask_any(urls: &str, token: &str, request: &JoinAttempt) -> anyhow::Resu
 
 /// Sends the request. A master that has just started may refuse it until it has its
 /// permissions and a leader.
-async fn ask(url: &str, token: &str, request: &JoinAttempt) -> anyhow::Result<JoinAnswer> {
+async fn ask(url: &str, token: &str, request: &NodeJoin) -> anyhow::Result<JoinAnswer> {
     let client = skiff_agent::token_client(url, token).await?;
     let give_up = skiff_clock::after(Instant::now(), WARM_UP);
     loop {
@@ -220,7 +225,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ensure = async |args: &ServerArgs| {
             let address = ([10, 0, 0, 2], 6443).into();
-            Membership::ensure(args, dir.path(), "two", address).await
+            Membership::ensure(args, dir.path(), "two", address, false).await
         };
         assert!(ensure(&args(&[])).await.unwrap().is_none(), "the first one");
         let join = args(&["--join", "https://10.0.0.1:6443"]);

@@ -9,10 +9,10 @@ use kube::Client;
 use skiff_apiserver::ApiServer;
 use skiff_apiserver::authn::secret_token;
 use skiff_apiserver::user::UserInfo;
-use skiff_controllers::{Election, Holder, MasterDns, Options, Without};
+use skiff_controllers::{Election, Holder, MasterDns, Options, Watched, Without};
 use skiff_proxy::dns::answer::Zone;
 use skiff_proxy::master_dns;
-use skiff_store::{Leadership, Store};
+use skiff_store::{Leadership, Revision, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -106,6 +106,8 @@ impl Leader {
         options.issue =
             Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
         options.dns = Some(dns);
+        let ages = self.store.ages();
+        options.watched = Watched::new(move |revision| ages.of(Revision(revision)));
         options.without = match holder {
             Holder::Skiff => self.without.clone(),
             Holder::Other(_) | Holder::Nobody => self.without.and_manager(),

@@ -12,8 +12,8 @@ pub(super) fn flags() -> [Arg; 2] {
     let flag = |name| Arg::new(name).long(name);
     [
         flag(STORE_QUOTA).value_name("SIZE").env("SKIFF_STORE_QUOTA").value_parser(size).help(
-            "Total size of stored objects at which new ones are refused [default: 2Gi, more for a \
-             store that is large already]",
+            "Total size of stored objects at which new ones are refused [default: an eighth of the \
+             first master's memory, at most 2Gi; more for a store that is large already]",
         ),
         flag(WATCHES)
             .value_name("N")
@@ -26,6 +26,7 @@ pub(super) fn flags() -> [Arg; 2] {
 /// The limits in the command line of `skiff up` or `skiff server`.
 pub(super) fn limits(skiff: &ArgMatches) -> Limits {
     let mut limits = Limits::default();
+    limits.memory_bytes = skiff_agent::node::memory_bytes();
     let Some((_, given)) = skiff.subcommand() else { return limits };
     limits.store_bytes = given.get_one(STORE_QUOTA).copied();
     if let Some(watches) = given.get_one::<u32>(WATCHES) {

@@ -1,24 +1,19 @@
-//! `skiff member` and `skiff status`: list, change and inspect the masters.
+//! `skiff member`: lists and changes the masters.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
-use serde::Serialize;
 use skiff_apiserver::join::{self, Purpose};
 use skiff_apiserver::members::{Group, MEMBERS_PATH};
-use skiff_client::Api;
 
 use super::advertised::join_command;
-use super::args::{MemberArgs, MemberCommand, StatusArgs};
-use super::certificates::{self, Certificate, span};
+use super::args::{MemberArgs, MemberCommand};
 use super::{access, token};
 
 /// Time-out for a master's response. A group without a leader responds too.
-const PATIENCE: Duration = Duration::from_secs(15);
+pub(super) const PATIENCE: Duration = Duration::from_secs(15);
 
 /// Error for clusters with their state in etcd.
 const IN_ETCD: &str = "the cluster's state is in etcd, whose members `etcdctl member` lists and \
@@ -35,7 +30,9 @@ pub(super) async fn run(args: MemberArgs) -> anyhow::Result<()> {
             let pin = access::ca_pin(dir)?;
             let ttl = join::DEFAULT_TTL;
             let made = join::create_token_for(&client, &pin, Purpose::Master, ttl).await?;
-            println!("On the new machine run, within a day:\n");
+            println!(
+                "On the new machine run, within a day (with `up` for `server` to run pods too):\n"
+            );
             println!("  {}", join_command(&client, Purpose::Master, &made.to_string()).await);
         }
         MemberCommand::Remove { id } => {
@@ -58,77 +55,8 @@ fn of_members(group: Group) -> anyhow::Result<Group> {
 }
 
 /// Whether the state is in etcd: such masters have the id 0, others start at 1.
-fn is_in_etcd(group: &Group) -> bool {
+pub(super) fn is_in_etcd(group: &Group) -> bool {
     group.member == 0
-}
-
-/// Prints the status of the masters.
-pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
-    let client = access::client(&args.master.data_dir)?;
-    let group = ask(&client, "GET", "").await?;
-    let created = created(&client).await;
-    let certificates = certificates::of(&args.master.data_dir);
-    if args.output.is_some() {
-        let status = Status { group, created, certificates };
-        println!("{}", serde_json::to_string_pretty(&status)?);
-        return Ok(());
-    }
-    let now = Timestamp::now();
-    if let Some(created) = created {
-        println!("cluster   {} old", span(created, now));
-    }
-    let certificates = certificate_table(&certificates, now);
-    if is_in_etcd(&group) {
-        println!("store     etcd\nterm      {}\nrevision  {}", group.term, group.revision);
-        print!("\n{certificates}");
-        return Ok(());
-    }
-    let leader = group.members.iter().find(|member| member.leader);
-    let leader = leader.map_or("none: there is no quorum".to_owned(), |member| {
-        format!("{} ({})", member.id, member.name)
-    });
-    println!("leader    {leader}\nterm      {}\nrevision  {}", group.term, group.revision);
-    println!(
-        "this      {}, log entry {}, log {} KiB, state {} KiB, sync {} µs",
-        group.member,
-        group.applied_index,
-        group.log_bytes >> 10,
-        group.state_bytes >> 10,
-        group.sync_micros
-    );
-    print!("\n{}\n{certificates}", table(&group));
-    Ok(())
-}
-
-/// `skiff status -o json`.
-#[derive(Serialize)]
-struct Status {
-    #[serde(flatten)]
-    group: Group,
-    /// Time at which the cluster was created.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    created: Option<Timestamp>,
-    certificates: Vec<Certificate>,
-}
-
-/// Creation time of the cluster. Without a quorum it is unknown.
-async fn created(client: &Client) -> Option<Timestamp> {
-    let api = Api::<Namespace>::all(client.clone());
-    let namespace = tokio::time::timeout(PATIENCE, api.get("kube-system")).await.ok()?.ok()?;
-    namespace.metadata.creation_timestamp.map(|created| created.0)
-}
-
-fn certificate_table(certificates: &[Certificate], now: Timestamp) -> String {
-    let mut text = format!("{:<16} {:<9} EXPIRES IN\n", "CERTIFICATE", "AGE");
-    for certificate in certificates {
-        let left = match certificate.is_valid(now) {
-            true => span(now, certificate.expires),
-            false => "expired; restart Skiff to renew it".to_owned(),
-        };
-        let age = span(certificate.issued, now);
-        text.push_str(&format!("{:<16} {age:<9} {left}\n", certificate.name));
-    }
-    text
 }
 
 /// Requests the status of the group from the master or lab in `dir`.
@@ -153,7 +81,7 @@ async fn ask(client: &Client, method: &str, rest: &str) -> anyhow::Result<Group>
     }
 }
 
-fn table(group: &Group) -> String {
+pub(super) fn table(group: &Group) -> String {
     let mut text =
         format!("{:<4} {:<16} {:<22} {:<8} {:<7} LAG\n", "ID", "NAME", "ADDRESS", "ROLE", "LEADER");
     for member in &group.members {

@@ -4,7 +4,7 @@
 //! In reading order: [`args`], [`resource_args`] and [`shutdown_args`] define
 //! the command line, [`config_file`] reads flags from a file. `up`, `server`
 //! and `agent` start the parts that `control_plane` and `node` provide.
-//! `backup`, `restore`, `down`, `token`, `key`, `kubeconfig`, `member`, `lab`, `check` and
+//! `backup`, `restore`, `down`, `token`, `key`, `kubeconfig`, `member`, `status`, `lab`, `check` and
 //! `install` implement the commands of these names.
 
 pub mod args;
@@ -12,6 +12,7 @@ pub mod config_file;
 mod container_args;
 mod lab_args;
 mod limit_args;
+mod master_args;
 pub mod resource_args;
 pub mod shutdown_args;
 mod without;
@@ -24,6 +25,7 @@ mod server;
 mod access;
 mod advertised;
 mod api_failover;
+mod api_only;
 mod cluster_dir;
 mod cluster_info;
 mod control_plane;
@@ -60,6 +62,8 @@ mod learn;
 mod member;
 mod mesh;
 mod restore;
+mod scheduled_backups;
+mod status;
 mod token;
 mod user;
 mod volume_backup;
@@ -77,12 +81,16 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use args::{Cli, Command};
+use master_args::MasterOptions;
+use recovery_hint::NeedsRepair;
 use supervise::Next;
 
 /// Exit code of a command that failed.
 const FAILED: u8 = 1;
 /// Exit code of an invalid command line, the same as clap's.
 const USAGE: u8 = 2;
+/// Exit code with which a service tells systemd that another start would fail as well.
+const NEEDS_REPAIR: u8 = 78;
 
 /// Parses the command line, runs the command, and reports an error on one line.
 /// Called as `skiffctl`, it is that program: packages have only one.
@@ -99,6 +107,9 @@ pub fn main() -> ExitCode {
     let matches = Cli::command().get_matches_from(arguments);
     match run(&matches) {
         Ok(code) => code,
+        Err(error) if error.is::<NeedsRepair>() && std::env::var_os("NOTIFY_SOCKET").is_some() => {
+            fail(&error, NEEDS_REPAIR)
+        }
         Err(error) => fail(&error, FAILED),
     }
 }
@@ -152,25 +163,27 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if let Err(error) = cli.check() {
         return Ok(fail(&anyhow::Error::msg(error), USAGE));
     }
-    let limits = || limit_args::limits(matches);
-    let without = || without::given(matches).unwrap_or_default();
-    let options = || container_args::options(matches);
+    let containers = || container_args::options(matches);
     match cli.command {
         Command::Up(args) => {
-            daemon(&args.common.clone(), up::run(args, limits(), without(), options()))
+            let mut master = master_args::of_up(matches, args.common, args.cluster);
+            let options = MasterOptions::read(matches, &mut master.common);
+            daemon(&master.common.clone(), up::run(master, args.node, options, containers()))
                 .and_then(follow)
         }
-        Command::Server(args) => {
-            daemon(&args.common.clone(), server::run(args, limits(), without())).and_then(follow)
+        Command::Server(mut args) => {
+            let options = MasterOptions::read(matches, &mut args.common);
+            daemon(&args.common.clone(), server::run(args, options)).and_then(follow)
         }
-        Command::Agent(args) => {
-            daemon(&args.common.clone(), agent::run(args, options())).and_then(follow)
+        Command::Agent(mut args) => {
+            let bind = master_args::bind_address(matches, &mut args.common);
+            daemon(&args.common.clone(), agent::run(args, bind, containers())).and_then(follow)
         }
         Command::Gateway(args) => wait_for(&args.log.clone(), gateway::run(args)),
         Command::Down(args) => wait_for("warn", down::run(args)),
         Command::Token(args) => wait_for("warn", token::run(args)),
         Command::Member(args) => wait_for("warn", member::run(args)),
-        Command::Status(args) => wait_for("warn", member::status(args)),
+        Command::Status(args) => wait_for("warn", status::run(args)),
         Command::Backup(args) => wait_for("warn", backup::run(args, matches)),
         Command::Restore(args) => restore::run(&args),
         // Has run above.

@@ -1,6 +1,6 @@
 //! Starts a node: the agent for pods, and the proxy for services.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ pub(super) struct Machine {
     pub(super) name: String,
     /// Addresses for other machines.
     pub(super) ips: Ips,
+    /// The value of `--bind-address`.
+    pub(super) bind: Option<IpAddr>,
     pub(super) options: ContainerOptions,
 }
 
@@ -44,14 +46,14 @@ pub(super) fn start(
     cluster: Cluster,
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
-    let Machine { lock, name, ips, options } = machine;
+    let Machine { lock, name, ips, bind, options } = machine;
     // An IPv6 socket accepts both families.
     let any = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
     let default = skiff_agent::Config::new(&name, data_dir);
     let agent = skiff_agent::Config {
         node_ips: ips,
         docker_socket: node.docker_socket.clone(),
-        listen: SocketAddr::from((any, node.agent_port)),
+        listen: SocketAddr::from((bind.unwrap_or(any), node.agent_port)),
         cluster_dns: cluster.info.cluster_dns,
         cluster_domain: cluster.info.cluster_domain.clone(),
         cluster_cidr: cluster.info.cluster_cidr,

@@ -1,7 +1,7 @@
 //! Checks before the first change. Each error explains how to fix it.
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -45,6 +45,7 @@ pub(super) fn need_docker(socket: &Path, data_dir: &Path) -> anyhow::Result<()> 
 /// it.
 pub(super) async fn lock_namespace(
     args: &NodeArgs,
+    bind: Option<IpAddr>,
     data_dir: &Path,
 ) -> anyhow::Result<NamespaceLock> {
     need_nft()?;
@@ -58,17 +59,21 @@ pub(super) async fn lock_namespace(
         bail!("{}, the directory of --static-pods, does not exist", dir.display());
     }
     let lock = NamespaceLock::take()?;
-    need_free(args.agent_port, "--agent-port")?;
+    need_free(bind, args.agent_port, "--agent-port")?;
     Ok(lock)
 }
 
-/// Requires that the API server's port is free on all addresses.
-pub(super) fn need_free_port(port: u16) -> anyhow::Result<()> {
-    need_free(port, "--api-port")
+/// Requires that the API server's port is free at `bind`, or else on all addresses.
+pub(super) fn need_free_port(bind: Option<IpAddr>, port: u16) -> anyhow::Result<()> {
+    need_free(bind, port, "--api-port")
 }
 
-fn need_free(port: u16, flag: &str) -> anyhow::Result<()> {
-    match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)) {
+fn need_free(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Result<()> {
+    let ip = bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    match TcpListener::bind((ip, port)) {
+        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
+            bail!("{ip} is no address of this machine; correct --bind-address")
+        }
         Ok(_) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             bail!(
@@ -198,10 +203,10 @@ mod tests {
     fn a_used_port_is_named() {
         let taken = TcpListener::bind("0.0.0.0:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let error = need_free_port(port).unwrap_err().to_string();
+        let error = need_free_port(None, port).unwrap_err().to_string();
         assert!(error.contains(&port.to_string()) && error.contains("--api-port"), "{error}");
         let unused = skiff_test_needs::Port::reserve();
-        need_free_port(unused.number).unwrap();
+        need_free_port(None, unused.number).unwrap();
     }
 
     #[test]

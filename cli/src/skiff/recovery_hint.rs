@@ -11,6 +11,11 @@ use skiff_store::StoreError;
 /// Id of a cluster's first master, and of a restored one. Only joining masters are assigned one.
 pub(super) const FIRST: u64 = 1;
 
+/// A failure that lasts until an administrator follows its instructions.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct NeedsRepair(pub(super) String);
+
 /// Creates instructions to replace a store.
 #[derive(Clone)]
 pub(super) struct RecoveryHint {
@@ -31,14 +36,17 @@ impl RecoveryHint {
                 self.join()
             ),
             // The store's libraries pass the system's error on as text.
-            _ if text.contains("No space left on device") || text.contains("nospace") => format!(
-                "The disk of {} is full, and no acknowledged write is lost. Make room, for \
-                 example with `docker image prune`, and start again; a service does that by itself",
-                self.dir.display()
-            ),
+            _ if text.contains("No space left on device") || text.contains("nospace") => {
+                return anyhow::anyhow!(
+                    "{text}. The disk of {} is full, and no acknowledged write is lost. Make room, \
+                     for example with `docker image prune`, and start again; a service does that \
+                     by itself",
+                    self.dir.display()
+                );
+            }
             _ => return error,
         };
-        anyhow::anyhow!("{text}. {hint}")
+        NeedsRepair(format!("{text}. {hint}")).into()
     }
 
     /// Instructions to join a master that the message has named.

@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use futures::future::join_all;
 use kube::Client;
 use kube::client::Body;
@@ -21,7 +21,7 @@ use skiff_store::Store;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::recovery_hint::RecoveryHint;
+use super::recovery_hint::{NeedsRepair, RecoveryHint};
 use super::store_marker::write_durably;
 
 /// File with the successor's address. It lies in the store's directory, and so leaves with it.
@@ -110,14 +110,15 @@ fn mark_replaced(master: &str, hint: &RecoveryHint) -> anyhow::Error {
 }
 
 fn outdated(master: &str, hint: &RecoveryHint) -> anyhow::Error {
-    anyhow!(
+    let text = format!(
         "{} is outdated: the master at {master} has continued this cluster in another group, \
          after a restore or --force-new-group. To join it: {}. If that group is a mistake or is \
          lost: keep its masters stopped, and remove {} on each master of the old group",
         hint.dir.display(),
         hint.join_there(),
         hint.dir.join(REPLACED).display()
-    )
+    );
+    NeedsRepair(text).into()
 }
 
 /// The stamp of a master that answers in time and accepts the client's credentials.

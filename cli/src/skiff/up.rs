@@ -1,56 +1,88 @@
-//! `skiff up`: a whole cluster in one foreground process.
+//! `skiff up`: a master and a node in one foreground process.
 
 use std::time::Instant;
 
 use anyhow::Context;
 use skiff_agent::address;
 use skiff_agent::config::ContainerOptions;
-use skiff_apiserver::config::Limits;
 use skiff_apiserver::user::UserInfo;
-use skiff_controllers::Without;
 
-use super::args::UpArgs;
-use super::control_plane::{ControlPlane, Identity, own_ips};
+use super::args::{NodeArgs, ServerArgs};
+use super::control_plane::ControlPlane;
+use super::master_args::MasterOptions;
+use super::ranges::Ranges;
+use super::recovery_hint::NeedsRepair;
 use super::supervise::{Next, Supervisor};
-use super::{node, node_name, overlaps, preflight, ready};
+use super::{node, node_name, overlaps, preflight, ready, server};
+
+/// Addition to the instructions for a master that cannot go on.
+const ALSO_A_NODE: &str = "This machine is also a node: use `skiff up` in place of `skiff server`, \
+    or `skiff agent` to keep only the node";
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
 pub(super) async fn run(
-    args: UpArgs,
-    limits: Limits,
-    without: Without,
+    args: ServerArgs,
+    node: NodeArgs,
+    master: MasterOptions,
+    options: ContainerOptions,
+) -> anyhow::Result<Next> {
+    serve(args, node, master, options).await.map_err(|error| match error.is::<NeedsRepair>() {
+        true => NeedsRepair(format!("{error:#}. {ALSO_A_NODE}")).into(),
+        false => error,
+    })
+}
+
+async fn serve(
+    mut args: ServerArgs,
+    node: NodeArgs,
+    master: MasterOptions,
     options: ContainerOptions,
 ) -> anyhow::Result<Next> {
     let started = Instant::now();
     // All checks come before the first change.
     preflight::need_root("skiff up")?;
     preflight::need_unused(&args.common.data_dir)?;
-    preflight::need_free_port(args.cluster.api_port)?;
-    let lock = preflight::lock_namespace(&args.node, &args.common.data_dir).await?;
-    overlaps::check_founder(&args.common.data_dir, &args.cluster).await?;
-    let known = own_ips(&args.common, args.cluster.ranges.family())?;
+    let bind = master.bind;
+    preflight::need_free_port(bind, args.cluster.api_port)?;
+    let lock = preflight::lock_namespace(&node, bind, &args.common.data_dir).await?;
+    let known = server::check_addresses(&args, &master).await?;
     let address = known.primary();
-    let name = node_name::choose(&args.node, &args.common.data_dir).await?;
+    if bind.is_some_and(|bind| bind.is_loopback()) {
+        tracing::warn!(
+            "pods cannot reach the API at a loopback --bind-address, so Ingresses, the mesh and operators will not work"
+        );
+    }
+    let name = node_name::choose(&node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
-    skiff_agent::instance::keep(&data_dir.path, &args.node.docker_socket).await?;
+    skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
+    let identity = server::join(&mut args, &data_dir.path, address, name.clone(), true).await?;
+    if let Some(id) = identity.joined_as {
+        // Before the store starts: a master that fails with a vote can cost the quorum.
+        let (ranges, used) =
+            (Ranges::plan(args.cluster.ranges, None, &[])?, overlaps::used().await?);
+        overlaps::check_node(&data_dir.path, ranges, &used).with_context(|| {
+            format!(
+                "this machine has joined as master {id}, which `skiff member remove {id}` undoes"
+            )
+        })?;
+    }
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
 
     let mut supervisor = Supervisor::new();
     if args.common.node_ip.is_none() {
         supervisor.watch_own_address(address);
     }
-    let identity = Identity { name: name.clone(), ..Identity::default() };
     let control_plane = ControlPlane::start(
         &data_dir.path,
         address,
         identity,
         &args.cluster,
-        limits,
+        master,
         &mut supervisor,
     )
     .await?;
-    match control_plane.ready(&args.common, without, &mut supervisor).await {
+    match control_plane.ready(&args.common, &mut supervisor).await {
         Ok(Some(())) => {}
         ended => {
             let stopped = supervisor.stop().await;
@@ -66,9 +98,9 @@ pub(super) async fn run(
         info: control_plane.info.clone(),
     };
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
-    let machine = node::Machine { lock, name: name.clone(), ips, options };
+    let machine = node::Machine { lock, name: name.clone(), ips, bind, options };
     let mut proxied =
-        node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
+        node::start(machine, &data_dir.path, &args.common, &node, cluster, &mut supervisor);
 
     let admin = control_plane.api.client(UserInfo::loopback());
     let names = [name];

@@ -145,16 +145,23 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
         )?;
     }
     let (common, cluster) = match command {
-        ServiceCommand::Up(args) => (&args.common, &args.cluster),
+        ServiceCommand::Up(args) if !joins() => (&args.common, &args.cluster),
         ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
         // The service learns the ranges when it joins.
-        ServiceCommand::Server(_) | ServiceCommand::Agent(_) => return Ok(()),
+        _ => return Ok(()),
     };
     // Earlier settings may name another data directory; the service checks for itself.
     if wanted.settings().exists() {
         return Ok(());
     }
     overlaps::check_founder(&common.data_dir, cluster).await
+}
+
+/// Whether the command line is `skiff install up --join`.
+fn joins() -> bool {
+    let matches = Cli::command().get_matches_from(std::env::args_os());
+    let up = matches.subcommand().and_then(|(_, install)| install.subcommand_matches("up"));
+    up.is_some_and(|up| up.contains_id("join"))
 }
 
 /// Writes the flags of the command line to the service's file. Returns whether

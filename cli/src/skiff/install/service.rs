@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::super::NEEDS_REPAIR;
 use super::super::args::{DATA_DIR, ServiceCommand};
 
 /// Directory of the services' settings.
@@ -86,6 +87,8 @@ EnvironmentFile=-{settings}
 ExecStart={program} {command}
 Restart=on-failure
 RestartSec=1
+# A master that was removed, or whose store is damaged or outdated, waits for its administrator.
+RestartPreventExitStatus={NEEDS_REPAIR}
 # Without a quorum a master waits for the others.
 TimeoutStartSec=infinity
 # Pods are processes of Docker and keep running when this stops.

@@ -1,0 +1,147 @@
+//! Settings of a small cluster: scheduled backups, unsafe sysctls, own names in DNS, and a node
+//! that becomes a master at one address.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skiff_tests::{Background, Lab, eventually, run, skiff, step, words};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// A name server on port 5353 that answers every query with the address 192.0.2.7.
+const NAME_SERVER: &str = "
+import socket
+server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+server.bind(('', 5353))
+print('listening', flush=True)
+while True:
+    query, client = server.recvfrom(512)
+    question = query[12:query.index(0, 12) + 5]
+    header = query[:2] + bytes.fromhex('8180 0001 0001 0000 0000')
+    server.sendto(header + question + bytes.fromhex('c00c 0001 0001 00000005 0004 c0000207'), client)
+";
+
+#[test]
+fn a_small_cluster_has_what_k3s_users_expect() {
+    let backups = tempfile::tempdir().unwrap();
+    let mut lab = Lab::planned();
+    lab.set("SKIFF_BACKUP_DIR", backups.path().to_str().unwrap());
+    lab.set("SKIFF_BACKUP_SCHEDULE", "@every 2s");
+    lab.set("SKIFF_BACKUP_KEEP", "2");
+    lab.set("SKIFF_ALLOWED_UNSAFE_SYSCTLS", "net.core.somaxconn");
+    lab.begin(1, 1);
+
+    step("a pod sets an allowed sysctl");
+    let sysctls = json!([{"name": "net.core.somaxconn", "value": "777"}]);
+    let container = json!({"name": "c", "image": "skiff-example/busybox:latest",
+        "imagePullPolicy": "Never", "command": ["sleep", "999"]});
+    let spec = json!({"securityContext": {"sysctls": sysctls}, "containers": [container],
+        "terminationGracePeriodSeconds": 0});
+    lab.apply(&[
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}),
+    ]);
+    let read = words("exec p -- cat /proc/sys/net/core/somaxconn");
+    lab.wait("the sysctl", LIMIT, &read, |said| said == "777");
+
+    own_names_resolve(&lab);
+    backups_rotate(&lab, backups.path());
+    the_node_becomes_a_master(&lab);
+}
+
+fn own_names_resolve(lab: &Lab) {
+    step("own names and a stub zone");
+    let server = on(lab, "master-1", &["python3", "-c", NAME_SERVER]);
+    assert_eq!(server.read(), "listening");
+    let settings = |data: Value| {
+        let metadata = json!({"name": "skiff-dns", "namespace": "kube-system"});
+        let map =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
+        lab.kubectl_with(&["apply", "-f", "-"], &map.to_string())
+    };
+    let refused = settings(json!({"hosts": "nas.example 192.0.2.1"})).refused();
+    assert!(refused.contains("data.hosts, line 1"), "{refused}");
+    let zones = format!("corp.example {}:5353", address(lab, "master-1"));
+    settings(json!({"hosts": "192.0.2.1 nas.example", "stubZones": zones})).ok();
+    for (name, ip) in [("nas.example.", "192.0.2.1"), ("git.corp.example.", "192.0.2.7")] {
+        let ask = ["exec", "p", "--", "nslookup", "-type=a", name];
+        lab.wait(name, LIMIT, &ask, |said| said.contains(ip));
+    }
+}
+
+fn backups_rotate(lab: &Lab, dir: &Path) {
+    step("scheduled backups");
+    let last = || {
+        let status = status(lab, &["-o", "json"]);
+        let status: Value = serde_json::from_str(&status).unwrap();
+        status["masters"][0]["backups"]["file"]
+            .as_str()
+            .map(str::to_owned)
+            .ok_or(status.to_string())
+    };
+    let early = eventually("a backup", LIMIT, last);
+    assert!(Path::new(&early).starts_with(dir), "{early}");
+    eventually("its deletion", LIMIT, || {
+        if Path::new(&early).exists() { Err("it exists".into()) } else { Ok(()) }
+    });
+    assert!(status(lab, &[]).contains("backup    master-1: "));
+    let (target, keys) = (tempfile::tempdir().unwrap(), lab.path().join("master-1/pki"));
+    let mut restore = skiff(&["restore", &last().unwrap(), "--data-dir"]);
+    restore.arg(target.path()).arg("--pki").arg(keys);
+    run(restore, None).ok();
+}
+
+fn the_node_becomes_a_master(lab: &Lab) {
+    step("skiff up --join");
+    let container = "get pod p -o jsonpath={.status.containerStatuses[0].containerID}";
+    let before = lab.kubectl_line(container).ok();
+    let mut create = skiff(&["token", "create", "--master", "--data-dir"]);
+    create.arg(lab.path());
+    let token = run(create, None).ok();
+    let (first, own) = (address(lab, "master-1"), address(lab, "node-1"));
+    let line = format!(
+        "{} up --data-dir {} --join https://{first}:6443 --token {token} --bind-address {own}",
+        skiff(&[]).get_program().display(),
+        lab.path().join("node-1").display(),
+    );
+    lab.lab(&["stop", "node-1"]).ok();
+    let line = line + " --allowed-unsafe-sysctls net.*";
+    let up = on(lab, "node-1", &words(&line));
+    assert!(up.read().starts_with("skiff: ready in"));
+    eventually("two voters", LIMIT, || {
+        let status = status(lab, &[]);
+        if status.matches(" voter ").count() == 2 { Ok(()) } else { Err(status) }
+    });
+    lab.wait("exec", LIMIT, &words("exec p -- echo here"), |said| said == "here");
+    assert_eq!(lab.kubectl_line(container).ok(), before);
+    let listening = lab.exec("node-1", &["ss", "-Hltn"]).ok();
+    for port in [6443, 10250] {
+        assert!(listening.contains(&format!(" {own}:{port} ")), "{listening}");
+    }
+
+    step("it leaves the masters, and is a node again");
+    let mut remove = skiff(&["member", "remove", "2", "--data-dir"]);
+    remove.arg(lab.path());
+    run(remove, None).ok();
+    up.stop();
+    lab.lab(&["start", "node-1"]).ok();
+    lab.wait("exec", LIMIT, &words("exec p -- echo again"), |said| said == "again");
+}
+
+/// Starts a program on a machine.
+fn on(lab: &Lab, machine: &str, program: &[&str]) -> Background {
+    let mut command = skiff(&["lab", "--dir", lab.path().to_str().unwrap(), "exec", machine, "--"]);
+    command.args(program);
+    Background::start(command, b'\n')
+}
+
+fn address(lab: &Lab, machine: &str) -> String {
+    let found = lab.machines().into_iter().find(|one| one["name"] == machine).unwrap();
+    found["address"].as_str().unwrap().to_owned()
+}
+
+fn status(lab: &Lab, flags: &[&str]) -> String {
+    let mut command = skiff(&["status", "--data-dir"]);
+    command.arg(lab.path()).args(flags);
+    run(command, None).ok()
+}
