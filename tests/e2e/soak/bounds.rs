@@ -151,10 +151,10 @@ pub(super) fn resident_kib(pid: u32) -> u64 {
     line.trim_end_matches("kB").trim().parse().unwrap_or_default()
 }
 
-/// The size of a data directory on its disk, without volumes.
+/// The size of a data directory on its disk, without volumes and their mounts in pods.
 pub(super) fn disk_kib(dir: &Path) -> Result<u64, String> {
     let mut du = Command::new("du");
-    du.args(["-skx", "--exclude"]).arg(dir.join("volumes")).arg(dir);
+    du.args(["-skx", "--exclude=volumes"]).arg(dir);
     // It also prints a sum when files vanish meanwhile.
     let said = run(du, None);
     said.stdout.split('\t').next().and_then(|sum| sum.parse().ok()).ok_or(said.stderr)

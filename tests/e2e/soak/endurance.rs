@@ -38,6 +38,8 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
     for object in 0..OBJECTS {
         lab.kubectl_line(&format!("create configmap object-{object}")).ok();
     }
+    // The first `kubectl apply` fetches the OpenAPI documents, whose peak would widen the bound.
+    run_pods(&lab, 0, 1);
     let (begun, mut first_peak) = (Instant::now(), Usage::new());
     for tenth in 1..=10 {
         let peak = with_peak(&lab, || update(&lab, tenth, updates), || run_pods(&lab, tenth, pods));

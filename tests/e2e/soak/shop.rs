@@ -52,7 +52,10 @@ impl Shop {
         world.kubectl("label namespace shop skiff.dev/mesh=enabled");
         let example = |file| std::fs::read_to_string(repository().join("examples").join(file));
         apply(world, "shop", &fill_in(world, include_str!("shop.yaml")));
-        apply(world, "shop", &example("database/postgres.yaml").unwrap());
+        // On a busy machine the example's probe times out, and its Events disturb the quiet.
+        let database = example("database/postgres.yaml").unwrap();
+        let database = database.replace("periodSeconds: 2", "periodSeconds: 5");
+        apply(world, "shop", &database.replace("timeoutSeconds: 5", "timeoutSeconds: 60"));
         apply(world, "default", &example("operator/operator.yaml").unwrap());
         add_student(world);
         let own = fill_in(world, include_str!("student.yaml"));
