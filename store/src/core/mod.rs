@@ -129,6 +129,10 @@ pub(crate) struct Core<L: LogStore> {
     /// Ticks since the start.
     ticks: u64,
     timing: Timing,
+    /// Elections that this member has seen since the last working term.
+    elections: u64,
+    /// See [`CoreParts::timeout_ticks`].
+    timeout_ticks: u64,
     proposals: Proposals,
     reads: Reads,
     outgoing: OutgoingSnapshots,
@@ -174,8 +178,10 @@ impl<L: LogStore> Core<L> {
             contact: parts.contact,
             ticks: 0,
             timing: Timing::new(parts.election_timeout),
-            proposals: Proposals::new(parts.run, parts.timeout_ticks),
-            reads: Reads::new(parts.run, parts.timeout_ticks),
+            elections: 0,
+            timeout_ticks: parts.timeout_ticks,
+            proposals: Proposals::new(parts.run),
+            reads: Reads::new(parts.run),
             outgoing: OutgoingSnapshots::default(),
             incoming: None,
             received: None,
@@ -227,15 +233,20 @@ impl<L: LogStore> Core<L> {
         self.timing.timeout(self.ticks, self.failed_elections())
     }
 
-    /// The tick from which the time-out of a new request counts.
-    fn request_start(&self) -> u64 {
-        self.ticks + timing::extra_patience(self.election_timeout())
+    /// The tick at which a new request fails.
+    fn deadline(&self) -> u64 {
+        self.ticks + timing::request_timeout(self.timeout_ticks, self.election_timeout())
     }
 
-    /// Number of earlier terms that have passed since the last one with a committed entry. A
+    /// Number of elections before the present one that have not led to a committed entry. A
     /// member without a quorum begins no term, so an outage of the others adds none.
     fn failed_elections(&self) -> u64 {
-        self.group.term().saturating_sub(self.applied.position.term + 1)
+        self.elections.saturating_sub(1)
+    }
+
+    /// Whether this member has applied an entry of the present term, so that its election is over.
+    fn has_working_term(&self) -> bool {
+        self.applied.position.term == self.group.term()
     }
 
     /// Whether the group has no other member, not even a learner.
@@ -258,7 +269,7 @@ impl<L: LogStore> Core<L> {
         // A learner keeps its leader's name through any outage.
         let is_led =
             self.leadership.leader.is_some() && self.ticks < self.heard + self.election_timeout();
-        if self.leadership.is_leader || is_led {
+        if self.has_working_term() && (self.leadership.is_leader || is_led) {
             self.shared.ages().advance(elapsed, self.machine.revision());
         }
     }
@@ -453,6 +464,9 @@ impl<L: LogStore> Core<L> {
     }
 
     fn follow_leadership(&mut self) {
+        if self.has_working_term() {
+            self.elections = 0;
+        }
         let leadership = self.group.leadership();
         if leadership == self.leadership {
             return;
@@ -462,12 +476,12 @@ impl<L: LogStore> Core<L> {
         if before.leader.is_some() != leadership.leader.is_some() {
             self.leaderless = leadership.leader.is_none().then_some(self.ticks);
         }
-        if before.term != leadership.term
-            && leadership.leader.is_none()
-            && self.failed_elections() > 1
-        {
-            let timeout = TICK * self.election_timeout() as u32;
-            tracing::warn!(?timeout, "elections fail; a master's disk or link may be slow");
+        if before.term != leadership.term && before.term != 0 && leadership.leader.is_none() {
+            self.elections += 1;
+            if self.failed_elections() > 1 {
+                let timeout = TICK * self.election_timeout() as u32;
+                tracing::warn!(?timeout, "elections fail; a master's disk or link may be slow");
+            }
         }
         if (before.term, before.leader) != (leadership.term, leadership.leader) {
             self.retry_proposals();

@@ -60,7 +60,6 @@ struct Sent {
 #[derive(Debug)]
 pub(super) struct Proposals {
     run: u64,
-    timeout_ticks: u64,
     next_seq: u64,
     waiting: BTreeMap<u64, Waiting>,
     bytes: usize,
@@ -74,10 +73,9 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    pub(super) fn new(run: u64, timeout_ticks: u64) -> Self {
+    pub(super) fn new(run: u64) -> Self {
         Self {
             run,
-            timeout_ticks,
             // Each run starts at another number: a refusal names no run, and a
             // late one may belong to the previous process.
             next_seq: (run << 32) >> 1,
@@ -94,12 +92,11 @@ impl Proposals {
         self.waiting.is_empty()
     }
 
-    fn add(&mut self, payload: impl FnOnce(u64, u64) -> Payload, tickets: Vec<Ticket>, now: u64) {
+    fn add(&mut self, payload: impl FnOnce(u64, u64) -> Payload, tickets: Vec<Ticket>, until: u64) {
         let seq = self.next_seq;
         self.next_seq += 1;
         let payload = payload(self.run, seq);
         self.bytes += payload.len();
-        let until = now + self.timeout_ticks;
         self.waiting.insert(seq, Waiting { payload, tickets, until, term: None, sent: None });
         self.idle.push_back(seq);
     }
@@ -175,14 +172,14 @@ impl<L: LogStore> Core<L> {
         let encode = |run, seq| {
             Payload::Batch(wire::encode_batch(run, seq, txns.iter().map(Vec::as_slice)).into())
         };
-        self.proposals.add(encode, tickets, self.request_start());
+        self.proposals.add(encode, tickets, self.deadline());
     }
 
     /// Proposes a change of members.
     pub(crate) fn change(&mut self, ticket: Option<Ticket>, change: crate::members::Change) {
         let encode =
             |origin, seq| Payload::Change(Proposal { origin, seq, change }.encode().into());
-        self.proposals.add(encode, ticket.into_iter().collect(), self.request_start());
+        self.proposals.add(encode, ticket.into_iter().collect(), self.deadline());
         self.send_waiting();
     }
 
@@ -364,7 +361,7 @@ mod tests {
 
     #[test]
     fn each_number_is_new_once_in_a_term() {
-        let mut proposals = Proposals::new(1, 10);
+        let mut proposals = Proposals::new(1);
         let cases = [
             (5, 7, 1, true),
             (5, 7, 1, false),
@@ -385,11 +382,11 @@ mod tests {
 
     #[test]
     fn finds_requests_of_this_run_only() {
-        let mut proposals = Proposals::new(1, 10);
+        let mut proposals = Proposals::new(1);
         let seq = proposals.next_seq;
         proposals.add(|_, _| Payload::Batch(Bytes::from_static(b"x")), vec![4, 5], 0);
         assert!(proposals.committed(2, seq).is_empty());
-        assert!(Proposals::new(2, 10).next_seq.abs_diff(seq) > u64::from(u32::MAX) / 4);
+        assert!(Proposals::new(2).next_seq.abs_diff(seq) > u64::from(u32::MAX) / 4);
         assert_eq!(proposals.committed(1, seq), [4, 5]);
         assert!(proposals.committed(1, seq).is_empty());
         assert!(proposals.is_empty() && proposals.bytes == 0);

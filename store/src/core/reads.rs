@@ -37,7 +37,6 @@ struct ReadRequest {
 #[derive(Debug)]
 pub(super) struct Reads {
     run: u64,
-    timeout_ticks: u64,
     next: u64,
     gathering: Vec<Waiting>,
     /// Oldest first; more than one only while answers are slow.
@@ -47,9 +46,9 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn new(run: u64, timeout_ticks: u64) -> Self {
+    pub(super) fn new(run: u64) -> Self {
         let (gathering, asked, current) = (Vec::new(), VecDeque::new(), Vec::new());
-        Self { run, timeout_ticks, next: 0, gathering, asked, current }
+        Self { run, next: 0, gathering, asked, current }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -124,7 +123,7 @@ impl Reads {
 impl<L: LogStore> Core<L> {
     /// Requests a state that holds everything acknowledged before.
     pub(crate) fn read(&mut self, tickets: Vec<Ticket>) {
-        let until = self.request_start() + self.reads.timeout_ticks;
+        let until = self.deadline();
         self.reads.gathering.extend(tickets.into_iter().map(|ticket| Waiting { ticket, until }));
         self.ask();
     }
@@ -158,7 +157,7 @@ mod tests {
 
     #[test]
     fn one_query_serves_all_earlier_reads() {
-        let mut reads = Reads::new(1, 10);
+        let mut reads = Reads::new(1);
         let add = |reads: &mut Reads, ticket| {
             reads.gathering.push(Waiting { ticket, until: 10 });
         };
@@ -179,7 +178,7 @@ mod tests {
 
     #[test]
     fn unanswered_queries_are_repeated_and_then_fail() {
-        let mut reads = Reads::new(1, 10);
+        let mut reads = Reads::new(1);
         reads.gathering.push(Waiting { ticket: 1, until: 10 });
         let first = reads.question(0).unwrap();
         assert_eq!(reads.question(RETRY_TICKS - 1), None);
@@ -194,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_late_answer_serves_reads_from_before_its_query() {
-        let mut reads = Reads::new(1, 100);
+        let mut reads = Reads::new(1);
         let ask = |reads: &mut Reads, ticket, now| {
             reads.gathering.push(Waiting { ticket, until: 100 });
             reads.question(now).unwrap()

@@ -15,7 +15,8 @@
 //!
 //! On a slow link a chunk takes any time, and heartbeats wait behind it in the same stream. So
 //! both sides count only the ticks in which they hear from each other: if heartbeats pass while
-//! the transfer stands still, a message was lost.
+//! the transfer stands still, a message was lost. After a slow chunk they wait for more of
+//! them, because those that were held up behind it prove nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -48,11 +49,17 @@ struct Wait {
     since: u64,
     /// Ticks since then in which the other side was heard.
     heartbeats: u64,
+    /// Ticks of the previous wait.
+    previous: u64,
 }
 
 impl Wait {
     fn begin(now: u64) -> Self {
-        Self { since: now, heartbeats: 0 }
+        Self { since: now, heartbeats: 0, previous: 0 }
+    }
+
+    fn begin_next(&mut self, now: u64) {
+        *self = Self { previous: now - self.since, ..Self::begin(now) };
     }
 }
 
@@ -140,7 +147,7 @@ impl<L: LogStore> Core<L> {
 
     fn pull(&mut self) {
         let Some(incoming) = &mut self.incoming else { return };
-        incoming.wait = Wait::begin(self.ticks);
+        incoming.wait.begin_next(self.ticks);
         let position = incoming.meta.applied.position;
         let after = incoming.entries.get_max().map(|(key, _)| key.to_string());
         self.outbox.push((incoming.from, PeerMessage::Pull { position, after }));
@@ -153,7 +160,7 @@ impl<L: LogStore> Core<L> {
         let (records, last) = match sending {
             None => (None, false),
             Some(sending) => {
-                sending.wait = Wait::begin(now);
+                sending.wait.begin_next(now);
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let mut rest = sending.entries.range::<_, str>((start, Bound::Unbounded));
                 let (mut records, mut bytes) = (Vec::new(), 0);
@@ -240,10 +247,11 @@ impl<L: LogStore> Core<L> {
 
     /// Repeats a lost pull, and ends the transfers that the other side has given up.
     pub(super) fn retry_snapshots(&mut self) {
-        if let Some(mut incoming) = self.incoming.take() {
-            let heartbeats = self.count_heartbeats(incoming.from, &mut incoming.wait);
-            self.incoming = heartbeats.and(Some(incoming));
-            if heartbeats >= Some(PULL_HEARTBEATS) {
+        if let Some(mut incoming) = self.incoming.take()
+            && self.goes_on(incoming.from, &mut incoming.wait)
+        {
+            let Wait { heartbeats, previous, .. } = self.incoming.insert(incoming).wait;
+            if heartbeats >= PULL_HEARTBEATS + previous / 2 {
                 self.pull();
             }
         }
@@ -251,20 +259,22 @@ impl<L: LogStore> Core<L> {
             if !self.group.is_sending_snapshot(id) {
                 continue;
             }
-            match self.count_heartbeats(id, &mut sending.wait) {
-                Some(..OFFER_HEARTBEATS) => drop(self.outgoing.0.insert(id, sending)),
-                _ => self.group.snapshot_failed(id),
+            let wait = &mut sending.wait;
+            if self.goes_on(id, wait) && wait.heartbeats < OFFER_HEARTBEATS + wait.previous {
+                self.outgoing.0.insert(id, sending);
+            } else {
+                self.group.snapshot_failed(id);
             }
         }
     }
 
-    /// Advances a wait by a tick, and returns its heartbeats; `None` after too long a silence.
-    fn count_heartbeats(&self, peer: u64, wait: &mut Wait) -> Option<u64> {
+    /// Advances a wait by a tick. Returns false after too long a silence.
+    fn goes_on(&self, peer: u64, wait: &mut Wait) -> bool {
         wait.heartbeats += u64::from(self.was_just_heard(peer));
         let is_silent = self.ticks >= wait.since + SILENT_TICKS;
         if is_silent {
             tracing::warn!(peer, "the transfer of a snapshot stands still and is given up");
         }
-        (!is_silent).then_some(wait.heartbeats)
+        !is_silent
     }
 }

@@ -32,10 +32,13 @@ pub(crate) const fn ticks_of(time: Duration) -> u64 {
     (time.as_millis() / TICK.as_millis()) as u64
 }
 
-/// Ticks by which requests wait longer at this election time-out. A write through a follower
-/// can wait for a dozen slow syncs, and requests' usual ten seconds cover only part of that.
-pub(crate) const fn extra_patience(timeout: u64) -> u64 {
-    (4 * timeout).saturating_sub(ticks_of(Duration::from_secs(10)))
+/// Election time-out in ticks up to which requests keep their configured time-out.
+const USUAL_REQUESTS: u64 = 25;
+
+/// The time-out of a request, in any unit, at this election time-out. It grows because a write
+/// through a follower can wait for a dozen slow syncs.
+pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
+    configured.saturating_mul(election_timeout.max(USUAL_REQUESTS)) / USUAL_REQUESTS
 }
 
 /// One member's election time-out. All numbers are ticks.
@@ -92,8 +95,8 @@ mod tests {
 
     #[test]
     fn the_timeout_grows_with_delays_and_failures_and_shrinks_again() {
-        let cases: [(&str, u64, &[u64], u64, u64, u64); 9] = [
-            ("fast", 1, &[0, 3], 0, 0, 10),
+        let cases = [
+            ("fast", 1, &[0, 3][..], 0, 0, 10),
             ("one long pause", 1, &[600], 0, 0, 30),
             ("a disk that stays slow", 1, &[15, 15, 2], 0, 0, 45),
             ("half a minute later", 1, &[15, 15], 300, 0, 15),

@@ -227,24 +227,26 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_file_is_rewritten_after_an_unclean_end() {
-        use std::os::unix::fs::MetadataExt;
+    fn the_end_of_the_newest_file_is_rewritten_after_an_unclean_end() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
         log.initialize(&Members::single(1)).unwrap();
         log.append(&[entry(2, 2, 10)], &hard_state(2, 1)).unwrap();
-        let inode = || newest_file(dir.path()).metadata().unwrap().ino();
-        let first = inode();
+        let is_written_by_a_start = || {
+            let file = std::fs::File::open(newest_file(dir.path())).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+            files::settle(dir.path()).unwrap();
+            file.metadata().unwrap().modified().unwrap() != std::time::UNIX_EPOCH
+        };
+        log.append(&[entry(3, 2, 100_000)], &hard_state(2, 1)).unwrap();
+        log.append(&[entry(4, 2, 10)], &hard_state(2, 1)).unwrap();
         // Data read from the page cache may not be on the disk.
         drop(log);
-        let mut log = engine::EngineLog::open(dir.path()).unwrap();
-        check("killed", &log, &[(2, 2)]);
-        let second = inode();
-        assert_ne!(first, second);
-        log.close().unwrap();
-        drop(log);
-        check("closed", &engine::EngineLog::open(dir.path()).unwrap(), &[(2, 2)]);
-        assert_eq!(inode(), second, "after a clean close everything is durable");
+        let content = std::fs::read(newest_file(dir.path())).unwrap();
+        assert!(is_written_by_a_start(), "in place");
+        assert_eq!(std::fs::read(newest_file(dir.path())).unwrap(), content);
+        assert!(tail::durable_length(&content) > 100_000, "earlier batches are left alone");
+        check("killed", &engine::EngineLog::open(dir.path()).unwrap(), &[(2, 2), (3, 2), (4, 2)]);
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl Plan {
                 _ => {}
             }
         }
-        match rng.random_range(0..16) {
+        match rng.random_range(0..32) {
             0 => {
                 (plan.slow_syncs, plan.sync_millis) = (1.0, rng.random_range(500..2_500));
                 // As in a real member, all that has arrived during a sync shares the next one.

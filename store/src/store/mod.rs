@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::ages::Ages;
 use crate::backup::Backup;
 use crate::core::TICK;
-use crate::core::timing::{DEFAULT_ELECTION_TIMEOUT, extra_patience, ticks_of};
+use crate::core::timing::{DEFAULT_ELECTION_TIMEOUT, request_timeout, ticks_of};
 use crate::driver::{QUEUE, Request};
 use crate::encryption::Cipher;
 use crate::etcd::{self, EtcdConfig};
@@ -392,8 +392,9 @@ impl Store {
             }
             answer.await.unwrap_or_else(|_| Err(self.inner.shared.ended()))
         };
-        let extra = TICK * extra_patience(ticks_of(self.election_timeout())) as u32;
-        let limit = self.inner.request_timeout.saturating_add(extra);
+        let millis = self.inner.request_timeout.as_millis().try_into().unwrap_or(u64::MAX);
+        let limit =
+            Duration::from_millis(request_timeout(millis, ticks_of(self.election_timeout())));
         timeout(limit, exchange).await.unwrap_or_else(|_| {
             Err(StoreError::Unavailable(format!("no answer within {} s", limit.as_secs_f32())))
         })

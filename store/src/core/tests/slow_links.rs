@@ -7,7 +7,7 @@ use crate::members::Change;
 
 #[test]
 fn a_snapshot_crosses_a_narrow_link_once() {
-    for bytes_per_tick in [100_000, 2_000] {
+    for bytes_per_tick in [100_000, 2_000, 500] {
         let mut cluster = Cluster::new(1);
         for n in 0..15_000 {
             cluster.put(1, &format!("k{n}"), vec![]);

@@ -15,6 +15,7 @@ mod recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use raft::eraftpb::MessageType;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -311,10 +312,12 @@ impl World {
         let times = if !self.calm && self.rng.random_bool(self.plan.repeat) { 2 } else { 1 };
         let (sent, message) = (self.occupy_link(from, to, message), message.encode());
         for _ in 0..times {
-            // Each copy has its own delay, so that messages are reordered.
+            // Each copy has its own delay, so that messages are reordered. A narrow link is a
+            // queue, and keeps their order.
             let (address, greeting) = (address.clone(), greeting.clone());
             let message = message.clone();
-            let time = sent + self.rng.random_range(1..=self.plan.delay);
+            let least = if self.plan.value_millis > 0 { self.plan.delay } else { 1 };
+            let time = sent + self.rng.random_range(least..=self.plan.delay);
             self.at(time, Event::Arrive { address, greeting, message });
         }
     }
@@ -323,7 +326,7 @@ impl World {
     /// large, and a message has room for a few of them.
     fn occupy_link(&mut self, from: u64, to: u64, message: &PeerMessage) -> u64 {
         let values = match message {
-            PeerMessage::Raft(message) => {
+            PeerMessage::Raft(message) if message.msg_type == MessageType::MsgAppend => {
                 message.entries.iter().filter(|entry| !entry.data.is_empty()).take(3).count()
             }
             PeerMessage::Chunk { records, .. } => records.as_ref().map_or(0, Vec::len),

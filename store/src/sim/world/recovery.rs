@@ -84,7 +84,8 @@ impl World {
         // Requests from the time of the faults end first: a single caller makes
         // no others meanwhile.
         let old: Vec<_> = self.tickets.keys().copied().collect();
-        let deadline = self.now + OLD_CALLS_MS * self.plan.patience();
+        // On a slow disk a request waits for more ticks, and each of them takes longer.
+        let deadline = self.now + OLD_CALLS_MS * self.plan.patience().pow(2);
         while old.iter().any(|ticket| self.tickets.contains_key(ticket)) {
             if self.now > deadline {
                 return Err(format!("a call is never answered\n{}", self.describe()));
