@@ -497,8 +497,9 @@ impl Images {
         self.runtime.save(name).await
     }
 
-    /// Removes an image by name; fails while a container uses it.
+    /// Removes an image by name, and ends its pull; fails while a container uses it.
     pub async fn remove(&self, name: &str) -> Result<(), RuntimeError> {
+        self.running().remove(&canonical(name)).iter().for_each(AbortHandle::abort);
         self.runtime.remove_image(name).await?;
         self.records.gone(name);
         self.forget(name);
