@@ -42,7 +42,8 @@ const COMPONENT: &str = "node-controller";
 const LEASES: &str = "kube-node-lease";
 /// Delay of a timer from which this master counts as having been stopped.
 const LATE: Duration = Duration::from_secs(5);
-/// Time that every node gets to reach a new leader.
+/// Least time that every node gets to reach a new leader. It also gets a quarter of its grace
+/// period, for which an agent waits for an answer.
 const AFTER_ELECTION: Duration = Duration::from_secs(5);
 
 pub(crate) struct NodeLifecycle {
@@ -78,9 +79,8 @@ impl NodeLifecycle {
         let (heartbeats, zones) =
             (Arc::clone(&controller.heartbeats), Arc::clone(&controller.zones));
         let (grace, watched) = (context.config.node_monitor_grace, context.watched.clone());
-        let silence = move |object: &ObjectMeta| {
-            watched.unchanged(object).min(grace.saturating_sub(AFTER_ELECTION))
-        };
+        let longest = grace.saturating_sub(AFTER_ELECTION.max(grace.div_f32(4.0)));
+        let silence = move |object: &ObjectMeta| watched.unchanged(object).min(longest);
         let node_silence = silence.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new.or(old) else { return Vec::new() };
@@ -297,7 +297,7 @@ mod tests {
     async fn a_new_leader_counts_the_silence_that_it_has_watched() {
         tokio::time::advance(Duration::from_secs(60)).await;
         for (node_age, lease_age, left) in
-            [(900, 25, 15), (25, 900, 15), (900, 900, 5), (900, 0, 40)]
+            [(900, 25, 15), (25, 900, 15), (900, 900, 10), (900, 0, 40)]
         {
             let mut context = crate::testing::context(crate::testing::server([200]).0);
             context.watched = crate::Watched::new(Duration::from_secs);
