@@ -13,14 +13,14 @@ use std::time::Duration;
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
 use jiff::fmt::rfc2822::DateTimePrinter;
-use skiff_store::{Revision, Store};
+use skiff_store::Revision;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::masters::read_timeout;
 use crate::registry::Registry;
 
-/// Least time-out of the read, and the time for which a success answers further checks.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a successful read answers further checks.
 const READ_VALID: Duration = Duration::from_secs(1);
 
 /// Time of failed reads at one revision after which the store counts as stalled. A store that
@@ -124,11 +124,6 @@ impl Health {
         }
         succeeded
     }
-}
-
-/// Time-out of the read, which waits for the disks of several masters.
-pub(crate) fn read_timeout(store: &Store) -> Duration {
-    READ_TIMEOUT.max(store.election_timeout())
 }
 
 /// The checks of a page: liveness, and with `ready` also readiness.

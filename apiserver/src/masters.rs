@@ -23,7 +23,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster_id::{self, Stamp};
-use crate::health;
 use crate::pki::Pki;
 
 /// Prefix of the registrations on etcd: the key ends in the address, the value is the id.
@@ -32,6 +31,9 @@ const REGISTERED: &str = "/~store/masters/";
 /// Pause between health checks, and the time that one may take besides its read.
 const PAUSE: Duration = Duration::from_secs(2);
 const HANDSHAKE: Duration = Duration::from_secs(1);
+
+/// Least time-out of that read.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Difference between clocks that ServiceAccount tokens tolerate.
 const SKEW_SECONDS: i64 = 60;
@@ -66,6 +68,11 @@ pub(crate) fn known(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
         Some((serde_json::from_slice(&entry.value).ok()?, address, true))
     });
     registered.collect()
+}
+
+/// Time-out of a health check's read, which waits for the disks of several masters.
+pub(crate) fn read_timeout(store: &Store) -> Duration {
+    READ_TIMEOUT.max(store.election_timeout())
 }
 
 /// Address of the leading master.
@@ -133,7 +140,7 @@ impl Masters {
         let request = http::Request::get("/readyz").header(cluster_id::HEADER, cluster_id::ANY);
         let request = request.body(Body::empty()).ok()?;
         let client = self.pki.master_client(master).ok()?;
-        let limit = health::read_timeout(&self.store).saturating_add(HANDSHAKE);
+        let limit = read_timeout(&self.store).saturating_add(HANDSHAKE);
         let answer = timeout(limit, client.send(request)).await.ok()?.ok()?;
         if let Some((other, own)) = Stamp::read(answer.headers()).zip(Stamp::of(&self.store))
             && !other.shares_store_with(&own)

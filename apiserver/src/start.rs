@@ -179,6 +179,10 @@ async fn serve_in(
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
     config.validate()?;
+    if mode == Mode::Cluster && config.advertise.is_loopback() {
+        let address = config.advertise;
+        tracing::warn!(%address, "the advertised address is a loopback one: pods cannot reach the API");
+    }
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
         (Some(policy), Some(log)) => Some(Arc::new(Audit::open(policy, log)?)),
         _ => None,

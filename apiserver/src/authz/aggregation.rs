@@ -42,12 +42,15 @@ pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
 /// Updates aggregated roles until the store closes.
 pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
     let api: Api<ClusterRole> = Api::all(client);
+    // Kubernetes' name, by which GitOps tools are told to ignore these rules.
+    let field_manager = Some("clusterrole-aggregation-controller".to_owned());
+    let params = PatchParams { field_manager, ..PatchParams::default() };
     let mut changes = policy_cache.role_changes();
     loop {
         let mut failed = false;
         for (name, rules) in policy_cache.policy(super::rbac::Policy::plan_aggregation) {
             let patch = Patch::Merge(json!({ "rules": rules }));
-            match api.patch(&name, &PatchParams::default(), &patch).await {
+            match api.patch(&name, &params, &patch).await {
                 Ok(_) => tracing::debug!(role = name, "aggregated rules written"),
                 // The role was deleted or changed, which triggers another pass.
                 Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => {}

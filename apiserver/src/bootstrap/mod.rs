@@ -151,7 +151,6 @@ fn kubernetes_service(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     let service = Desired::new("/api/v1/namespaces/default/services", service);
     if address.is_loopback() {
         // Pods cannot reach a loopback address, and the API refuses it in endpoints.
-        tracing::warn!(%address, "the advertised address is a loopback one: pods cannot reach the API");
         return vec![service];
     }
     let endpoints = json!({
