@@ -75,11 +75,7 @@ pub(super) async fn run(
     let client = own_cluster.guard(joined.client.clone(), &joined.server_ca_pem);
     // The guard's own refusals lead to another master, too.
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
-    let cancel = supervisor.cancel.clone();
-    supervisor.spawn("node", async move {
-        let moved = cancel.run_until_cancelled(own_cluster.moved()).await;
-        moved.map_or(Ok(()), |moved| Err(moved.into()))
-    });
+    own_cluster.restart_when_moved(&mut supervisor);
     let info = cluster_info::fetch(&client, &data_dir.path).await?;
     overlaps::check_node(&data_dir.path, info.ranges(), &overlaps::used().await?)?;
     balancer.follow(&info.masters);

@@ -1,6 +1,6 @@
 //! Flags for the kernel's treatment of a node's containers.
 
-use clap::{Arg, ArgAction, ArgMatches, value_parser};
+use clap::{Arg, ArgMatches, value_parser};
 use skiff_agent::config::ContainerOptions;
 use skiff_agent::pod::admit::sysctl_pattern;
 
@@ -28,7 +28,6 @@ pub(super) fn flags() -> [Arg; 3] {
             .value_name("NAMES")
             .env("SKIFF_ALLOWED_UNSAFE_SYSCTLS")
             .value_delimiter(',')
-            .action(ArgAction::Append)
             .value_parser(sysctl_pattern)
             .help("Further sysctls that pods may set, such as net.core.somaxconn,kernel.msg*"),
     ]

@@ -181,8 +181,8 @@ async fn ask_any(urls: &str, token: &str, request: &NodeJoin) -> anyhow::Result<
     bail!(refusals.join("; "))
 }
 
-/// Sends the request. A master that has just started may refuse it until it has its
-/// permissions and a leader.
+/// Sends the request. A master that has just started or lags may refuse it until it has the
+/// token, its permissions and a leader.
 async fn ask(url: &str, token: &str, request: &NodeJoin) -> anyhow::Result<JoinAnswer> {
     let client = skiff_agent::token_client(url, token).await?;
     let give_up = skiff_clock::after(Instant::now(), WARM_UP);
@@ -192,7 +192,7 @@ async fn ask(url: &str, token: &str, request: &NodeJoin) -> anyhow::Result<JoinA
             .body(serde_json::to_vec(request)?)?;
         match tokio::time::timeout(TIMEOUT, client.request(request)).await.context("no answer")? {
             Err(kube::Error::Api(status))
-                if matches!(status.code, 403 | 503 | 504) && Instant::now() < give_up =>
+                if matches!(status.code, 401 | 403 | 503 | 504) && Instant::now() < give_up =>
             {
                 tokio::time::sleep(RETRY).await;
             }

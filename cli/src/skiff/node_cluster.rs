@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 use tower::BoxError;
 
 use super::args::DATA_DIR;
+use super::supervise::Supervisor;
 
 /// The file in the data directory.
 const FILE: &str = "agent/pki/cluster-id.json";
@@ -69,8 +70,17 @@ impl NodeCluster {
         Client::new(tower::service_fn(send), "default")
     }
 
+    /// Restarts the daemon after a move.
+    pub(super) fn restart_when_moved(self: Arc<Self>, supervisor: &mut Supervisor) {
+        let cancel = supervisor.cancel.clone();
+        supervisor.spawn("node", async move {
+            let moved = cancel.run_until_cancelled(self.moved()).await;
+            moved.map_or(Ok(()), |moved| Err(moved.into()))
+        });
+    }
+
     /// Waits until a master answers for the cluster that `skiff move-node` has named.
-    pub(super) async fn moved(&self) -> Moved {
+    async fn moved(&self) -> Moved {
         self.moved.notified().await;
         tracing::warn!("{Moved}, restarting");
         Moved

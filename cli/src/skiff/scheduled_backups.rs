@@ -24,6 +24,7 @@ use skiff_sort::Order as _;
 use skiff_store::{Backup, Store};
 use tracing::{info, warn};
 
+use super::store_marker::store_dir;
 use crate::volumes::output::{Output, readable};
 
 const DIR: &str = "backup-dir";
@@ -183,7 +184,9 @@ impl Files {
         let output = Output::open(file)?;
         let mut part = output.part()?;
         // A full disk would end the master.
-        if self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev() {
+        let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
+        if [device(&self.data_dir), device(&store_dir(&self.data_dir))].contains(&device(&self.dir))
+        {
             let disk = nix::sys::statvfs::statvfs(&self.dir)?;
             let (free, needed) = (disk.blocks_available() * disk.fragment_size(), bytes + RESERVE);
             anyhow::ensure!(

@@ -10,6 +10,7 @@ use skiff_apiserver::user::UserInfo;
 use super::args::{NodeArgs, ServerArgs};
 use super::control_plane::ControlPlane;
 use super::master_args::MasterOptions;
+use super::node_cluster::NodeCluster;
 use super::ranges::Ranges;
 use super::recovery_hint::NeedsRepair;
 use super::supervise::{Next, Supervisor};
@@ -17,7 +18,7 @@ use super::{node, node_name, overlaps, preflight, ready, server};
 
 /// Addition to the instructions for a master that cannot go on.
 const ALSO_A_NODE: &str = "This machine is also a node: use `skiff up` in place of `skiff server`, \
-    or `skiff agent` to keep only the node";
+    or `skiff agent --server URL --token TOKEN` to keep only the node";
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
@@ -57,6 +58,7 @@ async fn serve(
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
     let identity = server::join(&mut args, &data_dir.path, address, name.clone(), true).await?;
+    let own_cluster = identity.joined_as.map(|_| NodeCluster::load(&data_dir.path)).transpose()?;
     if let Some(id) = identity.joined_as {
         // Before the store starts: a master that fails with a vote can cost the quorum.
         let (ranges, used) =
@@ -92,11 +94,16 @@ async fn serve(
     }
     let user =
         UserInfo::new(&format!("system:node:{name}"), ["system:nodes", "system:authenticated"]);
-    let cluster = node::Cluster {
+    let mut cluster = node::Cluster {
         client: control_plane.api.client(user),
         ca_pem: control_plane.api.pki().ca_pem().to_owned(),
         info: control_plane.info.clone(),
     };
+    // The node may have pods of another cluster than the one that its master has joined.
+    if let Some(own_cluster) = own_cluster {
+        cluster.client = own_cluster.guard(cluster.client, &cluster.ca_pem);
+        own_cluster.restart_when_moved(&mut supervisor);
+    }
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
     let machine = node::Machine { lock, name: name.clone(), ips, bind, options };
     let mut proxied =

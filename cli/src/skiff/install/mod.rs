@@ -119,8 +119,10 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
     for other in Service::ALL.into_iter().filter(|other| wanted.excludes(*other)) {
         if other.settings().exists() {
             bail!(
-                "{} is installed on this machine; `skiff uninstall --keep-data` removes it and the program; without that flag it also erases the cluster and its volumes",
-                other.unit()
+                "{0} is installed on this machine; `skiff uninstall --keep-data` removes it and the program; without that flag it also erases the cluster and its volumes. To change this machine's role and keep its pods, run `systemctl disable --now {0}` and `mv {1} {2}` instead",
+                other.unit(),
+                other.settings().display(),
+                wanted.settings().display()
             );
         }
     }
