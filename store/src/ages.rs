@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use crate::core::TICK;
 use crate::types::Revision;
 
 /// Number of marks above which they are thinned out. Those of a year fit.
@@ -18,8 +17,9 @@ const PRECISION: u64 = 16;
 /// The ages of a store's revisions at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct Ages {
-    ticks: u64,
-    /// Revisions, oldest first, each with a tick at which it had been applied.
+    /// Milliseconds that have counted so far.
+    now: u64,
+    /// Revisions, oldest first, each with a time at which it had been applied.
     marks: Vec<(Revision, u64)>,
 }
 
@@ -27,15 +27,14 @@ impl Ages {
     /// The age of a revision; zero for one that this member had not seen.
     pub fn of(&self, revision: Revision) -> Duration {
         let mark = self.marks.get(self.marks.partition_point(|mark| mark.0 < revision));
-        let ticks = mark.map_or(0, |(_, tick)| self.ticks - tick);
-        TICK * u32::try_from(ticks).unwrap_or(u32::MAX)
+        Duration::from_millis(mark.map_or(0, |(_, time)| self.now - time))
     }
 
-    /// Counts ticks with a leader, after which the member has applied `newest`.
-    pub(crate) fn advance(&mut self, ticks: u64, newest: Revision) {
-        self.ticks += ticks;
+    /// Counts time with a leader, after which the member has applied `newest`.
+    pub(crate) fn advance(&mut self, millis: u64, newest: Revision) {
+        self.now += millis;
         if self.marks.last().is_none_or(|last| last.0 < newest) {
-            self.marks.push((newest, self.ticks));
+            self.marks.push((newest, self.now));
         }
         if self.marks.len() > MAX_MARKS {
             self.thin_out();
@@ -46,7 +45,7 @@ impl Ages {
     fn thin_out(&mut self) {
         for mark in std::mem::take(&mut self.marks) {
             if let [.., before, _] = self.marks[..]
-                && (mark.1 - before.1) * PRECISION <= self.ticks - mark.1
+                && (mark.1 - before.1) * PRECISION <= self.now - mark.1
             {
                 self.marks.pop();
             }
@@ -59,10 +58,12 @@ impl Ages {
 mod tests {
     use super::*;
 
+    const TICK: Duration = Duration::from_millis(100);
+
     #[test]
     fn a_day_of_writes_has_few_marks_and_close_ages() {
         let (mut ages, day) = (Ages::default(), 864_000);
-        (1..=day).for_each(|tick| ages.advance(1, Revision(tick)));
+        (1..=day).for_each(|tick| ages.advance(100, Revision(tick)));
         assert!(ages.marks.len() <= MAX_MARKS);
         for ticks in [0, 1, 400, 3_000, 36_000, 863_999] {
             let (age, exact) = (ages.of(Revision(day - u64::from(ticks))), TICK * ticks);

@@ -270,7 +270,7 @@ impl<L: LogStore> Core<L> {
         let is_led =
             self.leadership.leader.is_some() && self.ticks < self.heard + self.election_timeout();
         if self.has_working_term() && (self.leadership.is_leader || is_led) {
-            self.shared.ages().advance(elapsed, self.machine.revision());
+            self.shared.ages().advance(elapsed * TICK.as_millis() as u64, self.machine.revision());
         }
     }
 
