@@ -1,4 +1,4 @@
-//! Forwards queries for external names to the host's name servers, unless [`OwnNames`] has
+//! Forwards queries for external names to the host's name servers, unless `OwnNames` has
 //! the name or its zone.
 //!
 //! The servers are those in the host's `/etc/resolv.conf`, which is read again when it
