@@ -37,7 +37,10 @@ pub(super) fn of(data_dir: &Path) -> Vec<Certificate> {
         let file = pki::dir(data_dir).join(format!("{name}.crt"));
         (name, std::fs::read_to_string(file).ok())
     });
-    let nodes = OF_NODES.into_iter().map(|(name, dir)| {
+    // A node that has become a master neither uses nor renews its client certificate.
+    let is_joined_master = data_dir.join(super::join::FILE).exists();
+    let nodes = OF_NODES.into_iter().filter(|(name, _)| !(is_joined_master && *name == "node"));
+    let nodes = nodes.map(|(name, dir)| {
         let file = data_dir.join("agent").join(dir).join("identity.json");
         let identity: Value =
             serde_json::from_slice(&std::fs::read(file).unwrap_or_default()).unwrap_or_default();

@@ -24,15 +24,15 @@ use super::stale_store::JoinFlags;
 use super::{agent, reach, store_marker};
 
 /// The file in the data directory.
-const FILE: &str = "master.json";
+pub(super) const FILE: &str = "master.json";
 
 /// Time for which a refusal may come from a master that is still starting, and
 /// pause between attempts.
 const WARM_UP: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Time-out for an answer. A master without quorum answers within ten seconds.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// Time-out for an answer: more than a master's own for a request, which slow disks can reach.
+const TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Saved data of a joined master.
 #[derive(Debug, Clone, Serialize, Deserialize)]

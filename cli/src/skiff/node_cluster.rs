@@ -5,7 +5,9 @@
 //! and names it in every request. To the rest of the node, a master of another cluster is one
 //! that fails: pods keep running, and the load balancer tries the others.
 
+use std::fs::DirBuilder;
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -170,8 +172,12 @@ impl Record {
     }
 
     fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let file = data_dir.join(FILE);
-        skiff_files::replace(&file, &serde_json::to_vec(self)?, Access::Public)
+        let (file, text) = (data_dir.join(FILE), serde_json::to_vec(self)?);
+        // The node of `skiff up` has no identity, so nothing else creates this directory.
+        let dir = file.parent().unwrap_or(data_dir);
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created
+            .and_then(|()| skiff_files::replace(&file, &text, Access::Public))
             .with_context(|| format!("cannot write {}", file.display()))
     }
 }
@@ -183,7 +189,7 @@ pub(super) struct MoveArgs {
     /// Id of that cluster: the UID of its namespace kube-system, which the agent's log shows
     #[arg(value_name = "CLUSTER_ID", value_parser = parse_id)]
     id: String,
-    /// Data directory of the node [default: the installed agent's, else /var/lib/skiff]
+    /// Data directory of the node [default: the installed one's, else /var/lib/skiff]
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     #[arg(hide_default_value = true)]
     pub(super) data_dir: PathBuf,
@@ -234,7 +240,6 @@ mod tests {
     async fn a_node_follows_only_its_cluster_under_new_and_old_masters() {
         for sends_stamp in [true, false] {
             let dir = tempfile::tempdir().unwrap();
-            std::fs::create_dir_all(dir.path().join("agent/pki")).unwrap();
             let start = || NodeCluster::load(dir.path()).unwrap();
             let ask = async |node: &Arc<NodeCluster>, id, ca| {
                 let client = node.guard(master(id, sends_stamp), ca);

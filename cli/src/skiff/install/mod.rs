@@ -77,7 +77,7 @@ pub(super) fn master_dir() -> Option<PathBuf> {
 
 /// Data directory of the installed node.
 pub(super) fn node_dir() -> Option<PathBuf> {
-    data_dir(Service::Agent)
+    data_dir(Service::Agent).or_else(|| data_dir(Service::Up))
 }
 
 /// Stops the services that use this data directory, also at boot. Their settings stay.
@@ -116,15 +116,9 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
             wanted.command()
         );
     }
-    for other in Service::ALL.into_iter().filter(|other| wanted.excludes(*other)) {
-        if other.settings().exists() {
-            bail!(
-                "{0} is installed on this machine; `skiff uninstall --keep-data` removes it and the program; without that flag it also erases the cluster and its volumes. To change this machine's role and keep its pods, run `systemctl disable --now {0}` and `mv {1} {2}` instead",
-                other.unit(),
-                other.settings().display(),
-                wanted.settings().display()
-            );
-        }
+    let installed = Vec::from_iter(Service::ALL.into_iter().filter(|it| it.settings().exists()));
+    if let Some(conflict) = wanted.conflict(&installed, joins()) {
+        bail!(conflict);
     }
     let by_hand = Path::new("/etc/systemd/system").join(wanted.unit());
     if by_hand.exists() {

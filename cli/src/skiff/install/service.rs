@@ -60,6 +60,26 @@ impl Service {
         self != other && (self == Self::Up || other == Self::Up)
     }
 
+    /// The reason why it cannot be added to the `installed` services, with the way out.
+    pub(super) fn conflict(self, installed: &[Self], joins: bool) -> Option<String> {
+        let other = installed.iter().find(|other| self.excludes(**other))?;
+        let unit = other.unit();
+        let mut text = format!(
+            "{unit} is installed on this machine; `skiff uninstall --keep-data` removes it and the \
+             program; without that flag it also erases the cluster and its volumes"
+        );
+        // After any other change of role, the node or the master would be in another cluster.
+        if self == Self::Up && installed == [Self::Agent] && joins {
+            text += &format!(
+                ". To make this node a master of its cluster and keep its pods, run `systemctl \
+                 disable --now {unit}` and `mv {} {}` instead",
+                other.settings().display(),
+                self.settings().display()
+            );
+        }
+        Some(text)
+    }
+
     /// Text of its unit, for a program at `program`.
     pub(super) fn unit_text(self, program: &Path) -> String {
         let command = self.command();
@@ -113,6 +133,22 @@ const STOPS_FIRST: &str =
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_node_that_joins_the_masters_is_told_to_keep_its_settings() {
+        use Service::{Agent, Server, Up};
+        assert_eq!(Server.conflict(&[Server, Agent], false), None);
+        for (wanted, installed, joins, keeps) in [
+            (Up, &[Agent][..], true, true),
+            (Up, &[Agent], false, false),
+            (Up, &[Server, Agent], true, false),
+            (Server, &[Up], true, false),
+            (Agent, &[Up], false, false),
+        ] {
+            let text = wanted.conflict(installed, joins).unwrap();
+            assert_eq!(text.contains("`mv "), keeps, "{wanted:?} beside {installed:?}: {text}");
+        }
+    }
 
     #[test]
     fn only_a_master_and_a_node_run_beside_each_other() {
