@@ -476,6 +476,7 @@ impl Images {
         let before = self.runtime.images().await?;
         let names = self.runtime.load_stream(tar).await?;
         for name in &names {
+            self.end_pull(name);
             self.forget(name);
             let is_named = |tag: &String| canonical(tag) == canonical(name);
             let known = before.iter().find(|image| image.tags.iter().any(is_named));
@@ -499,16 +500,25 @@ impl Images {
 
     /// Removes an image by name, and ends its pull; fails while a container uses it.
     pub async fn remove(&self, name: &str) -> Result<(), RuntimeError> {
-        self.running().remove(&canonical(name)).iter().for_each(AbortHandle::abort);
         self.runtime.remove_image(name).await?;
+        self.end_pull(name);
         self.records.gone(name);
         self.forget(name);
         Ok(())
     }
 
-    /// Removes the image from the cache, and ends a pull that would take its name.
-    fn forget(&self, name: &str) {
+    /// Whether the image is being pulled.
+    pub(crate) fn is_pulling(&self, name: &str) -> bool {
+        self.running().contains_key(&canonical(name))
+    }
+
+    /// Ends a pull that would take this name.
+    fn end_pull(&self, name: &str) {
         self.running().remove(&canonical(name)).iter().for_each(AbortHandle::abort);
+    }
+
+    /// Removes the image from the cache.
+    fn forget(&self, name: &str) {
         // A look-up in progress replaces the entry itself.
         if let Ok(mut known) = self.slot(name).try_lock() {
             *known = None;

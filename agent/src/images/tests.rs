@@ -274,3 +274,17 @@ async fn a_load_ends_the_pull_of_its_name() {
     let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), load);
     assert_eq!(pulled.unwrap_err().to_string(), "the image was loaded or removed during its pull");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_ends_the_first_pull_of_its_name() {
+    let others = Arc::new(Others(vec![("z", Does::GoSilent), ("n", Does::Send)]));
+    let images = Images::new(Arc::new(FakeRuntime::new())).with(others, PullRecords::default());
+    let remove = async {
+        tokio::time::sleep(SILENCE / 2).await;
+        assert!(images.is_pulling("a:1"));
+        images.remove("a:1").await.unwrap();
+    };
+    let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), remove);
+    pulled.unwrap_err();
+    assert!(!images.is_pulling("a:1") && images.now("a:1").await.unwrap().is_none());
+}

@@ -98,7 +98,7 @@ pub(super) async fn remove(
     Query(named): Query<Named>,
 ) -> Result<Response, BackendError> {
     let name = named.normalized()?;
-    if node.images().now(&name).await?.is_none() {
+    if !node.images().is_pulling(&name) && node.images().now(&name).await?.is_none() {
         return Err(BackendError::NotFound(format!("no image {name:?} on this node")));
     }
     node.images().remove(&name).await?;
