@@ -78,13 +78,12 @@ impl Health {
         let has_leader = registry.store.leadership().borrow().leader.is_some();
         let read = timeout(read_timeout(&registry.store), registry.store.snapshot_latest());
         let read = async { matches!(read.await, Ok(Ok(_))) };
-        let can_read = ready && has_leader && self.can_read(registry.store.revision(), read).await;
-        let state = State {
-            has_leader,
-            can_read,
-            bootstrapped: self.bootstrapped.load(Ordering::Acquire),
-            closing: registry.closing.is_cancelled(),
-        };
+        // A master that is still starting says so at once, so that clients can try another one.
+        let bootstrapped = self.bootstrapped.load(Ordering::Acquire);
+        let is_worth_a_read = ready && has_leader && bootstrapped;
+        let can_read = is_worth_a_read && self.can_read(registry.store.revision(), read).await;
+        let closing = registry.closing.is_cancelled();
+        let state = State { has_leader, can_read, bootstrapped, closing };
         let mut checks = checks(ready, state);
         let mut excluded: Vec<String> = Vec::new();
         let mut verbose = false;

@@ -18,6 +18,7 @@ pub(crate) mod storage_classes;
 
 use std::net::SocketAddr;
 
+use futures::future::join_all;
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
@@ -46,6 +47,10 @@ impl Desired {
     fn new(collection: &'static str, object: Value) -> Self {
         Self { collection, object, once: false }
     }
+
+    fn path(&self) -> String {
+        format!("{}/{}", self.collection, meta::name(&self.object))
+    }
 }
 
 /// Creates missing objects and repairs changed ones.
@@ -62,7 +67,7 @@ pub(crate) async fn ensure(
     let all = plan(config, masters).into_iter().chain(dns).chain(trust);
     let mut ensured = apply_all(client, all.collect()).await;
     if config.service_cidr.secondary().is_some() {
-        match apply(client, &Desired { once: false, ..service_range(config) }).await {
+        match apply_all(client, vec![Desired { once: false, ..service_range(config) }]).await {
             // The object has other ranges, which cannot change.
             Err(kube::Error::Api(status)) if status.code == 422 => {}
             other => ensured = ensured.and(other),
@@ -85,7 +90,7 @@ async fn ensure_validation_date(client: &Client) -> Result<(), kube::Error> {
 }
 
 async fn ensure_lease_namespace(client: &Client) -> Result<(), kube::Error> {
-    apply(client, &namespace(LEASES)).await
+    apply_all(client, vec![namespace(LEASES)]).await
 }
 
 fn namespace(name: &str) -> Desired {
@@ -213,9 +218,12 @@ fn dns_service(config: &Config) -> Desired {
 
 /// Applies all objects, also those after one that is refused.
 async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error> {
+    // Each read waits for a quorum, which takes seconds on slow disks. These share one wait.
+    let paths = Vec::from_iter(all.iter().map(Desired::path));
+    let found = join_all(Vec::from_iter(paths.iter().map(|path| find(client, path)))).await;
     let mut ensured = Ok(());
-    for desired in all {
-        match apply(client, &desired).await {
+    for (desired, observed) in all.iter().zip(found) {
+        match async { apply(client, desired, observed?).await }.await {
             Err(error) if attempt::lacks_quorum(&error) => return Err(error),
             applied => ensured = ensured.and(applied),
         }
@@ -223,10 +231,13 @@ async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error
     ensured
 }
 
-async fn apply(client: &Client, desired: &Desired) -> Result<(), kube::Error> {
-    let name = desired.object["metadata"]["name"].as_str().unwrap_or_default();
-    let path = format!("{}/{name}", desired.collection);
-    match find(client, &path).await? {
+async fn apply(
+    client: &Client,
+    desired: &Desired,
+    observed: Option<Value>,
+) -> Result<(), kube::Error> {
+    let path = desired.path();
+    match observed {
         None => {
             match send(client, Method::POST, desired.collection, Some(&desired.object)).await {
                 // Another master has created it.

@@ -36,8 +36,9 @@ use record::{Observed, Rotation, Step};
 /// Path of the key. RBAC allows it as a non-resource URL.
 pub const PATH: &str = "/skiff/v1/key";
 
-/// Time for all masters to take one step, and to finish.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Election time-outs within which the next master has to report its step: 10 s on fast disks.
+const STEP_TIMEOUTS: u32 = 10;
+/// Time for all masters to finish.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time for more masters on an etcd to answer than the request has counted.
@@ -129,7 +130,7 @@ async fn begin(store: &Store, count: usize) -> Result<u64, ApiError> {
                 observed.replace(Some(Rotation { count, ..earlier })).await?;
             }
             Some(_) => {
-                if let Some(missing) = status(store, STEP_TIMEOUT).await?.waiting_for {
+                if let Some(missing) = status(store, step_timeout(store)).await?.waiting_for {
                     return Err(refusal(format!(
                         "the previous rotation still waits for {missing}; start every master, or \
                          remove those that are lost"
@@ -147,7 +148,6 @@ async fn advance(
     step: Step,
     change: impl Fn(&mut Rotation),
 ) -> Result<(), ApiError> {
-    let deadline = skiff_clock::after(Instant::now(), STEP_TIMEOUT);
     loop {
         let observed = Observed::read(store).await?;
         let Some(mut rotation) = observed.rotation.clone().filter(|found| found.id == id) else {
@@ -160,7 +160,7 @@ async fn advance(
             }
             continue;
         };
-        let is_late = tokio::time::timeout_at(deadline, observed.changed()).await.is_err();
+        let is_late = tokio::time::timeout(step_timeout(store), observed.changed()).await.is_err();
         if is_late && observed.replace(None).await? {
             return Err(refusal(format!(
                 "the key is unchanged, because {missing} did not answer; every master must run a \
@@ -168,6 +168,10 @@ async fn advance(
             )));
         }
     }
+}
+
+fn step_timeout(store: &Store) -> Duration {
+    store.election_timeout().saturating_mul(STEP_TIMEOUTS)
 }
 
 fn refusal(message: impl Into<String>) -> ApiError {
