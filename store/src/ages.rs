@@ -2,7 +2,8 @@
 //!
 //! Only time in which this process ran and had a leader counts, because only then could a client
 //! have written a later revision. A new leader's controllers continue their waits from these ages.
-//! An age is never too high. It is too low by a sixteenth at most, or by an extremely slow sync.
+//! An age is too high by one election time-out for each leader that died, and too low by a
+//! sixteenth at most, or by an extremely slow sync.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use futures::FutureExt as _;
@@ -243,6 +243,7 @@ impl ControlPlane {
             store: self.store.clone(),
             address: self.address,
             without: self.options.without.clone(),
+            ready_at: Instant::now(),
             config: skiff_controllers::Config {
                 cluster_cidr: self.info.cluster_cidr,
                 ca_pem: self.api.pki().ca_pem().to_owned(),

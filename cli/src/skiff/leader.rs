@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use kube::Client;
@@ -27,6 +27,8 @@ pub(super) struct Leader {
     pub(super) config: skiff_controllers::Config,
     pub(super) address: IpAddr,
     pub(super) without: Without,
+    /// Time at which this master became ready.
+    pub(super) ready_at: Instant,
 }
 
 /// Pause before publishing is tried again.
@@ -106,8 +108,9 @@ impl Leader {
         options.issue =
             Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
         options.dns = Some(dns);
-        let ages = self.store.ages();
-        options.watched = Watched::new(move |revision| ages.of(Revision(revision)));
+        // The node of a `skiff up` is silent until its master is ready, which is no fault of it.
+        let (ages, longest) = (self.store.ages(), self.ready_at.elapsed());
+        options.watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));
         options.without = match holder {
             Holder::Skiff => self.without.clone(),
             Holder::Other(_) | Holder::Nobody => self.without.and_manager(),
