@@ -54,12 +54,19 @@ const ASK_PAUSE: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_VALID: Duration = Duration::from_secs(5);
 
+/// Time after which a new connection checks all masters at once. One after the other, the checks
+/// of slow masters would outlast the client's handshake.
+const CHECK_ALL_AFTER: Duration = Duration::from_millis(500);
+
 /// Time for which a node connects without checks after all masters have failed them. With a
-/// slow store the checks together take longer than a heartbeat may.
+/// slow store a check takes much of the time that a heartbeat has.
 const UNCHECKED: Duration = Duration::from_secs(20);
 
 /// Health check of a master. Returns within a time-out.
 type Ready = Arc<dyn Fn(SocketAddr) -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// A health check that has begun.
+type Check = Shared<BoxFuture<'static, bool>>;
 
 /// Known masters and the connections to them. Clones share their state.
 #[derive(Clone)]
@@ -75,7 +82,7 @@ struct State {
     /// Connections by the client's address.
     connections: HashMap<SocketAddr, Connection>,
     /// Start and result of each master's last health check.
-    checked: HashMap<SocketAddr, (Instant, Shared<BoxFuture<'static, bool>>)>,
+    checked: HashMap<SocketAddr, (Instant, Check)>,
     /// Time at which a new connection last found only unhealthy masters.
     all_failed: Option<Instant>,
 }
@@ -223,17 +230,33 @@ impl LoadBalancer {
         }
     }
 
-    /// The result of a check that began less than `max_age` ago. Connections share checks.
-    async fn is_ready(&self, master: SocketAddr, max_age: Duration) -> bool {
-        let check = {
-            let mut state = self.state();
-            let has_choice = state.servers.order().len() > 1;
-            let Some(ready) = self.ready.as_ref().filter(|_| has_choice) else { return true };
-            state.checked.retain(|of, (began, _)| *of != master || began.elapsed() < max_age);
-            let begin = || (Instant::now(), ready(master).shared());
-            state.checked.entry(master).or_insert_with(begin).1.clone()
+    /// The result of a check that began less than `max_age` ago, or begins with this call.
+    /// Connections share checks, and a check goes on when nobody waits for it.
+    fn is_ready(&self, master: SocketAddr, max_age: Duration) -> Check {
+        let mut state = self.state();
+        let has_choice = state.servers.order().len() > 1;
+        let Some(ready) = self.ready.as_ref().filter(|_| has_choice) else {
+            return std::future::ready(true).boxed().shared();
         };
-        check.await
+        state.checked.retain(|of, (began, _)| *of != master || began.elapsed() < max_age);
+        let begin = || {
+            let check = tokio::spawn(ready(master)).map(|passed| passed.unwrap_or(false));
+            (Instant::now(), check.boxed().shared())
+        };
+        state.checked.entry(master).or_insert_with(begin).1.clone()
+    }
+
+    /// Like [`Self::is_ready`], for a connection that has waited since `began`. If the check is
+    /// slow, it begins those of the other masters.
+    async fn is_ready_for(&self, master: SocketAddr, began: Instant) -> bool {
+        let valid = if self.gets_reports { CHECK_VALID } else { Duration::ZERO };
+        let check = |master| self.is_ready(master, valid.saturating_add(began.elapsed()));
+        let own = check(master);
+        if timeout(CHECK_ALL_AFTER, own.clone()).await.is_err() {
+            let all = self.state().servers.order().to_vec();
+            all.into_iter().map(check).for_each(drop);
+        }
+        own.await
     }
 
     /// Whether another master is healthy. If none is, a change would not help.
@@ -251,7 +274,7 @@ impl LoadBalancer {
     /// that accepts, whose response then shows the problem.
     async fn connect(&self) -> Option<(SocketAddr, TcpStream)> {
         let masters = self.state().servers.order().to_vec();
-        let max_age = if self.gets_reports { CHECK_VALID } else { Duration::ZERO };
+        let began = Instant::now();
         let is_unchecked =
             self.gets_reports && self.state().all_failed.is_some_and(|at| at.elapsed() < UNCHECKED);
         let mut unready = Vec::new();
@@ -267,7 +290,7 @@ impl LoadBalancer {
                     continue;
                 }
             };
-            if !is_unchecked && !self.is_ready(master, max_age).await {
+            if !is_unchecked && !self.is_ready_for(master, began).await {
                 unready.push((master, stream));
                 continue;
             }
@@ -504,6 +527,19 @@ mod tests {
             assert_eq!(masters.connect().await.unwrap().0, one);
             assert_eq!(masters.state().checked.drain().count(), checks);
         }
+    }
+
+    #[tokio::test]
+    async fn the_checks_of_slow_masters_run_at_once() {
+        let all = vec![patient_master(1).await, patient_master(2).await, patient_master(3).await];
+        // No check ends before all have begun.
+        let (first, begun) = (all[0], Arc::new(tokio::sync::Barrier::new(all.len())));
+        let masters = LoadBalancer::with_health_check(all, move |_| {
+            let begun = Arc::clone(&begun);
+            async move { begun.wait().map(|_| false).await }.boxed()
+        });
+        let connected = timeout(scaled(CHECK_VALID), masters.connect()).await.unwrap();
+        assert_eq!(connected.unwrap().0, first);
     }
 
     #[tokio::test]

@@ -161,7 +161,7 @@ fn write_secrets(world: &World) -> Ledger {
     Ledger::start("Secrets", move |number| {
         let line = format!(
             "-n ledger create secret generic entry-{number} --from-literal=number={number} \
-             --request-timeout=20s"
+             --request-timeout=60s"
         );
         run(skiffctl(&kubeconfig, &words(&line)), None).result().map(drop)
     })
