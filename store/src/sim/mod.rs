@@ -33,8 +33,8 @@ use plan::Plan;
 use planted::{Bug, plant};
 use world::{Summary, World};
 
-/// Number of seeds in a plain test run.
-const SEEDS: u64 = 2000;
+/// Number of seeds in a plain test run. `make sim` runs more.
+const SEEDS: u64 = 500;
 
 fn run(seed: u64, planted: Option<Bug>) -> Result<Summary, String> {
     plant(planted);
