@@ -154,6 +154,12 @@ spec:
     metadata: {labels: {app: visitor}}
     spec:
       terminationGracePeriodSeconds: 2
+      # On another node, a new pod can fall back to the image of the old one's node.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm: {labelSelector: {matchLabels: {app: visitor}}, topologyKey: kubernetes.io/hostname}
       containers:
       - {name: visitor, image: "@IMAGE:latest", command: [sh, -c, '@PROBE', visitor]}
 ---
