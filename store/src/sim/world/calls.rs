@@ -72,6 +72,7 @@ impl World {
             Waiting::Membership => {
                 if let Ok(Done::Changed(new)) = answer
                     && !self.members.contains_key(&new)
+                    && !self.has_foreign_address(id, new)
                 {
                     let member = Member::new(new, &mut self.rng, &self.plan, None);
                     self.members.insert(new, member);
@@ -113,5 +114,13 @@ impl World {
         self.callers[caller].learn(&outcome);
         self.history.complete(call, outcome);
         self.after(250, Event::Call { caller });
+    }
+
+    /// Whether `through` knows `new` at the address of another id. A member that lags asks for an
+    /// id that is already used up; nobody runs that learner, as after a lost answer.
+    fn has_foreign_address(&self, through: u64, new: u64) -> bool {
+        let process = self.members.get(&through).and_then(|member| member.process.as_ref());
+        let recorded = process.and_then(|process| process.core.members().contacts.get(&new));
+        recorded.is_some_and(|recorded| recorded.address != super::process::contact(new).address)
     }
 }
