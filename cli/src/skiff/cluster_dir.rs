@@ -62,7 +62,7 @@ fn of_master() -> Option<PathBuf> {
     install::master_dir().or_else(|| is_master.then(|| default.to_owned()))
 }
 
-/// The directory of the installed agent, or the default.
+/// The directory of the installed node, or the default.
 pub(super) fn of_node() -> PathBuf {
     install::node_dir().unwrap_or_else(|| DATA_DIR.into())
 }
