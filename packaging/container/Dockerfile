@@ -8,11 +8,12 @@ ARG IMAGES
 FROM $RUST AS package
 RUN apt-get update && apt-get install -y --no-install-recommends make
 ARG TARGETARCH
+ARG BUILD_PROFILE=release
 WORKDIR /src
 RUN --mount=target=/src,rw \
     --mount=type=cache,id=skiff-target-$TARGETARCH,target=/src/target,sharing=locked \
     --mount=type=cache,id=skiff-crates,target=/usr/local/cargo/registry,sharing=locked \
-    packaging/container/compile /out
+    packaging/container/compile /out "$BUILD_PROFILE"
 
 FROM scratch AS package-given
 ARG PACKAGE
