@@ -3,15 +3,17 @@
 name: skiff-nodes
 
 x-machine: &machine
-  image: skiff:local
-  pull_policy: never
   privileged: true
   cgroup: private
+  restart: unless-stopped
   stop_grace_period: 2m
   logging: {driver: local}
 
 x-node: &node
   <<: *machine
+  extends:
+    file: packaging/container/image.yaml
+    service: node${SKIFF_PUBLISHED_IMAGE:+-published}
   command: [agent, --server, "https://master:6443"]
   # A healthy master has left a token in the volume `join`.
   depends_on:
@@ -20,13 +22,9 @@ x-node: &node
 services:
   master:
     <<: *machine
-    build:
-      context: .
-      dockerfile: packaging/container/Dockerfile
-      args:
-        BASE: ${SKIFF_BASE:-debian:13-slim}
-        PACKAGE: ${SKIFF_PACKAGE:-}
-        IMAGES: ${SKIFF_IMAGES:-}
+    extends:
+      file: packaging/container/image.yaml
+      service: master${SKIFF_PUBLISHED_IMAGE:+-published}
     command: [server]
     container_name: skiff-master
     hostname: skiff-master

@@ -3,20 +3,16 @@ name: skiff
 
 services:
   skiff:
-    image: skiff:local
-    pull_policy: never
-    build:
-      context: .
-      dockerfile: packaging/container/Dockerfile
-      args:
-        BASE: ${SKIFF_BASE:-debian:13-slim}
-        PACKAGE: ${SKIFF_PACKAGE:-}
-        IMAGES: ${SKIFF_IMAGES:-}
+    # Builds the image, or pulls SKIFF_PUBLISHED_IMAGE.
+    extends:
+      file: packaging/container/image.yaml
+      service: master${SKIFF_PUBLISHED_IMAGE:+-published}
     container_name: skiff
     hostname: skiff
     # It runs a Docker of its own, and sets up the pods' network.
     privileged: true
     cgroup: private
+    restart: unless-stopped
     # Pods get their grace period.
     stop_grace_period: 2m
     logging: {driver: local}

@@ -58,12 +58,13 @@ def run_pod(laptop, name, script, spec=None, **container):
 def test_a_missing_privilege_or_module_ends_it_with_one_sentence(built):
     def refusal(flags):
         said = built.sh(f"! docker run --rm {flags} skiff:local 2>&1")
-        assert len(said.splitlines()) == 1, said
+        assert sum("waiting for" not in line for line in said.splitlines()) == 1, said
         return said
 
     assert "--privileged" in refusal("")
     assert "--cgroupns=private" in refusal("--privileged --cgroupns=host")
     assert "--network host" in refusal("--privileged --network host")
+    assert "--force-recreate" in refusal("--privileged --network none -e SKIFF_PUBLISHED_PORTS=80:80")
     bar(built, ["nft_hash"])
     try:
         assert "lacks nft_hash" in refusal("--privileged")
@@ -88,7 +89,7 @@ def test_start_beside_the_inner_docker(built, capsys):
 
 
 def test_readme_leads_to_the_guestbook(laptop):
-    commands = re.search(r"```console\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
+    commands = re.search(r"```console\n(\$ docker compose .*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
     for line in re.findall(r"^\$ (.*)", commands, re.MULTILINE):
         # The shell gets no terminal here, and no input.
         laptop.type(line.replace(" -it ", " "))
@@ -174,6 +175,7 @@ def test_data_survives_each_restart(laptop):
     address = laptop.field("node skiff", ".status.addresses[0].address")
     ways = [
         "docker compose restart",
+        "systemctl restart docker",
         "docker compose kill; docker compose up --wait",
         # Another network takes the range, so the node gets a new address.
         "docker compose down; docker network create taker; docker compose up --wait; docker network rm taker",
@@ -213,6 +215,8 @@ def test_three_containers(laptop):
 
     both_nodes_answer()
     laptop.type(f"{NODES} down; docker network create taker; {NODES} up --wait; docker network rm taker", timeout=1200)
+    both_nodes_answer()
+    laptop.sh("systemctl restart docker", timeout=1200)
     both_nodes_answer()
     laptop.type(f"{NODES} down -v")
     laptop.assert_nothing_is_left()

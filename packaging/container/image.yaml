@@ -1,0 +1,22 @@
+# Image sources for the services of both Compose files. SKIFF_PUBLISHED_IMAGE selects the last two.
+services:
+  master:
+    image: skiff:local
+    pull_policy: never
+    build:
+      context: ../..
+      dockerfile: packaging/container/Dockerfile
+      args:
+        BASE: ${SKIFF_BASE:-debian:13-slim}
+        BUILD_PROFILE: ${SKIFF_PROFILE:-release}
+        PACKAGE: ${SKIFF_PACKAGE:-}
+        IMAGES: ${SKIFF_IMAGES:-}
+  node:
+    image: skiff:local
+    pull_policy: never
+
+  # With a `build`, Compose would compile the checkout under this name if the pull failed.
+  master-published:
+    image: ${SKIFF_PUBLISHED_IMAGE:-}
+  node-published:
+    image: ${SKIFF_PUBLISHED_IMAGE:-}
