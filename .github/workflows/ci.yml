@@ -2,7 +2,7 @@ name: CI
 
 on:
   push:
-    branches: [main]
+    branches: ["**"]
   pull_request:
 
 permissions:
@@ -13,24 +13,29 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  quick:
+  unprivileged:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: .github/root-make lint-workflows test-deps check
-      - run: .github/root-make site
+      - run: .github/prepare-runner
+      - run: make lint-workflows
+      - name: Stop Docker, which the runner's user could use
+        run: sudo systemctl stop docker.socket docker.service
+      - run: cargo test --workspace
+      - run: make site
 
   end-to-end:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: .github/root-make test
+      - run: .github/prepare-runner
+      - run: .github/as-root .ci/run
       - if: failure()
         uses: actions/upload-artifact@v6
         with:

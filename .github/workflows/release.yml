@@ -11,6 +11,23 @@ concurrency:
   group: release-${{ github.ref }}
 
 jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: .github/prepare-runner
+      - run: .github/as-root make test-all
+      - if: failure()
+        uses: actions/upload-artifact@v6
+        with:
+          name: test-logs
+          path: target/test-logs/
+          if-no-files-found: ignore
+          retention-days: 14
+
   # Builds run the code of dependencies, so they have no token that can publish.
   build:
     name: build ${{ matrix.arch }}
@@ -27,10 +44,16 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: .github/root-make check-release TAG="$GITHUB_REF_NAME" packages IMAGES=1
-      - run: .github/root-make container IMAGE="skiff:$ARCH" PACKAGE="target/packages/skiff_${GITHUB_REF_NAME#v}_$ARCH.deb"
+      - run: .github/prepare-runner
+      - run: .github/as-root make check-release TAG="$GITHUB_REF_NAME" packages
+      - name: Check that the program needs no newer glibc than promised
+        run: packaging/check-libraries target/release/skiff
+      - run: .github/as-root make container IMAGE="skiff:$ARCH" PACKAGE="target/packages/skiff_${GITHUB_REF_NAME#v}_$ARCH.deb"
+      - run: SKIFF_PUBLISHED_IMAGE="skiff:$ARCH" .github/as-root .github/test-container
+      # The container's example images consist of Debian's packages. The runner would use Ubuntu's.
       - run: |
-          sudo mv target/packages/skiff-images.tar.gz "target/packages/skiff-images-$ARCH.tar.gz"
+          docker create --name built "skiff:$ARCH"
+          sudo docker cp built:/usr/share/skiff/skiff-images.tar.gz "target/packages/skiff-images-$ARCH.tar.gz"
           docker save --output "container-$ARCH.tar" "skiff:$ARCH"
       - uses: actions/upload-artifact@v6
         with:
@@ -42,7 +65,7 @@ jobs:
           retention-days: 7
 
   publish:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -73,4 +96,5 @@ jobs:
       - name: Create the release
         run: |
           gh release create "$GITHUB_REF_NAME" target/packages/* --verify-tag --title "Skiff ${GITHUB_REF_NAME#v}" \
-            --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+            --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md).
+          For Compose, set \`SKIFF_PUBLISHED_IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}\`."

@@ -3,7 +3,7 @@ name: Scheduled
 on:
   schedule:
     - cron: "17 3 * * *" # advisories
-    - cron: "43 3 * * 0" # slow suites
+    - cron: "43 3 * * 0" # slow suites and the container
   workflow_dispatch:
 
 permissions:
@@ -32,10 +32,11 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - { suite: test-all, minutes: 180 }
           - { suite: vm-test, minutes: 350 }
           - { suite: install-test, before: deps }
           - { suite: sim }
-          - { suite: interface }
+          - { suite: interface, rust: stable } # for the newest cargo-semver-checks
           - { suite: faults, before: test-deps example-images }
           - { suite: upgrade, before: test-deps example-images }
           - { suite: gateway-conformance, before: deps example-images }
@@ -46,4 +47,30 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # `make upgrade` builds the released commit
-      - run: .github/root-make ${{ matrix.before }} ${{ matrix.suite }}
+      - run: .github/prepare-runner ${{ matrix.rust }}
+      - run: .github/as-root make ${{ matrix.before }} ${{ matrix.suite }}
+      - if: failure()
+        uses: actions/upload-artifact@v6
+        with:
+          name: test-logs-${{ matrix.suite }}
+          path: target/test-logs/
+          if-no-files-found: ignore
+          retention-days: 14
+
+  container:
+    if: github.event.schedule != '17 3 * * *'
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        profile: [release, demo]
+    env:
+      SKIFF_PROFILE: ${{ matrix.profile }}
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: .github/prepare-runner
+      - run: .github/test-container
