@@ -304,20 +304,30 @@ async fn delete_many(server: &Server, sample: &Sample, findings: &mut Findings) 
         findings.code("create a further one", made, 201);
     }
     let of = |label: &str| format!("{collection}?labelSelector=part%3D{label}");
+    let listed = async |label: &str| {
+        findings_free(server, &of(label)).await["items"].as_array().unwrap().clone()
+    };
+    // An object with a finalizer is only marked.
+    let living = async |label: &str| {
+        listed(label)
+            .await
+            .iter()
+            .filter(|it| it["metadata"]["deletionTimestamp"].is_null())
+            .count()
+    };
     if sample.resource.verbs.contains(&"deletecollection") {
         let dry = server.delete(&format!("{}&dryRun=All", of("a")), Value::Null).await;
         findings.code("dry deletecollection", dry, 200);
+        findings.same("after a dry deletecollection", living("a").await, 2);
         findings.code("deletecollection", server.delete(&of("a"), Value::Null).await, 200);
+        findings.same("after deletecollection", living("a").await, 0);
     } else {
         findings.code("no deletecollection", server.delete(&of("a"), Value::Null).await, 405);
+        findings.same("after a refused deletecollection", living("a").await, 2);
     }
+    findings.same("not selected", living("b").await, 1);
     for label in ["a", "b"] {
-        let list = findings_free(server, &of(label)).await;
-        let left: Vec<Value> = list["items"].as_array().into_iter().flatten().cloned().collect();
-        if label == "b" {
-            findings.same("not selected", left.len(), 1);
-        }
-        for object in left {
+        for object in listed(label).await {
             let one = format!("{collection}/{}", object["metadata"]["name"].as_str().unwrap());
             let answer = server.delete(&one, Value::Null).await;
             if ![200, 404].contains(&answer.code) {
@@ -325,7 +335,6 @@ async fn delete_many(server: &Server, sample: &Sample, findings: &mut Findings) 
             }
             release(server, &one, findings).await;
         }
-        let list = findings_free(server, &of(label)).await;
-        findings.same("after deletecollection", list["items"].clone(), json!([]));
+        findings.same("after tidying up", listed(label).await.len(), 0);
     }
 }
