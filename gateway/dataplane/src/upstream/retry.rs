@@ -66,7 +66,7 @@ pub(super) struct Attempts {
     refusals: u32,
     failovers: u32,
     retries: u32,
-    has_broken: bool,
+    breaks: u32,
 }
 
 impl Rules<'_> {
@@ -89,8 +89,10 @@ impl Attempts {
         elapsed: impl Fn() -> Duration,
     ) -> Option<Duration> {
         let is_unsent = matches!(outcome, Outcome::Unreachable { .. });
-        let is_first_break = matches!(outcome, Outcome::Broken { .. })
-            && !std::mem::replace(&mut self.has_broken, true);
+        let is_broken = matches!(outcome, Outcome::Broken { .. });
+        self.breaks += u32::from(is_broken);
+        let repeats_unasked =
+            is_broken && is_idempotent && rules.retry.is_none() && rules.failover.is_none();
         let in_budget = || rules.budget.is_none_or(|it| it.withdraw(Instant::now()));
         let fails_over = match rules.failover.filter(|_| rules.retry.is_none()) {
             _ if outcome == Outcome::Refused => spend(&mut self.refusals, MAX_REFUSALS),
@@ -105,12 +107,14 @@ impl Attempts {
             }
             None if is_unsent => spend(&mut self.failovers, FAILOVERS),
             // Only once: the request itself may be the cause.
-            None => is_first_break && is_idempotent && rules.retry.is_none(),
+            None => repeats_unasked && self.breaks == 1,
         };
         if fails_over {
             return Some(Duration::ZERO);
         }
-        if is_unsent && rules.wait.is_some_and(|wait| elapsed() < wait) {
+        // A server that is ending also resets the immediate repetition, which waits in its backlog.
+        let may_be_away = is_unsent || repeats_unasked && self.breaks == 2;
+        if may_be_away && rules.wait.is_some_and(|wait| elapsed() < wait) {
             return Some(RECONNECT_PERIOD);
         }
         let retry = rules.retry?;
@@ -122,7 +126,7 @@ impl Attempts {
     /// After a break, other pooled connections may be stale too. After two refusals, the
     /// request goes first on a connection of its own.
     pub(super) fn may_reuse(&self) -> bool {
-        !self.has_broken && self.refusals < 2
+        self.breaks == 0 && self.refusals < 2
     }
 }
 
@@ -208,6 +212,7 @@ mod tests {
             (retries, Status(500), [1, 1]),
             (retries, broken, [3, 3]),
             (waits, unreachable, [20, 20]),
+            (waits, broken, [3, 1]),
         ];
         for (row, (rules, outcome, get_and_post)) in cases.into_iter().enumerate() {
             let counted = [true, false].map(|is_get| attempts(&rules, outcome, is_get));
