@@ -4,6 +4,7 @@ pub(crate) mod overlaps;
 pub(crate) mod reachability;
 
 use std::fs::{self, File};
+use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -75,11 +76,11 @@ pub(super) fn need_free_port(bind: Option<IpAddr>, port: u16) -> anyhow::Result<
 fn need_free(bind: Option<IpAddr>, port: u16, flag: &str) -> anyhow::Result<()> {
     let ip = bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     match TcpListener::bind((ip, port)) {
-        Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
             bail!("{ip} is no address of this machine; correct --bind-address")
         }
         Ok(_) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             bail!(
                 "port {port} is used by another program; stop it, or choose another port with {flag}"
             )
@@ -139,7 +140,13 @@ impl DataDir {
             .open(path.join(LOCK_FILE))
             .with_context(|| format!("cannot open {}", path.join(LOCK_FILE).display()))?;
         match fcntl(&lock, FcntlArg::F_SETLK(&whole_file())) {
-            Ok(_) => Ok(Self { path, _lock: lock }),
+            Ok(_) => {
+                // A full disk must not prevent a start or a purge.
+                if let Err(error) = record_program(&lock) {
+                    tracing::warn!(%error, "cannot record this program in {LOCK_FILE}");
+                }
+                Ok(Self { path, _lock: lock })
+            }
             Err(Errno::EAGAIN | Errno::EACCES) => {
                 need_unused(&path)?;
                 bail!("the data directory {} was in use just now; try again", path.display())
@@ -147,6 +154,19 @@ impl DataDir {
             Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
         }
     }
+}
+
+/// Adds this program's path to the lines of the lock file, unless it is there. `make down`
+/// erases only a cluster that no program but the demo's has run.
+fn record_program(mut lock: &File) -> io::Result<()> {
+    let own = std::env::current_exe()?.display().to_string();
+    let mut known = Vec::new();
+    lock.read_to_end(&mut known)?;
+    if String::from_utf8_lossy(&known).lines().any(|program| program == own) {
+        return Ok(());
+    }
+    lock.write_all(format!("{own}\n").as_bytes())?;
+    lock.sync_data()
 }
 
 /// Returns the process that has locked a data directory.
@@ -221,6 +241,18 @@ mod tests {
         assert!(taken.path.join(LOCK_FILE).exists());
         // A lock does not conflict with its own process, so there is no holder.
         need_unused(&taken.path).unwrap();
+    }
+
+    #[test]
+    fn the_lock_names_each_program_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = dir.path().join(LOCK_FILE);
+        fs::write(&lock, "/usr/bin/skiff\n").unwrap();
+        let both = format!("/usr/bin/skiff\n{}\n", std::env::current_exe().unwrap().display());
+        for _ in 0..2 {
+            DataDir::take(dir.path()).unwrap();
+            assert_eq!(fs::read_to_string(&lock).unwrap(), both);
+        }
     }
 
     #[test]
