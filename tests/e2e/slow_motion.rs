@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, Lab, containers_of, dashboard, eventually, run, skiffctl, step};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -26,6 +27,9 @@ fn assert_has(lines: &Value, text: &str) {
 
 #[test]
 fn a_deployment_comes_up_one_action_at_a_time() {
+    if skipped(CHROMIUM) {
+        return;
+    }
     let lab = Lab::up(1);
     let containers = || containers_of(&lab.path().join("node-1"), true).len();
     assert!(lab.lab(&["step"]).refused().contains("nothing is paused"));

@@ -1,5 +1,8 @@
-//! Requirements of tests beyond Rust. A test whose requirement is missing fails; it is
-//! left out only if the user names the requirement, as in `SKIFF_TEST_SKIP=root,docker`.
+//! Requirements of tests beyond Rust.
+//!
+//! Under `cargo test`, a test whose requirement is missing prints `SKIPPED` and the reason.
+//! The Makefile sets `SKIFF_TEST_STRICT`, with which it fails instead, unless the user names
+//! the requirement, as in `SKIFF_TEST_SKIP=root,docker`.
 
 mod port;
 mod time;
@@ -8,6 +11,7 @@ use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use nix::sched::{CloneFlags, unshare};
 pub use port::Port;
 pub use time::{bounded, cpu_time, grows_linearly, scaled};
 
@@ -23,14 +27,21 @@ pub struct Need {
     is_met: fn() -> bool,
 }
 
-/// Network namespaces, mounts and files of other users.
-pub const ROOT: Need =
-    Need { name: "root", advice: "run it as root", is_met: || nix::unistd::geteuid().is_root() };
+/// Network namespaces with their rules, mounts, and files of other users.
+pub const ROOT: Need = Need {
+    name: "root",
+    advice: "run it as root, with CAP_SYS_ADMIN and the programs of `make deps`",
+    is_met: || {
+        nix::unistd::geteuid().is_root()
+            && can_make_namespaces()
+            && ["ip", "nft", "iptables", "sysctl"].into_iter().all(is_installed)
+    },
+};
 
 /// The machine's Docker.
 pub const DOCKER: Need = Need {
     name: "docker",
-    advice: "start Docker, as `make test-deps` does",
+    advice: "start Docker, as `make deps` does, and get access to its socket",
     is_met: || UnixStream::connect("/var/run/docker.sock").is_ok(),
 };
 
@@ -44,6 +55,18 @@ pub const NGINX: Need = Need {
     advice: "install nginx",
     is_met: || is_installed("nginx") || Path::new("/usr/sbin/nginx").is_file(),
 };
+
+/// The program `dbus-daemon`.
+pub const DBUS: Need =
+    Need { name: "dbus", advice: "install dbus-daemon", is_met: || is_installed("dbus-daemon") };
+
+/// The program `python3`.
+pub const PYTHON: Need =
+    Need { name: "python", advice: "install python3", is_met: || is_installed("python3") };
+
+/// The program `chromium`.
+pub const CHROMIUM: Need =
+    Need { name: "chromium", advice: "install chromium", is_met: || is_installed("chromium") };
 
 /// A machine on which a test can put its own program in place of NVIDIA's hook.
 pub const FAKE_GPUS: Need = Need {
@@ -66,28 +89,50 @@ pub const PYTHON_CLIENT: Need = Need {
     is_met: || is_built("python-client/installed"),
 };
 
-/// Whether the user has asked to skip tests with this requirement.
+/// Whether a test with this requirement has to be left out. Prints the reason.
 ///
 /// # Panics
-/// If the requirement is neither met nor skipped.
+/// In a strict run, if the requirement is neither met nor skipped by the user.
 #[must_use]
 #[track_caller]
 pub fn skipped(need: Need) -> bool {
-    let is_skipped = decide(need, &std::env::var(VARIABLE).unwrap_or_default());
-    if is_skipped {
-        // The harness would hide `eprintln!` of a test that passes.
-        let thread = std::thread::current();
-        let test = thread.name().unwrap_or("a test");
-        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {VARIABLE} has {}", need.name);
-    }
-    is_skipped
+    let skips = std::env::var(VARIABLE).unwrap_or_default();
+    let Some(reason) = reason_to_skip(need, &skips, is_set("SKIFF_TEST_STRICT")) else {
+        return false;
+    };
+    let thread = std::thread::current();
+    let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("a test"));
+    // The harness would hide `eprintln!` of a test that passes.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+    true
+}
+
+/// The size of a search: `long` with `SKIFF_TEST_LONG=1`, which `make test-all` sets.
+pub fn search_size<T>(short: T, long: T) -> T {
+    if is_set("SKIFF_TEST_LONG") { long } else { short }
 }
 
 #[track_caller]
-fn decide(Need { name, advice, is_met }: Need, skips: &str) -> bool {
-    let is_skipped = skips.split(',').any(|skip| skip.trim() == name);
-    assert!(is_skipped || is_met(), "this test needs {name}: {advice}, or set {VARIABLE}={name}");
-    is_skipped
+fn reason_to_skip(need: Need, skips: &str, is_strict: bool) -> Option<String> {
+    let Need { name, advice, is_met } = need;
+    if skips.split(',').any(|skip| skip.trim() == name) {
+        return Some(format!("{VARIABLE} has {name}"));
+    }
+    if is_met() {
+        return None;
+    }
+    assert!(!is_strict, "this test needs {name}: {advice}, or set {VARIABLE}={name}");
+    Some(format!("it needs {name}; {advice}"))
+}
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
+}
+
+/// Root in an ordinary container cannot.
+fn can_make_namespaces() -> bool {
+    let attempt = std::thread::spawn(|| unshare(CloneFlags::CLONE_NEWNET));
+    attempt.join().is_ok_and(|made| made.is_ok())
 }
 
 fn is_installed(program: &str) -> bool {
@@ -106,14 +151,22 @@ mod tests {
     const MISSING: Need = Need { name: "moon", advice: "wait for the night", is_met: || false };
 
     #[test]
-    fn only_the_user_skips_a_test() {
-        assert!(decide(MISSING, "root, moon"));
-        assert!(!decide(Need { is_met: || true, ..MISSING }, "root"));
+    fn a_skip_names_its_reason() {
+        let met = Need { is_met: || true, ..MISSING };
+        for (need, skips, is_strict, reason) in [
+            (MISSING, "root, moon", true, Some("SKIFF_TEST_SKIP has moon")),
+            (met, "moon", false, Some("SKIFF_TEST_SKIP has moon")),
+            (MISSING, "", false, Some("it needs moon; wait for the night")),
+            (met, "root", true, None),
+            (met, "", false, None),
+        ] {
+            assert_eq!(reason_to_skip(need, skips, is_strict).as_deref(), reason);
+        }
     }
 
     #[test]
     #[should_panic(expected = "needs moon: wait for the night, or set SKIFF_TEST_SKIP=moon")]
-    fn a_missing_requirement_fails_the_test() {
-        decide(MISSING, "moonlight");
+    fn a_missing_requirement_fails_a_strict_run() {
+        reason_to_skip(MISSING, "moonlight", true);
     }
 }

@@ -136,6 +136,8 @@ fn properties(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
 
 #[cfg(test)]
 mod tests {
+    use skiff_test_needs::{DBUS, skipped};
+
     use super::super::fake_systemd::FakeSystemd;
     use super::*;
 
@@ -159,6 +161,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_running_slice_is_updated() {
+        if skipped(DBUS) {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let fake = FakeSystemd::start(dir.path()).await;
         let systemd = Systemd::connect(Some(&fake.bus.address)).await.unwrap();

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{Part, Resource};
 use skiff_api::managed;
 use skiff_api::shape::{Shape, Struct};
-use skiff_test_needs::cpu_time;
+use skiff_test_needs::{cpu_time, search_size};
 
 use super::samples::{all, title};
 
@@ -83,7 +83,7 @@ fn extreme(shape: Shape, largest: bool) -> Value {
 /// With quadratic time the validation of a list would take minutes.
 #[test]
 fn long_lists_are_validated_in_linear_time() {
-    let entries = if cfg!(debug_assertions) { 20_000 } else { 50_000 };
+    let entries = search_size(2_000, if cfg!(debug_assertions) { 20_000 } else { 50_000 });
     let kinds = ["Pod", "Service", "Job", "PersistentVolume", "PersistentVolumeClaim"];
     let mut seen = HashSet::new();
     for sample in all().iter().filter(|sample| kinds.contains(&sample.resource.kind)) {
@@ -113,7 +113,7 @@ fn long_lists_are_validated_in_linear_time() {
             let is_quick = |_| {
                 let (tenth, whole) = (time_for(entries / 10), time_for(entries));
                 println!("{at}: checked in {whole:?}, a tenth in {tenth:?}");
-                whole < Duration::from_millis(500) + 20 * tenth
+                whole < Duration::from_millis(search_size(20, 500)) + 20 * tenth
             };
             // CPU time varies a little, too; quadratic time always fails.
             assert!((0..3).any(is_quick), "{at} is checked too slowly");

@@ -140,7 +140,7 @@ fn start_time(pid: u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use skiff_test_needs::scaled;
+    use skiff_test_needs::{PYTHON, scaled, skipped};
 
     use super::*;
 
@@ -167,6 +167,9 @@ mod tests {
 
     #[test]
     fn a_process_without_its_first_thread_still_runs() {
+        if skipped(PYTHON) {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let pid_file = dir.path().join("pid");
         let mut headless = Command::new("python3");

@@ -124,6 +124,7 @@ mod tests {
     fn by_package(data_dir: &Path) {
         let script = POSTRM.replace("/run/systemd/system", "/nonexistent");
         let script = script.replace("/etc/skiff", "/nonexistent");
+        let script = script.replace("/var/cache", "/nonexistent");
         let script = script.replace("/var/lib/skiff", data_dir.to_str().unwrap());
         let ran = Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
         assert!(ran.status.success(), "{ran:?}");

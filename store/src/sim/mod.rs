@@ -31,10 +31,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use plan::Plan;
 use planted::{Bug, plant};
+use skiff_test_needs::search_size;
 use world::{Summary, World};
 
-/// Number of seeds in a plain test run. `make sim` runs more.
-const SEEDS: u64 = 500;
+/// Number of seeds in a plain test run. `make test-all` and `make sim` run more.
+const SEEDS: u64 = 50;
 
 fn run(seed: u64, planted: Option<Bug>) -> Result<Summary, String> {
     plant(planted);
@@ -86,7 +87,8 @@ fn number(variable: &str, default: u64) -> u64 {
 
 #[test]
 fn all_seeds_pass_the_checks() {
-    let (from, count) = (number("SKIFF_SIM_FROM", 0), number("SKIFF_SIM_SEEDS", SEEDS));
+    let from = number("SKIFF_SIM_FROM", 0);
+    let count = number("SKIFF_SIM_SEEDS", search_size(SEEDS, 500));
     let [writes, watched, events] = [const { AtomicU64::new(0) }; 3];
     let tally = |summary: &Summary| {
         writes.fetch_add(summary.acknowledged as u64, Ordering::Relaxed);
@@ -103,12 +105,13 @@ fn all_seeds_pass_the_checks() {
     // A group in which nothing works would pass as well. A few single seeds may
     // be quiet ones.
     let busy = writes > 20 * count && watched > 10 * count;
-    assert!(busy || count < SEEDS / 10, "too little happened");
+    assert!(busy || count < SEEDS, "too little happened");
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    for (fault, within) in Bug::ALL {
+    let most = search_size(SEEDS, u64::MAX);
+    for (fault, within) in Bug::ALL.into_iter().filter(|(_, within)| *within <= most) {
         let found = first_failure(0..within, Some(fault), &|_| {});
         let (seed, why) = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
         println!("{fault:?} is found by seed {seed}: {why}");

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::process::Command;
 
 use skiff_api::mesh::METRICS_PORT;
+use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, dashboard, eventually, fetch, run, skiffctl, step, words};
 
 use super::world::{LIMIT, WEB, World, connect};
@@ -14,6 +15,9 @@ const TAP: &str = "mesh tap --as jane pod/server --path /seen --count 1 -o wide"
 
 #[test]
 fn calls_are_seen_and_a_tap_needs_its_own_right() {
+    if skipped(CHROMIUM) {
+        return;
+    }
     let world = World::get();
     let (client, server) = (world.pod("client"), world.service("server", WEB)[0]);
     let kubeconfig = world.lab.kubeconfig();

@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::net::TcpListener;
 
 use serde_json::{Value, json};
+use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, Namespace, dashboard, eventually};
 
 use super::{LAB, LIMIT, WEB, fake_server};
 
 #[test]
 fn each_shows_its_step_and_advice() {
+    if skipped(CHROMIUM) {
+        return;
+    }
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "broken");
     let registry = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -3,12 +3,16 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, Lab, Namespace, dashboard, eventually, run, step};
 
 use super::{LAB, LIMIT, WEB};
 
 #[test]
 fn a_deployment_is_applied_scaled_and_entered() {
+    if skipped(CHROMIUM) {
+        return;
+    }
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "page");
     let (_relay, url) = dashboard(&lab.kubeconfig(), &["-n", "page"]);
@@ -225,6 +229,9 @@ fn edit_and_delete(browser: &mut Browser, namespace: &Namespace<'_>) {
 
 #[test]
 fn a_pod_is_found_among_a_thousand() {
+    if skipped(CHROMIUM) {
+        return;
+    }
     let lab = Lab::planned();
     lab.lab(&["up", "--hollow", "10"]).ok();
     let (_relay, url) = dashboard(&lab.kubeconfig(), &[]);

@@ -1,5 +1,7 @@
 //! Tests of graceful node shutdown with a fake logind.
 
+use skiff_test_needs::{DBUS, skipped};
+
 use super::*;
 use crate::config::grace_periods::GracePeriods;
 use crate::shutdown::fake_logind::FakeLogind;
@@ -48,6 +50,9 @@ fn assert_terminated(pod: &Value) {
 
 #[tokio::test]
 async fn pods_end_in_order_before_the_shutdown_continues() {
+    if skipped(DBUS) {
+        return;
+    }
     let mut node = node_with_logind(60).await;
     logind(&node).until_locks(1).await;
     node.stop().await;
@@ -96,6 +101,9 @@ async fn pods_end_in_order_before_the_shutdown_continues() {
 
 #[tokio::test]
 async fn an_agent_started_during_a_shutdown_ends_its_pods() {
+    if skipped(DBUS) {
+        return;
+    }
     let mut node = node_with_logind(60).await;
     node.apply("p", one());
     node.until("Ready", ready).await;
@@ -110,6 +118,9 @@ async fn an_agent_started_during_a_shutdown_ends_its_pods() {
 
 #[tokio::test]
 async fn the_shutdown_delay_equals_the_grace_periods() {
+    if skipped(DBUS) {
+        return;
+    }
     let mut node = node_with_logind(1).await;
     let conf_dir = node.config().logind_conf_dir;
     logind(&node).until_locks(1).await;
@@ -136,6 +147,9 @@ async fn the_shutdown_delay_equals_the_grace_periods() {
 
 #[tokio::test]
 async fn pods_run_without_logind() {
+    if skipped(DBUS) {
+        return;
+    }
     let mut node = node_with_logind(60).await;
     node.stop().await;
     // The bus ends with logind; its socket file remains.

@@ -127,7 +127,8 @@ mod tests {
     /// The first times after a moment, as wall-clock times with their offset.
     fn times(schedule: &str, after: &str, count: usize) -> Vec<String> {
         let schedule = Schedule::parse(schedule).unwrap();
-        let after: Zoned = after.parse().unwrap();
+        let (time, zone) = after.trim_end_matches(']').split_once('[').unwrap();
+        let after = time_zone(zone).unwrap().to_zoned(time.parse().unwrap()).unwrap();
         let (zone, since) = (after.time_zone(), after.timestamp());
         let times = Times { schedule: &schedule, zone, since };
         let times: Vec<Timestamp> = times.after(since).take(count).collect();

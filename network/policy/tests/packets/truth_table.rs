@@ -11,14 +11,12 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use skiff_policy::{Connection, Direction, Kind, Name, Pod, Protocol, Table, Verdict, View};
-use skiff_test_needs::{ROOT, scaled, skipped};
+use skiff_test_needs::{ROOT, scaled, search_size, skipped};
 use socket2::{Domain, Socket, Type};
 
 use crate::generate::{Generator, NAMESPACES, NODES, PODS, PORTS, PROTOCOLS};
 use crate::model::{Cluster, Probe};
 use crate::network::{Namespace, addresses, node};
-
-const SETS: usize = 200;
 
 #[tokio::test]
 async fn packets_follow_the_specification() {
@@ -35,7 +33,7 @@ async fn packets_follow_the_specification() {
         policies: Vec::new(),
     };
     let (mut allowed, mut all) = (0, 0);
-    for set in 0..SETS {
+    for set in 0..search_size(20, 200) {
         let old = std::mem::replace(&mut cluster.policies, random.policies());
         for view in &mut views {
             old.iter().for_each(|policy| view.remove(Kind::Policy, &Name::of(policy)));
