@@ -1,4 +1,4 @@
-//! A crate has one test program, so a file that its `main.rs` forgets would never run.
+//! Finds tests that would never run, such as a file that the `main.rs` of its program forgets.
 
 use std::fs;
 
@@ -19,6 +19,21 @@ fn every_file_of_a_test_program_is_one_of_its_modules() {
                 || modules.contains(&format!("mod {name};"))
                 || manifest.contains(&format!("name = \"{name}\""));
             assert!(!is_module || runs || path == root, "add `mod {name};` to {}", root.display());
+        }
+    }
+}
+
+#[test]
+fn a_program_that_is_not_compiled_for_tests_has_none() {
+    let manifest = fs::read_to_string(crate::repository().join("bench/Cargo.toml")).unwrap();
+    let benches = manifest.lines().filter(|line| line.contains("test = false"));
+    let benches = benches.map(|line| format!("bench/src/bin/{}", line.split('"').nth(1).unwrap()));
+    let others = ["cli/src/bin", "examples/operator/src"].map(String::from);
+    let programs = Vec::from_iter(benches.chain(others).map(|it| crate::repository().join(it)));
+    for file in crate::files(|name| name.ends_with(".rs")) {
+        if programs.iter().any(|program| file.with_extension("").starts_with(program)) {
+            let has_tests = fs::read_to_string(&file).unwrap().contains("test]");
+            assert!(!has_tests, "the tests of {file:?} do not run; remove its `test = false`");
         }
     }
 }

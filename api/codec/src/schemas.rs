@@ -1,7 +1,7 @@
 //! JSON schemas of the built-in types.
 //!
 //! `k8s-openapi` builds them with 2 MB of code; `schemas.txt` holds its results instead.
-//! A test compares the two, and rewrites the file when `SKIFF_UPDATE_SCHEMAS` is set.
+//! `make schemas` compares the two, and rewrites the file when `SKIFF_UPDATE_SCHEMAS` is set.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -53,6 +53,7 @@ fn references<'a>(name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     text(name).split(REFERENCE).skip(1).filter_map(|rest| rest.split('"').next())
 }
 
+#[cfg(feature = "compare-schemas")]
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Patch;

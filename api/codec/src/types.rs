@@ -10,7 +10,7 @@ use serde_json::{Result, Value};
 pub struct Type {
     /// Decodes and encodes a value. Forces this crate to compile both functions.
     pub round_trip: fn(&Value) -> Result<Value>,
-    #[cfg(test)]
+    #[cfg(all(test, feature = "compare-schemas"))]
     pub(crate) schema: fn() -> schemars::Schema,
 }
 
@@ -18,7 +18,7 @@ macro_rules! types {
     ($($group:ident::$version:ident::{$($name:ident),+ $(,)?},)+) => {
         &[$($(Type {
             round_trip: |value| crate::encode(&crate::decode::<$group::$version::$name>(value)?),
-            #[cfg(test)]
+            #[cfg(all(test, feature = "compare-schemas"))]
             schema: || schemars::schema_for!($group::$version::$name),
         },)+)+]
     };
