@@ -15,7 +15,6 @@ fn restore(file: &Path, data_dir: &Path) -> Output {
 
 #[test]
 fn backup_and_restore() {
-    let before = Footprint::take();
     let lab = Lab::up(1);
     let kubectl = |words: &str| lab.kubectl_line(words);
     let revision = || -> u64 {
@@ -82,12 +81,11 @@ fn backup_and_restore() {
     lab.lab(&["start", "master-1"]).ok();
     lab.wait("the master serves", LIMIT, &["get", "--raw", "/readyz"], |_| true);
     assert!(revision() > newest + 1000, "{} after {newest}", revision());
-    drop(lab);
-    Footprint::take().assert_unchanged_since(&before);
 }
 
 #[test]
 fn a_node_that_the_backup_lacks_registers_again() {
+    let before = Footprint::take();
     let lab = Lab::up(1);
     let (data_dir, file) = (lab.path().join("master-1"), lab.path().join("state.backup"));
     let is_registered = |what| {
@@ -107,4 +105,6 @@ fn a_node_that_the_backup_lacks_registers_again() {
     restore(&file, &data_dir).ok();
     lab.lab(&["start", "master-1"]).ok();
     is_registered("the node is back without a restart");
+    drop(lab);
+    Footprint::take().assert_unchanged_since(&before);
 }

@@ -164,7 +164,9 @@ fn jobs(lab: &Lab) {
     assert_eq!(numbers, expected.iter().map(String::as_str).collect());
     kubectl(lab, "wait --for=condition=failed job/failing --timeout=60s");
     assert_eq!(kubectl(lab, "get job failing -o jsonpath={.status.failed}"), "2");
-    kubectl(lab, "create job now --from=cronjob/every-minute");
+    // kubectl 1.20 knows no CronJob of batch/v1.
+    let create = ["create", "job", "now", "--from=cronjob/every-minute"];
+    skiff_tests::run(skiff_tests::skiffctl(&lab.kubeconfig(), &create), None).ok();
     kubectl(lab, "wait --for=condition=complete job/now --timeout=60s");
 }
 

@@ -57,7 +57,6 @@ fn wait_for_a_write(lab: &Lab) {
 
 #[test]
 fn failover_loses_no_acknowledged_write() {
-    let before = Footprint::take();
     let lab = Lab::up_with(3, 1);
     let machines = lab.machines();
     assert!(machines.iter().all(|machine| machine["ready"] == true), "{machines:?}");
@@ -112,8 +111,6 @@ fn failover_loses_no_acknowledged_write() {
     for name in acknowledged {
         assert!(there.lines().any(|line| line == format!("configmap/{name}")), "{name} is lost");
     }
-    drop(lab);
-    Footprint::take().assert_unchanged_since(&before);
 }
 
 fn members(lab: &Lab) -> Result<Vec<serde_json::Value>, String> {

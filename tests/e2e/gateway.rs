@@ -62,6 +62,18 @@ fn the_gateway_runs_while_it_is_needed() {
     shows(&lab, "get services -A -l app.kubernetes.io/managed-by=skiff-gateway -o name", "");
 }
 
+#[test]
+fn promtool_accepts_the_gateways_metrics() {
+    let lab = Lab::up(1);
+    apply_example(&lab, "ingress");
+    answers(&lab, "-H Host:shop.test localhost", "shop v1");
+    answers(&lab, &format!("{STATUS} -H Host:unknown.test localhost"), "404");
+    requests_are_counted(&lab);
+    let mut promtool = Command::new("promtool");
+    promtool.args(["check", "metrics"]);
+    run(promtool, Some(&metrics(&lab))).ok();
+}
+
 fn ingresses_take_free_ports(lab: &Lab) {
     step("Ingresses");
     lab.kubectl_with(&["apply", "-f", "-"], SQUATTER).ok();
@@ -107,12 +119,11 @@ fn requests_are_counted(lab: &Lab) {
         let is_counted = trace.contains("ingress/shop") && trace.contains("The gateway has served");
         is_counted.then_some(()).ok_or(trace)
     });
-    let metrics =
-        lab.exec("node-1", &["curl", "-sS", "--noproxy", "*", "172.29.1.1:10254/metrics"]).ok();
-    assert!(metrics.contains("skiff_gateway_requests_total"), "{metrics}");
-    let mut promtool = Command::new("promtool");
-    promtool.args(["check", "metrics"]);
-    run(promtool, Some(&(metrics + "\n"))).ok();
+    assert!(metrics(lab).contains("skiff_gateway_requests_total"), "{}", metrics(lab));
+}
+
+fn metrics(lab: &Lab) -> String {
+    lab.exec("node-1", &["curl", "-sS", "--noproxy", "*", "172.29.1.1:10254/metrics"]).ok() + "\n"
 }
 
 /// The other node's gateway serves on meanwhile.

@@ -3,7 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use skiff_tests::{Master, eventually, kubectl_in, run, skiff, step, words};
+use serde_json::{Value, json};
+use skiff_tests::{Master, eventually, kubectl_in, run, skiff, skiffctl, step, words};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -16,7 +17,11 @@ fn a_user_has_one_namespace_until_removed() {
         command.current_dir(&dir);
         run(command, None)
     };
-    let with = |file: &str, line: &str| run(kubectl_in(&dir.join(file), &words(line)), None);
+    let with = |file: &str, line: &str| {
+        // kubectl has that command since 1.24.
+        let client = if line.starts_with("create token") { skiffctl } else { kubectl_in };
+        run(client(&dir.join(file), &words(line)), None)
+    };
     let one = |line: &str| with("one.kubeconfig", line);
     let is_refused = |line: &str, cause: &str| {
         eventually(line, SOON, || match one(line).result() {
@@ -41,8 +46,12 @@ fn a_user_has_one_namespace_until_removed() {
     assert_eq!(user("list").ok().lines().count(), 1);
 
     step("rights and limits");
-    // kubectl sorts this user before the administrator.
-    master.kubectl("config set-credentials alice --token=none").ok();
+    // `kubectl config set-credentials` would sort this user before the administrator.
+    let admin = dir.join("data/admin.kubeconfig");
+    let mut file: Value = serde_yaml::from_str(&fs::read_to_string(&admin).unwrap()).unwrap();
+    let alice = json!({"name": "alice", "user": {"token": "none"}});
+    file["users"].as_array_mut().unwrap().insert(0, alice);
+    fs::write(&admin, serde_yaml::to_string(&file).unwrap()).unwrap();
     user("add one two --pods 1").ok();
     let again = user("add one --cpu 1");
     again.ok();
@@ -99,5 +108,8 @@ fn a_user_has_one_namespace_until_removed() {
     let purged = user("remove two --purge");
     assert!(purged.stderr.contains("from the cluster in data"), "{}", purged.stderr);
     purged.ok();
-    master.kubectl("wait --for=delete namespace/two --timeout=60s").ok();
+    eventually("the end of the namespace", 2 * SOON, || {
+        let left = master.kubectl("get namespace two --ignore-not-found").result()?;
+        left.is_empty().then_some(()).ok_or(left)
+    });
 }

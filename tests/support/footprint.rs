@@ -101,6 +101,8 @@ fn without_counters(line: &str) -> String {
         match word {
             // `counter packets 3 bytes 252` in rules.
             "packets" | "bytes" => skip = 1,
+            // The seconds that remain of a leased address or route.
+            "valid_lft" | "preferred_lft" | "expires" => skip = 1,
             word => words.push(word),
         }
     }

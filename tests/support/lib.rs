@@ -1,4 +1,4 @@
-//! Support for end-to-end tests: the release binaries, real `kubectl`, real Docker,
+//! Support for end-to-end tests: the built programs, real `kubectl`, real Docker,
 //! and clusters that are removed even when a test fails.
 //!
 //! Tests of one file can share a cluster ([`Shared`]); each creates its objects in a

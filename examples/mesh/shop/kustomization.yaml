@@ -6,4 +6,4 @@ resources: [namespace.yaml, frontend.yaml, catalog.yaml, orders.yaml, mail.yaml,
 configMapGenerator:
   - name: programs
     files: [server.py, call=call.py]
-    options: {disableNameSuffixHash: true}
+generatorOptions: {disableNameSuffixHash: true}
