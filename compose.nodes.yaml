@@ -11,9 +11,9 @@ x-machine: &machine
 
 x-node: &node
   <<: *machine
-  extends:
-    file: packaging/container/image.yaml
-    service: node${SKIFF_PUBLISHED_IMAGE:+-published}
+  # The master builds or pulls it.
+  image: ${SKIFF_PUBLISHED_IMAGE:-skiff:local}
+  pull_policy: never
   command: [agent, --server, "https://master:6443"]
   # A healthy master has left a token in the volume `join`.
   depends_on:

@@ -1,4 +1,4 @@
-# Image sources for the services of both Compose files. SKIFF_PUBLISHED_IMAGE selects the last two.
+# Image sources for the master of both Compose files. SKIFF_PUBLISHED_IMAGE selects the second.
 services:
   master:
     image: skiff:local
@@ -11,12 +11,7 @@ services:
         BUILD_PROFILE: ${SKIFF_PROFILE:-release}
         PACKAGE: ${SKIFF_PACKAGE:-}
         IMAGES: ${SKIFF_IMAGES:-}
-  node:
-    image: skiff:local
-    pull_policy: never
 
   # With a `build`, Compose would compile the checkout under this name if the pull failed.
   master-published:
-    image: ${SKIFF_PUBLISHED_IMAGE:-}
-  node-published:
     image: ${SKIFF_PUBLISHED_IMAGE:-}
