@@ -6,11 +6,18 @@ export CARGO ?= $(if $(shell command -v $(if $(SUDO_USER),rustup,cargo)),cargo,s
 PREFIX ?= /usr/local
 export CARGO_TERM_COLOR ?= auto
 
-# Builds use your Rust if it is new enough. Checks use the oldest supported one, because each
+# A test whose requirement is missing fails, where `cargo test` would skip it.
+export SKIFF_TEST_STRICT := 1
+# CLIPPY=1 compiles the tests with Clippy, so that one pass over the code both lints and builds it.
+override CLIPPY := $(if $(filter-out 0,$(CLIPPY))$(filter check lint lint-rust test-rest test-all,$(MAKECMDGOALS)),1)
+export CLIPPY
+WRAPPED_CARGO = $(if $(CLIPPY),RUSTC_WORKSPACE_WRAPPER=clippy-driver) $(CARGO)
+
+# Builds and tests use your Rust if it is new enough. Checks use the oldest supported one, because each
 # release of Clippy has new warnings. rustup fetches that one if it is not the default.
 OLDEST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
 INSTALLED := $(word 2,$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc --version 2>/dev/null))
-IS_CHECK := $(filter test check test-deps lint% unit etcd e2e soak% endurance weight doc reference,$(MAKECMDGOALS))
+IS_CHECK := $(CLIPPY)$(filter test-deps lint% weight doc,$(MAKECMDGOALS))
 WANTED := $(if $(IS_CHECK),$(OLDEST),$(lastword $(shell printf '%s\n' $(OLDEST) $(INSTALLED) | sort -V)))
 ifneq ($(WANTED),$(INSTALLED))
 export RUSTUP_TOOLCHAIN ?= $(WANTED)
@@ -22,10 +29,10 @@ ifneq ($(ROOM),)
 export CARGO_BUILD_JOBS ?= $(ROOM)
 endif
 
-RELEASED ?= d33472f8
+RELEASED ?= 0bfd10fd
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults soak soak-tools endurance gateway-conformance mesh-scenes lessons upgrade compare beside-upstream
+.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults soak soak-tools endurance gateway-conformance mesh-scenes lessons upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -35,6 +42,9 @@ build: ## Build target/release/skiff and target/release/skiffctl
 
 install: $(if $(SKIFF),,build) ## Install programs, units, man pages and completions below PREFIX [/usr/local]
 	$(or $(SKIFF),target/release/skiff) install --prefix $(PREFIX) $(if $(DESTDIR),--root $(DESTDIR))
+	@# A shell that has the demo's programs in its PATH gets the installed ones from now on.
+	@demo=$(or $(DESTDIR),.)/target/demo; [ ! -L $$demo/skiffctl ] || [ ! -w $$demo ] || { \
+		ln -sf "$$(realpath $(DESTDIR)/$(abspath $(PREFIX))/bin/skiff)" $$demo/skiff && chown -h --reference=$$demo $$demo/skiff; }
 
 packages: ## Build target/packages/: .deb, .rpm and .tar.gz; ARCH=amd64|arm64; IMAGES=1 adds the example images
 	@scripts/install-deps --packages
@@ -56,7 +66,7 @@ check-release: ## Check the version against the changelog and the tag, and the n
 	@scripts/check-version $(TAG)
 	@scripts/notices check
 
-install-test: packages ## provision and `make deps install` on bare Debian 12 and 13: make install-test [SUITES=trixie]
+install-test: packages ## provision, `make demo` and `make deps install` on bare Debian 12 and 13: make install-test [SUITES=trixie]
 	@scripts/install-deps --install-test
 	@for suite in $(or $(SUITES),bookworm trixie); do SUITE=$$suite packaging/test || exit; done
 
@@ -77,13 +87,19 @@ vagrant-test: packages ## `vagrant up` from a Windows-style checkout; needs vagr
 	@ruby vagrant/tests/vagrantfile_test.rb
 	@vagrant/test $(BOX)
 
-demo: deps ## Build everything and walk through the guestbook on a new cluster
+demo: ## Build Skiff unoptimized, start a cluster and walk through the guestbook
 	@scripts/demo
 
-down: ## Remove the demo's cluster and prove that nothing is left
+down: ## Erase the demo's cluster and prove that nothing is left
 	@scripts/down
 
-test: ## Everything CI checks
+test: ## All unit and integration tests and the core of the end-to-end tests, unoptimized
+	@scripts/test
+
+test-rest: ## The rest of CI, after `make test CLIPPY=1`: the linters and the other end-to-end tests
+	@scripts/test-rest
+
+test-all: ## All that CI checks, with the optimized programs, their weight, etcd and the long searches
 	@scripts/test-all
 
 check: lint ## Lint, and the tests that need neither root nor Docker, except those that passed and are unchanged
@@ -107,6 +123,7 @@ lint-rust:
 	@scripts/build-tests unit --deny-warnings
 	@scripts/check-json-writes
 	@scripts/build-tests e2e --deny-warnings
+	@scripts/build-tests benches --deny-warnings
 
 # Not part of `lint`: actionlint has no Debian package, and building it needs Go.
 lint-workflows: ## Check .github/workflows with actionlint, from PATH or built by Go
@@ -171,7 +188,7 @@ etcd: ## The API server's tests on Debian's etcd-server
 	@scripts/build-tests unit
 	@scripts/run-tests etcd
 
-e2e: build ## End-to-end tests: real binaries, kubectl and Docker; all or TESTS="NAME ..."
+e2e: $(if $(TEST_BINARIES),,build) ## End-to-end tests: make e2e [TESTS="NAME ..."] [TEST_BINARIES=target/debug]
 	@scripts/build-tests e2e
 	@scripts/run-tests e2e $(TESTS)
 
@@ -184,7 +201,10 @@ upgrade: ## Upgrade a lab under load from the released commit, and go back: make
 	@old=$$(scripts/build-release $(RELEASED)) && TEST_OLD_PROGRAM=$$old $(MAKE) --no-print-directory e2e TESTS=upgrade
 
 doc: ## API documentation with warnings denied, and its examples
-	RUSTDOC="$(CURDIR)/scripts/rustdoc" RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) test --workspace --doc --quiet
+	RUSTDOC="$(CURDIR)/scripts/rustdoc" $(WRAPPED_CARGO) test --workspace --doc --quiet
+
+schemas: ## Compare the stored schemas with those of k8s-openapi; SKIFF_UPDATE_SCHEMAS=1 writes them again
+	$(WRAPPED_CARGO) test -p skiff-codec --lib --features compare-schemas
 
 reference: ## Write the generated pages of docs/reference/ again, after a change of flags, kinds, annotations or metrics
 	@scripts/build-tests unit

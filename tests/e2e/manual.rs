@@ -6,7 +6,7 @@
 //! `until Ctrl-C` leaves the command running.
 //!
 //! The machine's own installation and clusters stay untouched: variables lead Skiff into a
-//! temporary directory, and `/var/lib/` in a command means that directory's.
+//! temporary directory, and `/var/lib/` and `$PWD/target/` in a command mean that directory's.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,7 +20,8 @@ use crate::mesh_example::fits;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// The reader's first variables. With `SKIFF`, `make install` takes the program under test.
+/// The reader's first variables. With `SKIFF`, `make demo` and `make install` take the program
+/// under test.
 const VARIABLES: &str = r#"unset "${!SKIFF_@}" MAKEFLAGS
     export PATH=${SKIFF%/*}:$PATH KUBECONFIG=$DESTDIR/none KUBECACHEDIR=$DESTDIR/cache no_proxy='*'
     export SKIFF_DATA_DIR=$DESTDIR/var/lib/skiff SKIFF_LAB_DIR=$DESTDIR/var/lib/skiff-lab
@@ -37,11 +38,34 @@ fn the_first_lesson_runs_as_written() {
     follow("docs/start/first-lesson.md");
 }
 
+#[test]
+fn make_down_erases_only_what_the_demo_alone_has_run() {
+    let mut reader = Reader::new();
+    for (command, shown) in [
+        ("make demo", ""),
+        ("export PATH=$PWD/target/demo:$PATH", ""),
+        ("skiff down", ""),
+        ("skiff up # until Ctrl-C", ""),
+        ("make down && test ! -e /var/lib/skiff", ""),
+        ("make demo install", ""),
+        ("skiff down", ""),
+        ("skiff up # until Ctrl-C", ""),
+        ("! make down", "error: …/usr/local/bin/skiff has run the cluster in …"),
+        ("kubectl --kubeconfig /var/lib/skiff/admin.kubeconfig get deployment redis", ""),
+        ("skiff down", ""),
+        ("! make down && test -e /var/lib/skiff/store/FORMAT", ""),
+    ] {
+        step(command);
+        reader.enter(command, shown);
+    }
+}
+
 fn follow(page: &str) {
     let steps = steps(&std::fs::read_to_string(repository().join(page)).unwrap());
     assert!(steps.len() > 10, "{page} has only {} commands", steps.len());
     let mut reader = Reader::new();
-    for Step { command, shown } in &steps {
+    // This test is a part of `make test`.
+    for Step { command, shown } in steps.iter().filter(|it| !it.command.starts_with("make test")) {
         step(command);
         reader.enter(command, shown);
     }
@@ -145,6 +169,7 @@ impl Reader {
 
     fn shell(&self, command: &str) -> Command {
         let command = command.replace("/var/lib/", "$DESTDIR/var/lib/");
+        let command = command.replace("$PWD/target/", "$DESTDIR/target/");
         let mut shell = Command::new("nsenter");
         shell.arg(format!("--net=/run/netns/{}", self.network.name)).args(["bash", "-ec"]);
         shell.arg(format!(". \"$DESTDIR/variables\"\n{command}")).current_dir(repository());

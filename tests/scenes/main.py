@@ -28,7 +28,7 @@ def parse_arguments() -> argparse.Namespace:
     programs = Path(os.environ.get("TEST_BINARIES", REPOSITORY / "target/release"))
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", type=re.compile, default="", help="a regular expression for SCENE/ROUTE")
-    parser.add_argument("--quick", action="store_true", help="only the scenes of `make test`")
+    parser.add_argument("--quick", action="store_true", help="only the scenes of CI")
     parser.add_argument("--list", action="store_true", help="print the cases and their expectations")
     parser.add_argument("--skiff", type=Path, default=programs / "skiff", help="the program, with skiffctl beside it")
     parser.add_argument("--results", type=Path, default=REPOSITORY / "target/scenes", help="the directory for the lab and logs")

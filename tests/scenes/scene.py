@@ -169,7 +169,7 @@ def scene(
     pod:     "shared" with other scenes; "own"; or "late": its own, with no readiness probe, and
              closed until the command "start"
     phase:   "ordinary"; "slow", which begins first; "partition"; or "power cut"
-    quick:   part of `make test`, where the image has only Python
+    quick:   part of CI, where the image has only Python
     """
 
     def declare(play: Play) -> Play:

@@ -6,6 +6,7 @@ mod annotations;
 mod compiler;
 mod deadlines;
 mod errors;
+mod features;
 mod generated;
 mod layers;
 mod manual;
