@@ -128,6 +128,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_kernel_tells_a_full_window_from_silence() {
+        // Newer kernels refuse an ordinary user a filter on a TCP socket.
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connect = async || {
             let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
