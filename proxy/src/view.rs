@@ -516,4 +516,18 @@ mod tests {
         let ports: Vec<_> = read.ports.iter().map(|p| (p.protocol, p.port, p.node_port)).collect();
         assert_eq!(ports, [(Protocol::Tcp, 80, Some(30080)), (Protocol::Udp, 53, None)]);
     }
+
+    #[test]
+    fn an_endpoint_keeps_its_conditions() {
+        use serde_json::json;
+        for (conditions, expected) in [
+            (json!(null), [true, true, false]),
+            (json!({"ready": false, "serving": false}), [false, false, false]),
+            (json!({"ready": false, "serving": true, "terminating": true}), [false, true, true]),
+        ] {
+            let written = json!({"addresses": ["10.0.0.1"], "conditions": conditions});
+            let read = read_endpoint(&serde_json::from_value(written).unwrap());
+            assert_eq!([read.ready, read.serving, read.terminating], expected, "{conditions}");
+        }
+    }
 }

@@ -113,15 +113,23 @@ pub(crate) fn compile(selector: Option<&meta::LabelSelector>) -> Option<LabelSel
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use std::sync::Arc;
 
+    use serde_json::{Value, json};
+
+    use super::Term;
     use crate::place::place;
-    use crate::testing::{cluster, pod};
+    use crate::testing::{cluster, labelled, pod, typed};
+
+    /// A spec with a required term of this kind, for the pods of `app` on the same node.
+    fn requiring(kind: &str, app: &str) -> Value {
+        json!({"affinity": {kind: {"requiredDuringSchedulingIgnoredDuringExecution": [
+            {"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"}]}}})
+    }
 
     #[test]
     fn the_first_of_a_group_may_go_anywhere() {
-        let own = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
-            {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "kubernetes.io/hostname"}]}}});
+        let own = requiring("podAffinity", "web");
         assert_eq!(
             place(&pod("p", own.clone()), &cluster(&[("a", json!({}))], vec![])),
             Ok("a".into())
@@ -129,5 +137,41 @@ mod tests {
         let second =
             cluster(&[("a", json!({})), ("b", json!({}))], vec![(pod("first", own.clone()), "b")]);
         assert_eq!(place(&pod("p", own), &second), Ok("b".into()));
+    }
+
+    #[test]
+    fn anti_affinity_lets_other_pods_be() {
+        let guard = pod("guard", requiring("podAntiAffinity", "db"));
+        let one = cluster(&[("a", json!({}))], vec![(guard, "a")]);
+        assert_eq!(place(&pod("p", requiring("podAntiAffinity", "db")), &one), Ok("a".into()));
+    }
+
+    #[test]
+    fn a_nominee_repels_pods_but_attracts_none() {
+        let mut one = cluster(&[("a", json!({}))], vec![]);
+        one.nominate(Arc::new(labelled("db", json!({"app": "db"}), json!({}))), "a");
+        for kind in ["podAffinity", "podAntiAffinity"] {
+            assert!(place(&pod("p", requiring(kind, "db")), &one).is_err(), "{kind}");
+        }
+    }
+
+    #[test]
+    fn a_term_selects_pods_of_its_namespaces() {
+        let of_b = json!({"matchLabels": {"name": "b"}});
+        for (namespaces, selector, expected) in [
+            (json!(null), json!(null), [true, false, false]),
+            (json!(["a"]), json!(null), [false, true, false]),
+            (json!(null), json!({}), [true, true, true]),
+            (json!(["a"]), of_b, [false, true, true]),
+        ] {
+            let written = json!({"topologyKey": "k", "labelSelector": {}, "namespaces": namespaces,
+                "namespaceSelector": selector});
+            let term = Term::of(&typed(written.clone()), "home");
+            let selected = ["home", "a", "b"].map(|name| {
+                let labels = typed(json!({"name": name}));
+                term.selects(&name.to_owned(), &labels, || Some(&labels))
+            });
+            assert_eq!(selected, expected, "{written}");
+        }
     }
 }

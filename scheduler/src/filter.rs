@@ -331,6 +331,21 @@ mod tests {
             (&'static str, Value, Value, Vec<(PodInfo, &'static str)>, Result<(), &'static str>);
         let cases: Vec<Case> = vec![
             ("exact fit", cpu("4"), json!({}), vec![], Ok(())),
+            (
+                "no request on an overfull node",
+                json!({}),
+                json!({}),
+                vec![(pod("o", cpu("5")), "n")],
+                Ok(()),
+            ),
+            ("names this node", json!({"nodeName": "n"}), json!({}), vec![], Ok(())),
+            (
+                "names another node",
+                json!({"nodeName": "m"}),
+                json!({}),
+                vec![],
+                Err("node(s) didn't match the requested node name"),
+            ),
             ("one milli short", cpu("4001m"), json!({}), vec![], Err("Insufficient cpu")),
             (
                 "taken by another",
@@ -362,7 +377,7 @@ mod tests {
             ),
             (
                 "cordon tolerated",
-                json!({"tolerations": [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}]}),
+                json!({"tolerations": [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists", "effect": "NoSchedule"}]}),
                 json!({"spec": {"unschedulable": true}}),
                 vec![],
                 Ok(()),
@@ -461,6 +476,17 @@ mod tests {
                 Err(reason) => Err(format!("0/1 nodes are available: 1 {reason}.")),
             };
             assert_eq!(got.map_err(|refused| refused.to_string()), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn volume_limits_differ_from_the_resources_whose_variants_they_borrow() {
+        for (refusal, plugin, is_local) in [
+            (Refusal::Insufficient("cpu".into()), "NodeResourcesFit", true),
+            (TOO_MANY_VOLUMES, "NodeVolumeLimits", false),
+            (NO_CAPACITY, "VolumeBinding", false),
+        ] {
+            assert_eq!((refusal.plugin(), refusal.is_local()), (plugin, is_local), "{refusal}");
         }
     }
 }

@@ -183,10 +183,17 @@ fn effective_selector(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use crate::place::place;
-    use crate::testing::{cluster, pod, zone};
+    use crate::pod_info::PodInfo;
+    use crate::testing::{cluster, labelled, pod, zone};
+
+    /// A hard constraint over this topology.
+    fn over(key: &str) -> Value {
+        json!({"maxSkew": 1, "topologyKey": key, "whenUnsatisfiable": "DoNotSchedule",
+            "labelSelector": {"matchLabels": {"app": "web"}}})
+    }
 
     #[test]
     fn hard_spreading_keeps_the_skew() {
@@ -209,14 +216,58 @@ mod tests {
 
     #[test]
     fn nodes_without_one_of_the_topology_labels_are_ignored() {
-        let over = |key: &str| {
-            json!({"maxSkew": 1, "topologyKey": key, "whenUnsatisfiable": "DoNotSchedule",
-                "labelSelector": {"matchLabels": {"app": "web"}}})
-        };
         let spec = json!({"topologySpreadConstraints":
             [over("topology.kubernetes.io/zone"), over("kubernetes.io/hostname")]});
         let nodes = [("a", zone("east")), ("b", zone("west")), ("c", json!({}))];
         let bound = vec![(pod("x", json!({})), "a"), (pod("y", json!({})), "b")];
         assert_eq!(place(&pod("p", spec), &cluster(&nodes, bound)), Ok("a".into()));
+    }
+
+    #[test]
+    fn the_policies_decide_which_nodes_are_empty_domains() {
+        let labels = |pool| json!({"labels": {"pool": pool}});
+        let elsewhere = json!({"metadata": labels("other")});
+        let tainted = json!({"metadata": labels("own"), "spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
+        // The pod cannot run on b. It may join its peer on a only if no domain is empty.
+        for (field, value, b, fits) in [
+            ("nodeAffinityPolicy", json!("Honor"), &elsewhere, true),
+            ("nodeAffinityPolicy", json!("Ignore"), &elsewhere, false),
+            ("nodeTaintsPolicy", json!("Honor"), &tainted, true),
+            ("nodeTaintsPolicy", json!("Ignore"), &tainted, false),
+            ("minDomains", json!(1), &elsewhere, true),
+            ("minDomains", json!(2), &elsewhere, false),
+        ] {
+            let mut constraint = over("kubernetes.io/hostname");
+            constraint[field] = value.clone();
+            let spec =
+                json!({"nodeSelector": {"pool": "own"}, "topologySpreadConstraints": [constraint]});
+            let nodes = [("a", json!({"metadata": labels("own")})), ("b", b.clone())];
+            let cluster = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
+            assert_eq!(place(&pod("p", spec), &cluster).is_ok(), fits, "{field}: {value}");
+        }
+    }
+
+    #[test]
+    fn only_living_peers_of_the_same_namespace_count() {
+        let peer = || pod("x", json!({}));
+        let spec = json!({"topologySpreadConstraints": [over("kubernetes.io/hostname")]});
+        let nodes = [("a", json!({})), ("b", json!({"spec": {"unschedulable": true}}))];
+        for (name, other, fits) in [
+            ("a peer", peer(), false),
+            ("terminating", PodInfo { terminating: true, ..peer() }, true),
+            ("elsewhere", PodInfo { namespace: "other".into(), ..peer() }, true),
+            ("not selected", labelled("x", json!({"app": "db"}), json!({})), true),
+        ] {
+            let placed = place(&pod("p", spec.clone()), &cluster(&nodes, vec![(other, "a")]));
+            assert_eq!(placed.is_ok(), fits, "{name}");
+        }
+    }
+
+    #[test]
+    fn each_constraint_counts_in_its_own_topology() {
+        let spec = json!({"topologySpreadConstraints": [over("kubernetes.io/hostname"), over("topology.kubernetes.io/zone")]});
+        let nodes = [("a", zone("east")), ("b", zone("east")), ("c", zone("west"))];
+        let cluster = cluster(&nodes, vec![(pod("x", json!({})), "a")]);
+        assert_eq!(place(&pod("p", spec), &cluster), Ok("c".into()));
     }
 }

@@ -250,8 +250,12 @@ fn nonzero(count: i32) -> Option<i32> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+
     use super::*;
-    use crate::testing::at;
+    use crate::testing::{at, typed};
     use crate::workloads::deployment::fixtures::{deployment, set};
 
     fn progressing(status: &DeploymentStatus) -> (&str, &str) {
@@ -325,6 +329,36 @@ mod tests {
             assert_eq!(progressing(&status).1, reason);
             deployment.status = Some(status.clone());
             assert_eq!(plan_status(&deployment, &sets, Outcome::Looked, at(9)), (status, None));
+        }
+    }
+
+    #[test]
+    fn each_count_alone_is_progress() {
+        let status = |[all, updated, ready, available]: [i32; 4]| {
+            typed(json!({"replicas": all, "updatedReplicas": updated, "readyReplicas": ready,
+                "availableReplicas": available}))
+        };
+        let before = status([4, 2, 2, 1]);
+        for better in [[5, 3, 2, 1], [3, 2, 2, 1], [4, 2, 3, 1], [4, 2, 2, 2]] {
+            assert!(has_progressed(&before, &status(better)), "{better:?}");
+            assert!(!has_progressed(&status(better), &before), "back from {better:?}");
+        }
+    }
+
+    #[test]
+    fn the_failure_of_a_set_is_reported_while_it_lasts() {
+        let mut deployment = deployment(2, "web:2");
+        for reason in [Some("FailedCreate"), Some("FailedDelete"), None] {
+            let mut set = set("web:2", 2, 0);
+            Arc::make_mut(&mut set).status.as_mut().unwrap().conditions = reason.map(|reason| {
+                typed(json!([{"type": REPLICA_FAILURE, "status": "True", "reason": reason, "message": "quota"}]))
+            });
+            let sets = Sets::of(&deployment, vec![set]);
+            let (status, _) = plan_status(&deployment, &sets, Outcome::Looked, at(0));
+            let found = conditions::find(status.conditions.as_ref().unwrap(), REPLICA_FAILURE);
+            let said = found.and_then(|it| it.reason.as_deref().zip(it.message.as_deref()));
+            assert_eq!(said, reason.zip(Some("quota")));
+            deployment.status = Some(status);
         }
     }
 }

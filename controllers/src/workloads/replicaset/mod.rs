@@ -318,6 +318,7 @@ mod tests {
             Arc::new(testing::ready_pod("b", at(97))),
             Arc::new(unlabelled),
             deleting(testing::pod("d")),
+            deleting(Arc::unwrap_or_clone(failed(testing::pod("e")))),
         ];
         let (counts, next) = plan_status(&set, &observed, None, at(100));
         let expected = Counts {
@@ -352,6 +353,8 @@ mod tests {
         let reported = set.with_status(&counts);
         let (again, _) = plan_status(&reported, &[], Some(failure(9)), at(9));
         assert_eq!(again, reported.status());
+        let other = || Some(Failure { reason: "FailedDelete".into(), ..failure(9) });
+        assert_eq!(plan_status(&reported, &[], other(), at(9)).0.failure, other());
         let (recovered, _) = plan_status(&reported, &[], None, at(10));
         assert_eq!(recovered.failure, None);
     }

@@ -110,6 +110,11 @@ mod tests {
     fn pods_that_serve_least_are_deleted_first() {
         let mut running_unready = ready("b");
         running_unready.status.as_mut().unwrap().conditions = None;
+        let in_phase = |name, phase: &str| {
+            let mut pod = on(testing::pod(name), "node-1");
+            pod.status.as_mut().unwrap().phase = Some(phase.into());
+            pod
+        };
         let mut cheap = ready("b");
         cheap.metadata.annotations = testing::labels(&[(DELETION_COST, "-5")]);
         let mut restarted = ready("b");
@@ -120,6 +125,8 @@ mod tests {
         let cases = [
             ("unassigned before assigned", ready("a"), testing::pod("b")),
             ("pending before running", ready("a"), on(testing::pod("b"), "node-1")),
+            ("pending before unknown", in_phase("a", "Unknown"), in_phase("b", "Pending")),
+            ("unknown before running", in_phase("a", "Running"), in_phase("b", "Unknown")),
             ("unready before ready", ready("a"), running_unready),
             ("lower deletion cost", ready("a"), cheap),
             ("crowded node", on(ready("a"), "node-2"), ready("b")),

@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use proptest::prelude::*;
 
 use super::*;
+use crate::testing::at;
 use crate::workloads::deployment::fixtures::{deployment, rolling, set, with_strategy};
 
 fn sized_for(set: Arc<ReplicaSet>, deployment: &Deployment) -> Arc<ReplicaSet> {
@@ -38,6 +39,20 @@ fn rolling_steps() {
             vec![set("web:1", 3, 1), set("web:2", 1, 0)],
             Step::Wait,
         ),
+        (
+            "all old sets together lose only the excess",
+            vec![set("web:0", 1, 0), set("web:1", 3, 2), set("web:2", 1, 0)],
+            Step::Resize(vec![(set("web:0", 1, 0), 0)]),
+        ),
+        (
+            "an empty set of another size does not look like scaling",
+            vec![
+                sized_for(set("web:0", 0, 0), &deployment(7, "web:0")),
+                set("web:1", 2, 2),
+                set("web:2", 1, 1),
+            ],
+            Step::Resize(vec![(set("web:2", 1, 1), 2)]),
+        ),
         ("settled", vec![set("web:1", 0, 0), set("web:2", 3, 3)], Step::Wait),
     ];
     let deployment = deployment(3, "web:2");
@@ -68,6 +83,7 @@ fn recreate_steps() {
             Step::Resize(vec![(set("web:1", 2, 2), 0)]),
         ),
         ("waits for their end", vec![set("web:1", 0, 0)], true, Step::Wait),
+        ("settled", vec![set("web:2", 2, 2)], false, Step::Wait),
         ("then all at once", vec![set("web:1", 0, 0)], false, Step::Create(2)),
         (
             "an undo",
@@ -100,6 +116,51 @@ fn scaling_during_a_rollout_is_proportional() {
         let sizes: Vec<(i32, i32)> =
             sizes.iter().map(|(set, desired)| (size(set), *desired)).collect();
         assert_eq!(sizes, expected, "{name}");
+    }
+}
+
+#[test]
+fn scaling_divides_the_pods_between_the_old_and_the_new_set() {
+    // Replicas before and after; size and available pods of both sets; their next sizes.
+    let cases = [
+        ("an empty set gets nothing", 3, 5, [(0, 0), (3, 3)], [0, 5]),
+        ("the new set is complete", 3, 3, [(1, 1), (3, 3)], [0, 3]),
+        ("it lacks an available pod", 3, 3, [(1, 1), (3, 2)], [1, 3]),
+        ("it has the new size by chance", 5, 3, [(3, 3), (3, 3)], [2, 2]),
+        ("the newer of equals grows", 3, 4, [(2, 2), (2, 0)], [2, 3]),
+        ("the older of equals shrinks", 3, 2, [(2, 2), (2, 0)], [1, 2]),
+    ];
+    for (name, before, after, [old, new], expected) in cases {
+        let owned = [(1, old), (2, new)].map(|(nth, (size, available))| {
+            let mut set = set(&format!("web:{nth}"), size, available);
+            Arc::make_mut(&mut set).metadata.creation_timestamp = Some(meta::time(at(nth)));
+            sized_for(set, &deployment(before, "web:2"))
+        });
+        let scaled = deployment(after, "web:2");
+        let resized = plan_scale(&scaled, &Sets::of(&scaled, owned.to_vec()));
+        // Also a set that keeps its size must learn the new number of replicas.
+        let active = owned.iter().filter(|set| size(set) > 0).count();
+        assert!(before == after || resized.len() == active, "{name}");
+        let next = |set| resized.iter().find(|it| it.0 == set).map_or(size(&set), |it| it.1);
+        assert_eq!(owned.map(next), expected, "{name}");
+    }
+}
+
+#[test]
+fn the_history_limit_spares_a_set_that_may_have_pods() {
+    let mut deployment = deployment(3, "web:2");
+    deployment.spec.as_mut().unwrap().revision_history_limit = Some(0);
+    for (name, desired, observed, generation, deleted) in [
+        ("empty", 0, 0, 0, 1),
+        ("it gets a pod", 1, 0, 0, 0),
+        ("it still has one", 0, 1, 0, 0),
+        ("its status is behind", 0, 0, 1, 0),
+    ] {
+        let mut old = Arc::unwrap_or_clone(set("web:1", observed, 0));
+        old.spec.as_mut().unwrap().replicas = Some(desired);
+        old.metadata.generation = Some(generation);
+        let sets = Sets::of(&deployment, vec![Arc::new(old)]);
+        assert_eq!(plan_cleanup(&deployment, &sets).len(), deleted, "{name}");
     }
 }
 
