@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn large_saves_are_split_into_batches() {
+    fn a_large_save_is_loaded_whole() {
         both(|kind, state| {
             let mut world = World::new();
             for n in 0..20_000 {

@@ -20,8 +20,10 @@
 //!   records are split into rows of 16 KiB, with segments of 256 KiB. A page
 //!   of several full rows still gets such a file, so the checkpointer measures
 //!   all files and replaces a tree that has grown too large.
-//! - A batch keeps all replaced values in memory until its end, so a save
-//!   consists of many small batches; the marker makes it atomic.
+//! - It deadlocks if a slow disk lets writes occupy all seven of its threads: the
+//!   caller holds a lock that they need, and waits for one of them to shrink the
+//!   file. So a save waits for the disk after every few rows. It uses no batches,
+//!   which add writes of their own; the marker makes it atomic.
 //! - After a failed write, closing the tree may wait forever, and hold a lock
 //!   that all trees share. So such a tree is abandoned. That leaks its memory,
 //!   so no further tree is opened until the next start.
@@ -34,7 +36,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sled::{Batch, Db};
+use sled::Db;
 
 use super::{Raw, Save, StateError, StateStore, checksums, decode_meta, encode_meta};
 use crate::encryption::Cipher;
@@ -51,8 +53,10 @@ const ROW_BYTES: usize = 16 << 10;
 const SEGMENT_BYTES: usize = 256 << 10;
 const CACHE_BYTES: u64 = 1 << 20;
 
-/// Records in one batch.
-const MAX_BATCH: usize = 64;
+/// Rows and their bytes between two flushes. With the pages that they cause to be rewritten, they
+/// were measured to occupy up to five threads. Lower limits would delay a stop on a slow disk.
+const FLUSH_ROWS: usize = 64;
+const FLUSH_BYTES: usize = 48 << 10;
 
 /// A dropped tree closes its files in the background. Number of checks for
 /// that, and pause between them.
@@ -161,7 +165,7 @@ impl TreeState {
     }
 
     fn write(&self, db: &Db, save: &Save) -> Result<(), StateError> {
-        let mut writer = Writer { db, batch: Batch::default(), records: 0 };
+        let mut writer = Writer { db, rows: 0, bytes: 0 };
         for change in &save.changes {
             let rows = change.old.as_ref().map_or(0, |old| row_count(wire::entry_frame_len(old)));
             match (&change.new, &change.old) {
@@ -184,12 +188,10 @@ impl TreeState {
         // Events that left the history window since the last save.
         let past = row(EVENT, &event_name(Revision(save.meta.floor.0 + 1), 0), 0);
         for key in db.range(vec![EVENT]..past).keys() {
-            writer.remove(&key.map_err(|error| failure("read", &error))?)?;
+            writer.set(&key.map_err(|error| failure("read", &error))?, None)?;
         }
-        writer.batch.insert(META, encode_meta(&save.meta));
-        writer.commit()?;
-        db.flush().map_err(|error| failure("flushed", &error))?;
-        Ok(())
+        writer.set(META, Some(&encode_meta(&save.meta)))?;
+        writer.flush()
     }
 }
 
@@ -234,11 +236,12 @@ impl StateStore for TreeState {
     }
 }
 
-/// Collects rows and writes them in batches.
+/// Writes rows, no faster than the disk takes them.
 struct Writer<'a> {
     db: &'a Db,
-    batch: Batch,
-    records: usize,
+    /// Rows since the last flush, and their size.
+    rows: usize,
+    bytes: usize,
 }
 
 impl Writer<'_> {
@@ -250,32 +253,28 @@ impl Writer<'_> {
         record: &[u8],
         old_rows: u32,
     ) -> Result<(), StateError> {
-        let mut rows = 0;
-        for chunk in record.chunks(ROW_BYTES) {
-            self.batch.insert(row(kind, name, rows), chunk);
-            rows += 1;
+        let mut chunks = record.chunks(ROW_BYTES);
+        for number in 0..row_count(record.len()).max(old_rows) {
+            self.set(&row(kind, name, number), chunks.next())?;
         }
-        for stale in rows..old_rows {
-            self.batch.remove(row(kind, name, stale));
-        }
-        self.count()
+        Ok(())
     }
 
-    fn remove(&mut self, key: &[u8]) -> Result<(), StateError> {
-        self.batch.remove(key);
-        self.count()
+    /// Replaces or removes a row.
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StateError> {
+        let replaced = match value {
+            Some(value) => self.db.insert(key, value),
+            None => self.db.remove(key),
+        };
+        let old = replaced.map_err(|error| failure("written", &error))?.unwrap_or_default();
+        self.rows += 1;
+        self.bytes += value.unwrap_or_default().len().max(old.len());
+        if self.rows < FLUSH_ROWS && self.bytes < FLUSH_BYTES { Ok(()) } else { self.flush() }
     }
 
-    fn count(&mut self) -> Result<(), StateError> {
-        self.records += 1;
-        if self.records < MAX_BATCH { Ok(()) } else { self.commit() }
-    }
-
-    fn commit(&mut self) -> Result<(), StateError> {
-        self.records = 0;
-        self.db
-            .apply_batch(std::mem::take(&mut self.batch))
-            .map_err(|error| failure("written", &error))
+    fn flush(&mut self) -> Result<(), StateError> {
+        (self.rows, self.bytes) = (0, 0);
+        self.db.flush().map(drop).map_err(|error| failure("flushed", &error))
     }
 }
 
@@ -364,9 +363,9 @@ mod tests {
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
         let state = |name| TreeState::new(&dir.path().join(name), cipher.clone());
         let fill = |db: &Db| {
-            let mut writer = Writer { db, batch: Batch::default(), records: 0 };
+            let mut writer = Writer { db, rows: 0, bytes: 0 };
             writer.put(ENTRY, b"large", &vec![1; 4 * SEGMENT_BYTES], 0)?;
-            writer.commit()
+            writer.flush()
         };
         let (failing, other) = (state("failing"), state("other"));
         let (done_tx, done_rx) = std::sync::mpsc::channel();

@@ -1,0 +1,44 @@
+//! Saving the state on a slow disk. The only test in its file, because it replaces a function of
+//! the C library.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skiff_store::{Draft, Key, Store, StoreConfig, Txn, Write};
+use skiff_test_needs::scaled;
+
+/// `sled` can deadlock when each of its threads has a write.
+const SLED_THREADS: usize = 7;
+
+static WRITES: AtomicUsize = AtomicUsize::new(0);
+static MOST_WRITES: AtomicUsize = AtomicUsize::new(0);
+
+/// Each write of `sled` ends with this call.
+// SAFETY: the signature is that of the C library's function.
+#[unsafe(no_mangle)]
+extern "C" fn sync_file_range(_: libc::c_int, _: i64, _: i64, _: libc::c_uint) -> libc::c_int {
+    MOST_WRITES.fetch_max(WRITES.fetch_add(1, SeqCst) + 1, SeqCst);
+    std::thread::sleep(Duration::from_millis(30));
+    WRITES.fetch_sub(1, SeqCst);
+    0
+}
+
+#[tokio::test]
+async fn a_save_never_occupies_all_threads_of_sled() {
+    let dir = tempfile::tempdir().unwrap();
+    // Full pages, values of many rows, and the removal of those rows.
+    for (keys, size) in [(300, 3_900), (300, 3_900), (1, 1 << 20), (1, 1)] {
+        let store = Store::open(StoreConfig::new(dir.path(), [1; 32])).await.unwrap();
+        let draft =
+            Draft { bytes: Bytes::from(vec![b'z'; size]), revision_at: None, encrypted: false };
+        let writes = (0..keys).map(|n| Write::Put(Key::from(format!("k/{n}")), draft.clone()));
+        store.commit(writes.fold(Txn::default(), Txn::write)).await.unwrap();
+        let closed = tokio::time::timeout(scaled(Duration::from_secs(60)), store.close()).await;
+        closed.unwrap().unwrap();
+        let most = MOST_WRITES.swap(0, SeqCst);
+        assert!((1..SLED_THREADS).contains(&most), "{most} writes at once for {size} bytes");
+    }
+}
