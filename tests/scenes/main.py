@@ -25,7 +25,7 @@ SIDE_BY_SIDE = 16
 
 
 def parse_arguments() -> argparse.Namespace:
-    programs = Path(os.environ.get("TEST_BINARIES", REPOSITORY / "target/release"))
+    programs = Path(os.environ.get("TEST_BINARIES") or REPOSITORY / "target/release")
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", type=re.compile, default="", help="a regular expression for SCENE/ROUTE")
     parser.add_argument("--quick", action="store_true", help="only the scenes of CI")

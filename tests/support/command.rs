@@ -112,7 +112,8 @@ pub fn words(line: &str) -> Vec<&str> {
 /// Path of a release binary, or of one in the directory `TEST_BINARIES`
 /// (`target/debug`).
 fn binary(name: &str) -> PathBuf {
-    let directory = std::env::var_os("TEST_BINARIES").unwrap_or("target/release".into());
+    let directory = std::env::var_os("TEST_BINARIES").filter(|path| !path.is_empty());
+    let directory = directory.unwrap_or("target/release".into());
     let path = repository().join(directory).join(name);
     assert!(path.exists(), "{} is missing; run `make build`", path.display());
     path
