@@ -22,20 +22,30 @@ pub fn three_way(
     current: &Value,
     shape: Option<&'static Struct>,
 ) -> Value {
-    let shape = shape.map_or(Shape::Any, Shape::Struct);
-    let empty = Map::new();
-    let map = |value: &'_ Value| value.as_object().cloned();
-    let (original, modified, current) = (map(original), map(modified), map(current));
-    let patch = diff_map(
-        original.as_ref().unwrap_or(&empty),
-        modified.as_ref().unwrap_or(&empty),
-        current.as_ref().unwrap_or(&empty),
-        shape,
-    );
-    Value::Object(patch)
+    let [mut original, mut modified, current] =
+        [original, modified, current].map(|value| value.as_object().cloned().unwrap_or_default());
+    if shape.is_none() {
+        drop_repeated_nulls(&mut original, &mut modified);
+    }
+    Value::Object(diff_map(&original, &modified, &current, shape.map_or(Shape::Any, Shape::Struct)))
 }
 
 type Object = Map<String, Value>;
+
+/// In a merge patch a blank field deletes once, as with kubectl. Later it belongs to others.
+fn drop_repeated_nulls(original: &mut Object, modified: &mut Object) {
+    original.retain(|key, before| match (before, modified.get_mut(key)) {
+        (Value::Null, Some(Value::Null)) => {
+            modified.remove(key);
+            false
+        }
+        (Value::Object(before), Some(Value::Object(after))) => {
+            drop_repeated_nulls(before, after);
+            true
+        }
+        _ => true,
+    });
+}
 
 fn diff_map(original: &Object, modified: &Object, current: &Object, shape: Shape) -> Object {
     let mut patch = Object::new();
@@ -347,6 +357,15 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn a_blank_field_of_a_custom_object_deletes_once() {
+        let [blank, filled] = [json!(null), json!(5)].map(|it| json!({"spec": {"replicas": it}}));
+        assert_eq!(three_way(&filled, &blank, &filled, None), blank);
+        assert_eq!(three_way(&json!({"spec": {}}), &blank, &filled, None), blank);
+        assert_eq!(three_way(&blank, &blank, &filled, None), json!({}));
+        assert_eq!(three_way(&blank, &blank, &filled, Some(deployment())), blank);
     }
 
     #[test]
