@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skiff_tests::{Lab, Shared, eventually, repository};
+use serde_json::{Value, json};
+use skiff_tests::{Lab, Master, Shared, eventually, repository};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -36,8 +37,8 @@ examples! {
     "tutorial-2018": tutorial_2018_example => tutorial_2018,
 }
 
-/// The directories that need more than `kubectl apply`, and have tests in other files.
-const TESTED_ELSEWHERE: [&str; 13] = [
+/// The directories that need more than `kubectl apply`, and have tests of their own.
+const TESTED_ELSEWHERE: [&str; 14] = [
     "database",
     "extension",
     "gateway-api",
@@ -51,6 +52,7 @@ const TESTED_ELSEWHERE: [&str; 13] = [
     "registry",
     "statefulset",
     "strategies",
+    "vault",
 ];
 
 /// Applies a directory, checks the result and deletes the objects.
@@ -62,6 +64,27 @@ fn example(directory: &str, check: fn(&Lab)) {
     check(&lab);
     lab.kubectl(&["delete", "-f", path, "--timeout=60s", "--ignore-not-found"]).ok();
     kubectl_until(&lab, "no pods are left", "get pods -o name", str::is_empty);
+}
+
+/// Vault's image comes from a registry, so this test has no node and checks Skiff's part
+/// of the login: Vault's account may review a token for its audience.
+#[test]
+fn vault_example() {
+    let master = Master::up();
+    let manifest = std::fs::read_to_string(repository().join("examples/vault/vault.yaml")).unwrap();
+    master.kubectl_with("apply -f -", &manifest).ok();
+    // kubectl 1.20 has no `create token`.
+    let request = "create --raw /api/v1/namespaces/vault/serviceaccounts/app/token -f -";
+    let issued = master.kubectl_with(request, r#"{"spec": {"audiences": ["vault"]}}"#).ok();
+    let issued: Value = serde_json::from_str(&issued).unwrap();
+    let review = json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
+        "spec": {"token": issued["status"]["token"], "audiences": ["vault"]},
+    });
+    let as_vault = "create --as=system:serviceaccount:vault:vault --validate=false -f - \
+                    -o jsonpath={.status.user.username}";
+    let user = master.kubectl_with(as_vault, &review.to_string());
+    assert_eq!(user.ok(), "system:serviceaccount:vault:app");
 }
 
 #[test]
