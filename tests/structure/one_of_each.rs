@@ -10,6 +10,7 @@ const HOMES: &[(&str, &str)] = &[
     ("http1::handshake", "lib/http/"),
     (".handshake(TokioIo", "lib/http/"),
     ("tonic::client", "lib/http/src/grpc.rs"),
+    ("Role::Server", "lib/websocket/"),
     ("# TYPE", "lib/metrics/"),
     ("TextEncoder", "lib/metrics/"),
     ("unsafe_libyaml", "lib/yaml/"),

@@ -153,11 +153,11 @@ async fn serve(
         }
         Err(error) => return error.into_response(),
     };
-    answer(node, Job { kind, container, wanted }, request).await
+    answer(node, Job { kind, container, wanted }, request)
 }
 
-async fn answer(node: Node, job: Job, request: Request) -> Response {
-    let asked: Asked = match upgrade::asked(request, &Channels::NAMES, &SPDY).await {
+fn answer(node: Node, job: Job, request: Request) -> Response {
+    let asked: Asked = match upgrade::asked(request, &Channels::NAMES, &SPDY) {
         Ok(asked) => asked,
         Err(refusal) => return *refusal,
     };

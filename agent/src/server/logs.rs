@@ -72,10 +72,10 @@ pub(super) async fn serve(
         Some(limit) => limited(bytes, limit).boxed(),
         None => bytes.boxed(),
     };
-    if upgrade::wants_websocket(request.headers()) {
+    if skiff_websocket::is_websocket(request.headers()) {
         // Clients may wait for an empty first message, or skip it.
         let bytes = stream::iter([Ok(Bytes::new())]).chain(bytes);
-        return Ok(match upgrade::asked(request, &WEBSOCKET, &[]).await {
+        return Ok(match upgrade::asked(request, &WEBSOCKET, &[]) {
             Ok(asked) => asked.answer(
                 |socket, protocol| websocket::send_all(socket, Framing::of(protocol), bytes),
                 async |_| (),

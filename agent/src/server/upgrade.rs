@@ -1,7 +1,7 @@
 //! Selects the transport, WebSocket or SPDY, and the version of the subprotocol.
 
 use axum::{
-    extract::{FromRequestParts, Request, WebSocketUpgrade, ws::WebSocket},
+    extract::Request,
     http::{HeaderMap, StatusCode, header, request::Parts},
     response::{IntoResponse, Response},
 };
@@ -9,6 +9,7 @@ use futures::{FutureExt, future::BoxFuture};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use skiff_panics::{Work, guard};
+use skiff_websocket::{Socket, Upgrade, is_websocket, tokens};
 
 /// Maximum size of a WebSocket message, as in Kubernetes. Some programs send a whole
 /// file as one message.
@@ -18,7 +19,7 @@ const STREAM_VERSION: &str = "x-stream-protocol-version";
 /// An upgrade requested by a client.
 pub(super) enum Asked {
     /// WebSocket with this subprotocol.
-    WebSocket(Box<WebSocketUpgrade>, &'static str),
+    WebSocket(Upgrade, &'static str),
     /// SPDY; resolves to the connection after the response is sent.
     Spdy(hyper::upgrade::OnUpgrade, &'static str),
 }
@@ -39,25 +40,15 @@ pub(super) enum InvalidQuery {
     TooManyPorts(usize),
 }
 
-/// Whether a request asks for a WebSocket.
-pub(super) fn wants_websocket(headers: &HeaderMap) -> bool {
-    wants(headers, "websocket")
-}
-
-fn wants(headers: &HeaderMap, transport: &str) -> bool {
-    let named = headers.get(header::UPGRADE).and_then(|value| value.to_str().ok());
-    named.is_some_and(|value| value.eq_ignore_ascii_case(transport))
-}
-
 /// Parses the upgrade request. `web` and `spdy` are the supported subprotocols,
 /// preferred first; an empty name matches a client that names none.
-pub(super) async fn asked(
+pub(super) fn asked(
     request: Request,
     web: &[&'static str],
     spdy: &[&'static str],
 ) -> Result<Asked, Refusal> {
     let (mut parts, _) = request.into_parts();
-    if wants(&parts.headers, "SPDY/3.1") {
+    if tokens(&parts.headers, "upgrade").any(|name| name.eq_ignore_ascii_case("SPDY/3.1")) {
         let Some(protocol) = choose(&parts.headers, STREAM_VERSION, spdy) else {
             return Err(unacceptable(spdy));
         };
@@ -66,22 +57,19 @@ pub(super) async fn asked(
             None => Err(refuse("the connection cannot be upgraded")),
         };
     }
-    if wants_websocket(&parts.headers) {
-        return websocket(&mut parts, web).await;
+    if is_websocket(&parts.headers) {
+        return websocket(&mut parts, web);
     }
     Err(refuse("Upgrade request required"))
 }
 
-async fn websocket(parts: &mut Parts, web: &[&'static str]) -> Result<Asked, Refusal> {
+fn websocket(parts: &mut Parts, web: &[&'static str]) -> Result<Asked, Refusal> {
     let Some(protocol) = choose(&parts.headers, header::SEC_WEBSOCKET_PROTOCOL.as_str(), web)
     else {
         return Err(refuse(&format!("unable to upgrade: one of {} is required", named(web))));
     };
-    let upgrade = WebSocketUpgrade::from_request_parts(parts, &())
-        .await
-        .map_err(|error| Box::new(error.into_response()))?;
-    let upgrade = upgrade.protocols([protocol]).max_message_size(MESSAGE_BYTES);
-    Ok(Asked::WebSocket(Box::new(upgrade.max_frame_size(MESSAGE_BYTES)), protocol))
+    let invalid = || refuse("a WebSocket needs a GET with Sec-WebSocket-Key and version 13");
+    Ok(Asked::WebSocket(Upgrade::requested(parts).ok_or_else(invalid)?, protocol))
 }
 
 /// Serves an upgraded connection in a guarded task. It ends with the connection, which the server
@@ -93,14 +81,14 @@ pub(super) fn spawn_connection(
     tokio::spawn(guard(Work::Connection, move || object.to_owned(), serve).map(drop).boxed());
 }
 
-type WebHandler = Box<dyn FnOnce(WebSocket, &'static str) -> BoxFuture<'static, ()> + Send>;
+type WebHandler = Box<dyn FnOnce(Socket, &'static str) -> BoxFuture<'static, ()> + Send>;
 type SpdyHandler = Box<dyn FnOnce(TokioIo<Upgraded>) -> BoxFuture<'static, ()> + Send>;
 
 impl Asked {
     /// Responds with status 101 and runs one of the two handlers on the connection.
     pub(super) fn answer<W, S, WF, SF>(self, web: W, spdy: S) -> Response
     where
-        W: FnOnce(WebSocket, &'static str) -> WF + Send + 'static,
+        W: FnOnce(Socket, &'static str) -> WF + Send + 'static,
         S: FnOnce(TokioIo<Upgraded>) -> SF + Send + 'static,
         WF: Future<Output = ()> + Send + 'static,
         SF: Future<Output = ()> + Send + 'static,
@@ -112,13 +100,12 @@ impl Asked {
     }
 
     fn answer_boxed(self, web: WebHandler, spdy: SpdyHandler) -> Response {
-        const OBJECT: &str = "a stream to a container";
         match self {
-            Self::WebSocket(upgrade, protocol) => upgrade.on_upgrade(move |socket| async move {
-                let _ = guard(Work::Connection, || OBJECT.to_owned(), web(socket, protocol)).await;
-            }),
+            Self::WebSocket(upgrade, protocol) => {
+                upgrade.accept(protocol, MESSAGE_BYTES, move |socket| web(socket, protocol))
+            }
             Self::Spdy(upgrade, protocol) => {
-                spawn_connection(OBJECT, async move {
+                spawn_connection("a stream to a container", async move {
                     match upgrade.await {
                         Ok(upgraded) => spdy(TokioIo::new(upgraded)).await,
                         Err(error) => tracing::debug!(%error, "upgrade failed"),
@@ -137,13 +124,7 @@ impl Asked {
 
 /// The first of `ours` that the client offers.
 fn choose(headers: &HeaderMap, name: &str, ours: &[&'static str]) -> Option<&'static str> {
-    let offered: Vec<&str> = headers
-        .get_all(name)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(str::trim)
-        .collect();
+    let offered = Vec::from_iter(tokens(headers, name));
     let has_none = offered.iter().all(|name| name.is_empty());
     ours.iter().copied().find(|protocol| match *protocol {
         "" => has_none,

@@ -9,21 +9,17 @@
 //! Subprotocols differ in the encoding of frames and in the last message on the error
 //! channel. Kubernetes' `remotecommand` constants list them.
 
-use std::{
-    io,
-    pin::Pin,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::future::ready;
 
-use axum::extract::ws::{CloseFrame, Message, WebSocket, close_code};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
-use futures::{Sink, SinkExt, Stream, StreamExt};
+use futures::{Stream, StreamExt, sink, stream};
+use skiff_websocket::{Message, Socket};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncWriteExt, duplex},
     sync::mpsc,
 };
+use tokio_util::io::ReaderStream;
 
 use super::byte_queue;
 use super::exec::{Incoming, Outgoing, read_size};
@@ -33,7 +29,10 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-const CLOSE: u8 = 255;
+pub(super) const CLOSE: u8 = 255;
+
+/// Buffer for each direction of a byte stream.
+const PIPE_BYTES: usize = 64 << 10;
 
 /// Encoding of channel number and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,26 +68,18 @@ impl Framing {
 
     /// Decodes a message; `None` if it has neither channel nor data. Old clients open
     /// the channels with an empty message.
-    pub(super) fn read(self, message: Message) -> Result<Option<(u8, Bytes)>, base64::DecodeError> {
-        let bytes: Bytes = match message {
-            Message::Binary(bytes) => bytes,
-            Message::Text(text) => text.into(),
-            Message::Ping(_) | Message::Pong(_) | Message::Close(_) => return Ok(None),
-        };
+    pub(super) fn read(self, bytes: Bytes) -> Result<Option<(u8, Bytes)>, &'static str> {
         let Some(&first) = bytes.first() else { return Ok(None) };
         let payload = bytes.slice(1..);
         match self {
             Self::Binary => Ok(Some((first, payload))),
             Self::Base64 => {
-                let payload = BASE64_STANDARD.decode(payload)?;
+                let payload = BASE64_STANDARD.decode(payload).or(Err("a message is not base64"))?;
                 Ok(Some((first.wrapping_sub(b'0'), payload.into())))
             }
         }
     }
 }
-
-/// The reason in the close frame after a message that [`Framing::read`] refuses.
-pub(super) const NOT_BASE64: &str = "a message is not base64";
 
 /// A protocol version of exec and attach.
 #[derive(Debug, Clone, Copy)]
@@ -122,11 +113,11 @@ impl Channels {
         }
     }
 
-    fn meaning(self, message: Message) -> Meaning {
+    fn meaning(self, message: Bytes) -> Meaning {
         let (channel, payload) = match self.framing.read(message) {
             Ok(Some(read)) => read,
             Ok(None) => return Meaning::Ignore,
-            Err(_) => return Meaning::Broken(NOT_BASE64),
+            Err(why) => return Meaning::Broken(why),
         };
         match channel {
             STDIN => Meaning::Pass(Incoming::Stdin(payload)),
@@ -160,45 +151,22 @@ impl Channels {
     /// Runs the channels until the process has ended or the client disconnects.
     pub(super) async fn run(
         self,
-        socket: WebSocket,
+        socket: Socket,
         incoming: byte_queue::Sender<Incoming>,
         mut outgoing: mpsc::Receiver<Outgoing>,
     ) {
-        let (mut sink, mut stream) = socket.split();
-        let read = async {
-            while let Some(Ok(message)) = stream.next().await {
-                match self.meaning(message) {
-                    Meaning::Pass(piece) => {
-                        // The process has ended, but its output is still being sent.
-                        if incoming.send(piece).await.is_err() {
-                            std::future::pending::<()>().await;
-                        }
-                    }
-                    Meaning::Ignore => {}
-                    Meaning::Broken(why) => return Some(why),
-                }
+        let incoming = sink::unfold(incoming, move |incoming, message| async move {
+            match self.meaning(message) {
+                // Fails if the process has ended, but its output is still being sent.
+                Meaning::Pass(piece) => _ = incoming.send(piece).await,
+                Meaning::Ignore => {}
+                Meaning::Broken(why) => return Err(why),
             }
-            None
-        };
-        let write = async {
-            while let Some(piece) = outgoing.recv().await {
-                if let Some(message) = self.message(piece) {
-                    sink.send(message).await?;
-                }
-            }
-            Ok::<(), axum::Error>(())
-        };
-        let broken = tokio::select! {
-            broken = read => broken,
-            written = write => {
-                if let Err(error) = written {
-                    tracing::debug!(%error, "WebSocket client has gone");
-                }
-                None
-            }
-        };
-        drop((incoming, outgoing));
-        close(sink, stream, broken).await;
+            Ok(incoming)
+        });
+        let outgoing = stream::poll_fn(move |context| outgoing.poll_recv(context));
+        let outgoing = outgoing.filter_map(move |piece| ready(self.message(piece)));
+        socket.run(outgoing.boxed(), Box::pin(incoming)).await;
     }
 }
 
@@ -210,116 +178,33 @@ enum Meaning {
     Broken(&'static str),
 }
 
-/// Time for the client to read the megabytes that sockets buffer, and answer a close frame.
-const FAREWELL: Duration = Duration::from_secs(120);
-
-/// Sends a close frame, with an error for invalid messages, and reads until the client
-/// sends its own (RFC 6455, section 7.1.1). Closing a connection with unread data would
-/// lose messages that are still being sent.
-pub(super) async fn close(
-    mut sink: impl Sink<Message> + Unpin,
-    mut stream: impl Stream<Item = Result<Message, axum::Error>> + Unpin,
-    broken: Option<&'static str>,
-) {
-    let close = match broken {
-        Some(why) => CloseFrame { code: close_code::PROTOCOL, reason: why.into() },
-        None => CloseFrame { code: close_code::NORMAL, reason: "".into() },
-    };
-    // The client may have disconnected.
-    let _ = sink.send(Message::Close(Some(close))).await;
-    let _ = sink.close().await;
-    let drained = async { while let Some(Ok(_)) = stream.next().await {} };
-    // After the time-out the connection is closed anyway.
-    let _ = tokio::time::timeout(FAREWELL, drained).await;
-}
-
 /// Sends a byte stream, such as a log, in whole messages without channels.
 pub(super) async fn send_all<E: std::fmt::Display>(
-    socket: WebSocket,
+    socket: Socket,
     framing: Framing,
-    pieces: impl Stream<Item = Result<Bytes, E>>,
+    pieces: impl Stream<Item = Result<Bytes, E>> + Send,
 ) {
-    let (mut sink, mut stream) = socket.split();
-    let write = async {
-        let mut pieces = std::pin::pin!(pieces);
-        while let Some(piece) = pieces.next().await {
-            let piece = match piece {
-                Ok(piece) => piece,
-                Err(error) => return tracing::debug!(%error, "a stream ended early"),
-            };
-            let message = match framing {
-                Framing::Binary => Message::Binary(piece),
-                Framing::Base64 => Message::Text(BASE64_STANDARD.encode(piece).into()),
-            };
-            if let Err(error) = sink.send(message).await {
-                return tracing::debug!(%error, "WebSocket client has gone");
-            }
-        }
-    };
-    // Ignores the client's messages, but notices when it disconnects.
-    let gone = async { while let Some(Ok(_)) = stream.next().await {} };
-    tokio::select! {
-        () = write => {}
-        () = gone => {}
-    }
-    close(sink, stream, None).await;
+    let messages = pieces.scan((), move |(), piece| {
+        let piece = piece.inspect_err(|error| tracing::debug!(%error, "a stream ended early"));
+        ready(piece.ok().map(|piece| match framing {
+            Framing::Binary => Message::Binary(piece),
+            Framing::Base64 => Message::text(BASE64_STANDARD.encode(piece)),
+        }))
+    });
+    socket.send_all(messages.boxed()).await;
 }
 
-/// A WebSocket as a byte stream of concatenated binary messages.
-pub(super) struct ByteStream {
-    socket: WebSocket,
-    unread: Bytes,
-}
-
-impl ByteStream {
-    pub(super) fn new(socket: WebSocket) -> Self {
-        Self { socket, unread: Bytes::new() }
-    }
-}
-
-impl AsyncRead for ByteStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        while self.unread.is_empty() {
-            match ready!(Pin::new(&mut self.socket).poll_next(context)) {
-                Some(Ok(Message::Binary(bytes))) => self.unread = bytes,
-                Some(Ok(Message::Text(_))) => {
-                    return Poll::Ready(Err(io::Error::other("text in a binary tunnel")));
-                }
-                Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
-                Some(Ok(Message::Close(_))) | None => return Poll::Ready(Ok(())),
-                Some(Err(error)) => return Poll::Ready(Err(io::Error::other(error))),
-            }
-        }
-        let count = self.unread.len().min(buffer.remaining());
-        let piece = self.unread.split_to(count);
-        buffer.put_slice(&piece);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for ByteStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        ready!(Pin::new(&mut self.socket).poll_ready(context)).map_err(io::Error::other)?;
-        let message = Message::Binary(Bytes::copy_from_slice(bytes));
-        Pin::new(&mut self.socket).start_send(message).map_err(io::Error::other)?;
-        Poll::Ready(Ok(bytes.len()))
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context).map_err(io::Error::other)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_close(context).map_err(io::Error::other)
-    }
+/// A WebSocket as a stream of concatenated messages, and the future that moves them.
+pub(super) fn byte_stream(socket: Socket) -> (impl skiff_http::Stream, impl Future<Output = ()>) {
+    let ((incoming, reader), (outgoing, writer)) = (duplex(PIPE_BYTES), duplex(PIPE_BYTES));
+    let incoming = sink::unfold(incoming, |mut incoming, bytes: Bytes| async move {
+        // Fails if the reader has ended.
+        let _ = incoming.write_all(&bytes).await;
+        Ok(incoming)
+    });
+    let outgoing = ReaderStream::with_capacity(outgoing, PIPE_BYTES);
+    let outgoing = outgoing.map(|piece| Message::Binary(piece.unwrap_or_default()));
+    (tokio::io::join(reader, writer), socket.run(outgoing.boxed(), Box::pin(incoming)))
 }
 
 #[cfg(test)]
@@ -364,7 +249,7 @@ mod tests {
             ("in base64, of old", Message::text("0"), "base64.channel.k8s.io", stdin("")),
         ];
         for (name, message, protocol, expected) in cases {
-            assert_eq!(Channels::of(protocol).meaning(message), expected, "{name}");
+            assert_eq!(Channels::of(protocol).meaning(message.into_data()), expected, "{name}");
         }
         let broken = [
             ("close of nothing", binary(b"\xff"), V5),
@@ -372,7 +257,7 @@ mod tests {
             ("not base64", Message::text("0!"), "base64.channel.k8s.io"),
         ];
         for (name, message, protocol) in broken {
-            let found = Channels::of(protocol).meaning(message);
+            let found = Channels::of(protocol).meaning(message.into_data());
             assert!(matches!(found, Meaning::Broken(_)), "{name}: {found:?}");
         }
     }

@@ -6,13 +6,18 @@
 //! reports an error, such as a TLS connection closed without `close_notify`.
 
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::{FutureExt, maybe_done, pending};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 /// Time for the client to read the rest and close its side after the server has closed.
-const LINGER: Duration = Duration::from_secs(120);
+const LINGER: Duration = Duration::from_secs(3600);
+/// Time for one side to take the rest after a write to the other has failed.
+const ABANDONED: Duration = Duration::from_secs(120);
 
 /// Copies bytes between `client` and `server` until both have closed. An error
 /// counts as a close, and a side that accepts no more data may still be read.
@@ -24,20 +29,31 @@ where
 {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
+    let refused = Notify::new();
     let there = async {
         if pass(&mut from_client, &mut to_server, held).await.is_err() {
+            refused.notify_one();
             // Closing a connection with unread data resets it, and the client
             // would lose data that is still in flight.
-            while let Ok(1..) = from_client.read(&mut [0; 1024]).await {}
+            discard(&mut from_client).await;
         }
     };
-    let back = pass(&mut from_server, &mut to_client, held);
-    tokio::pin!(there, back);
-    tokio::select! {
+    let mut there = pin!(maybe_done(there));
+    let back = tokio::select! {
+        back = pass(&mut from_server, &mut to_client, held) => back,
         // The client may or may not read the rest.
-        () = &mut there => drop(back.await),
-        _ = &mut back => drop(timeout(LINGER, there).await),
+        never = there.as_mut().then(|()| pending()) => never,
+    };
+    tokio::select! {
+        _ = timeout(if back.is_ok() { LINGER } else { ABANDONED }, there) => {}
+        () = refused.notified().then(|()| sleep(ABANDONED)) => {}
+        // A server that cannot send may not read either.
+        () = discard(&mut from_server).then(|()| pending()) => {}
     }
+}
+
+async fn discard(reader: &mut (impl AsyncRead + Unpin)) {
+    while let Ok(1..) = reader.read(&mut [0; 1024]).await {}
 }
 
 /// Forwards each chunk at once, and the end of the stream. Returns errors of
@@ -136,6 +152,25 @@ mod tests {
         drop(server);
         assert_eq!(all(client).await, 6);
         moving.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_talkative_server_gets_the_rest_from_a_client_that_has_gone() {
+        let (near, mut client) = duplex(9000);
+        let (far, mut server) = duplex(64);
+        client.write_all(&[0; 9000]).await.unwrap();
+        drop(client);
+        tokio::spawn(tunnel(near, far, 1000));
+        server.write_all(&[0; 9000]).await.unwrap();
+        assert_eq!(all(server).await, 9000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_sends_to_a_closed_server_is_disconnected() {
+        let (near, mut client) = duplex(64);
+        client.write_all(b"more").await.unwrap();
+        let (far, _) = duplex(64);
+        timeout(2 * ABANDONED, tunnel(near, far, 1000)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

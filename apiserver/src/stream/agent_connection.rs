@@ -17,6 +17,8 @@ use crate::stored::Objects;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time-out for the headers of an agent's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for an agent to take the last input of a client that has gone.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Buffer size for each direction of a tunnel.
 pub(super) const BUFFER: usize = 32 << 10;
 const DEFAULT_PORT: u16 = 10250;
@@ -200,12 +202,25 @@ pub(super) fn upgrade_headers(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Copies bytes between client and agent until one of them closes.
-pub(super) async fn tunnel(client: hyper::upgrade::OnUpgrade, agent: hyper::upgrade::OnUpgrade) {
+pub(super) async fn tunnel(
+    client: hyper::upgrade::OnUpgrade,
+    agent: hyper::upgrade::OnUpgrade,
+    is_framed: bool,
+) {
     let (client, agent) = match tokio::try_join!(client, agent) {
         Ok(both) => both,
         Err(error) => return tracing::debug!(%error, "upgrade failed"),
     };
-    skiff_client::tunnel(TokioIo::new(client), TokioIo::new(agent), BUFFER).await;
+    let mut client: Box<dyn skiff_http::Stream> = Box::new(TokioIo::new(client));
+    if is_framed {
+        client = Box::new(skiff_websocket::Framed::new(client));
+    }
+    let mut agent = TokioIo::new(agent);
+    skiff_client::tunnel(client, &mut agent, BUFFER).await;
+    if is_framed {
+        // The end of an upload may still be in this socket. The agent closes once it has that.
+        let _ = tokio::time::timeout(UPLOAD_TIMEOUT, skiff_websocket::linger(agent)).await;
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! `target` selects the container and the path on the agent; `agent_connection`
 //! connects to the agent and forwards the request. After an upgrade the API server only copies
-//! bytes: WebSocket and SPDY are handled by the agent. If the agent refuses an
+//! bytes, frame by frame: the agent handles WebSocket and SPDY. If the agent refuses an
 //! upgrade, the client's connection is closed after the response, so that bytes
 //! which the client has already sent are not read as another request.
 
@@ -207,7 +207,8 @@ impl Streams {
             error.headers_mut().insert(http::header::CONNECTION, close);
             return Ok(error);
         }
-        Ok(self.join(hyper::upgrade::on(&mut request), &mut response))
+        let is_framed = skiff_websocket::is_websocket(response.headers());
+        Ok(self.relay(hyper::upgrade::on(&mut request), &mut response, is_framed))
     }
 
     /// Copies bytes between a client and the server that accepted its upgrade.
@@ -216,13 +217,22 @@ impl Streams {
         client: hyper::upgrade::OnUpgrade,
         response: &mut Response<hyper::body::Incoming>,
     ) -> Response<Body> {
+        self.relay(client, response, false)
+    }
+
+    fn relay(
+        &self,
+        client: hyper::upgrade::OnUpgrade,
+        response: &mut Response<hyper::body::Incoming>,
+        is_framed: bool,
+    ) -> Response<Body> {
         let other = hyper::upgrade::on(&mut *response);
         let closing = self.closing.clone();
         let name = || "a tunnel to an agent".to_owned();
         self.tunnels.spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = closing.cancelled() => {}
-                () = agent_connection::tunnel(client, other) => {}
+                () = agent_connection::tunnel(client, other, is_framed) => {}
             }
         }));
         let mut answer = Response::new(Body::empty());

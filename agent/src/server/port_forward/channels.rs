@@ -8,23 +8,22 @@
 //! The first message on each channel is the port, two bytes, little-endian.
 //! The server connects to each port of the pod once, at the start. The WebSocket closes
 //! when all connections have ended or the client disconnects.
+//!
+//! Kubernetes' protocol cannot end one direction. skiffctl asks for that with `halfClose=true`.
+//! The server then begins with an empty message on channel 255, and takes exec's close signal.
 
 use std::sync::Arc;
 
-use axum::extract::ws::{Message, WebSocket};
-use bytes::{Bytes, BytesMut};
-use futures::{FutureExt, SinkExt, StreamExt};
-use skiff_panics::{Work, subtask};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    sync::mpsc,
-    task::JoinSet,
-};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, future::join_all, sink, stream};
+use skiff_websocket::{Message, Socket};
+use tokio::sync::mpsc;
 
-use super::{READ_SIZE, Target};
-use crate::server::{backend::Backend, byte_queue, exec::QUEUE, upgrade::InvalidQuery, websocket};
-use websocket::Framing;
+use super::Target;
+use super::copy::{Client, copy};
+use crate::server::websocket::{CLOSE, Framing};
+use crate::server::{backend::Backend, byte_queue, exec::QUEUE, upgrade::InvalidQuery};
 
 /// Each port needs two channels, whose numbers must fit into seven bits.
 const MAX_PORTS: usize = 64;
@@ -55,120 +54,75 @@ pub(super) fn ports(query: &str) -> Result<Vec<u16>, InvalidQuery> {
 
 /// Forwards `ports` until all connections have ended or the client disconnects.
 pub(super) async fn serve(
-    socket: WebSocket,
+    socket: Socket,
     framing: Framing,
     ports: Vec<u16>,
+    half_close: bool,
     node: Arc<dyn Backend>,
     target: Arc<Target>,
 ) {
-    let (mut sink, mut stream) = socket.split();
     let (frames_tx, mut frames_rx) = mpsc::channel(QUEUE);
-    let mut connections = JoinSet::new();
-    let mut inward = Vec::new();
+    let mut opening = Vec::from_iter(half_close.then(|| framing.message(CLOSE, &[])));
+    let (mut connections, mut inward) = (Vec::new(), Vec::new());
     for (data, port) in (0..).step_by(2).zip(ports) {
+        opening.extend([data, data + 1].map(|it| framing.message(it, &port.to_le_bytes())));
         let (bytes_tx, bytes_rx) = byte_queue::channel(PORT_BYTES);
-        inward.push(bytes_tx);
-        let outward = Outward { framing, data, frames: frames_tx.clone() };
-        let forwarding = connect(port, outward, bytes_rx, Arc::clone(&node), Arc::clone(&target));
-        connections.spawn(subtask(Work::Connection, || "port-forward".into(), forwarding).boxed());
+        inward.push(Some(bytes_tx));
+        let outward = Outward { framing, data, frames: frames_tx.clone(), port, target: &target };
+        connections.push(connect(&*node, outward, bytes_rx));
     }
     drop(frames_tx);
-    let read = async {
-        while let Some(Ok(message)) = stream.next().await {
-            match framing.read(message) {
-                Ok(Some((channel, bytes))) if channel % 2 == 0 => {
-                    let Some(port) = inward.get(usize::from(channel / 2)) else {
-                        return Some("a message on a channel without a port");
-                    };
-                    // This connection has ended; the others continue.
-                    let _ = port.send(bytes).await;
-                }
-                // Clients send no data on error channels.
-                Ok(_) => {}
-                Err(_) => return Some(websocket::NOT_BASE64),
-            }
+    let incoming = sink::unfold(inward, move |mut inward, message| async move {
+        let (channel, bytes) = match framing.read(message)? {
+            Some((CLOSE, named)) if half_close && named.len() == 1 => (named[0], None),
+            Some((channel, bytes)) if channel % 2 == 0 => (channel, Some(bytes)),
+            // Clients send no data on error channels.
+            _ => return Ok(inward),
+        };
+        let port = inward.get_mut(usize::from(channel / 2));
+        match (port.ok_or("a message on a channel without a port")?, bytes) {
+            // Fails if this connection has ended; the others continue.
+            (Some(port), Some(bytes)) => _ = port.send(bytes).await,
+            (port, _) => *port = None,
         }
-        None
-    };
-    let write = async {
-        while let Some(message) = frames_rx.recv().await {
-            if let Err(error) = sink.send(message).await {
-                return tracing::debug!(%error, "WebSocket client has gone");
-            }
-        }
-    };
-    let broken = tokio::select! {
-        broken = read => broken,
-        () = write => None,
-    };
-    // The client has disconnected.
-    connections.shutdown().await;
-    websocket::close(sink, stream, broken).await;
+        Ok(inward)
+    });
+    let frames = stream::poll_fn(move |context| frames_rx.poll_recv(context));
+    let outgoing = stream::iter(opening).chain(frames).boxed();
+    tokio::join!(socket.run(outgoing, Box::pin(incoming)), join_all(connections));
+}
+
+async fn connect(node: &dyn Backend, outward: Outward<'_>, inward: byte_queue::Receiver<Bytes>) {
+    match node.dial(&outward.target.namespace, &outward.target.pod, outward.port).await {
+        Ok(pod) => copy(pod, inward, Box::new(outward)).await,
+        Err(failed) => Box::new(outward).finish(Err(std::io::Error::other(failed))).await,
+    }
 }
 
 /// Sends data of one port to the client.
-struct Outward {
+struct Outward<'a> {
     framing: Framing,
     data: u8,
     frames: mpsc::Sender<Message>,
-}
-
-impl Outward {
-    /// Returns whether the client is still connected.
-    async fn send(&self, channel: u8, bytes: &[u8]) -> bool {
-        self.frames.send(self.framing.message(channel, bytes)).await.is_ok()
-    }
-}
-
-async fn connect(
     port: u16,
-    outward: Outward,
-    inward: byte_queue::Receiver<Bytes>,
-    node: Arc<dyn Backend>,
-    target: Arc<Target>,
-) {
-    let (data, error) = (outward.data, outward.data + 1);
-    let number = port.to_le_bytes();
-    if !(outward.send(data, &number).await && outward.send(error, &number).await) {
-        return;
-    }
-    let failed = match node.dial(&target.namespace, &target.pod, port).await {
-        Ok(socket) => copy(socket, &outward, inward).await.err().map(|error| error.to_string()),
-        Err(failed) => Some(failed.to_string()),
-    };
-    if let Some(failed) = failed {
-        outward.send(error, target.failure(port, &failed).as_bytes()).await;
-    }
+    target: &'a Target,
 }
 
-/// Copies data in both directions until the pod closes the connection.
-async fn copy(
-    socket: TcpStream,
-    outward: &Outward,
-    mut inward: byte_queue::Receiver<Bytes>,
-) -> std::io::Result<()> {
-    let (mut from_pod, mut to_pod) = socket.into_split();
-    let write = async {
-        while let Some(bytes) = inward.recv().await {
-            to_pod.write_all(&bytes).await?;
+#[async_trait]
+impl Client for Outward<'_> {
+    async fn send(&self, bytes: Bytes) -> bool {
+        self.frames.send(self.framing.message(self.data, &bytes)).await.is_ok()
+    }
+
+    async fn gone(&self) {
+        self.frames.closed().await;
+    }
+
+    async fn finish(self: Box<Self>, result: std::io::Result<()>) {
+        if let Err(why) = result.map_err(|error| self.target.failure(self.port, &error)) {
+            // Fails if the client has gone.
+            let _ = self.frames.send(self.framing.message(self.data + 1, why.as_bytes())).await;
         }
-        std::future::pending().await
-    };
-    let read = async {
-        let mut buffer = BytesMut::new();
-        loop {
-            buffer.reserve(READ_SIZE);
-            if from_pod.read_buf(&mut buffer).await? == 0 {
-                return Ok(());
-            }
-            if !outward.send(outward.data, &buffer.split()).await {
-                return Ok(());
-            }
-        }
-    };
-    tokio::select! {
-        result = read => result,
-        result = write => result,
     }
 }
 

@@ -7,16 +7,17 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use async_trait::async_trait;
 use axum::{
     extract::{Path, RawQuery, Request, State},
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use bytes::BytesMut;
+use bytes::Bytes;
 use futures::FutureExt;
 use skiff_panics::{Work, subtask};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncWrite},
     sync::mpsc,
     task::JoinSet,
 };
@@ -24,9 +25,9 @@ use tokio::{
 use super::{
     Node,
     backend::Backend,
-    spdy::connection::{self, Stream},
+    spdy::connection::{self, Stream, StreamWriter},
     upgrade,
-    websocket::{ByteStream, Framing},
+    websocket::{Framing, byte_stream},
 };
 use crate::runtime::labels;
 
@@ -38,9 +39,9 @@ const WEBSOCKET: [&str; 4] = [TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8
 const SPDY: [&str; 1] = ["portforward.k8s.io"];
 /// Maximum number of streams without a counterpart; more close the connection.
 const MAX_WAITING: usize = 1024;
-const READ_SIZE: usize = 32 << 10;
 
 mod channels;
+mod copy;
 
 /// The pod.
 struct Target {
@@ -65,16 +66,18 @@ pub(super) async fn serve(
     if let Err(error) = node.container(&namespace, &pod, labels::SANDBOX, false).await {
         return error.into_response();
     }
-    let asked = match upgrade::asked(request, &WEBSOCKET, &SPDY).await {
+    let asked = match upgrade::asked(request, &WEBSOCKET, &SPDY) {
         Ok(asked) => asked,
         Err(refusal) => return *refusal,
     };
     let target = Arc::new(Target { namespace, pod });
     let (web_node, web_target) = (Arc::clone(&node), Arc::clone(&target));
+    let query = query.unwrap_or_default();
+    let half_close = query.split('&').any(|pair| pair == "halfClose=true");
     // Only numbered channels need the ports in advance.
     let ports = match &asked {
         upgrade::Asked::WebSocket(_, protocol) if *protocol != TUNNEL => {
-            match channels::ports(&query.unwrap_or_default()) {
+            match channels::ports(&query) {
                 Ok(ports) => ports,
                 Err(why) => return (StatusCode::BAD_REQUEST, why.to_string()).into_response(),
             }
@@ -83,9 +86,13 @@ pub(super) async fn serve(
     };
     asked.answer(
         async move |socket, protocol| match protocol {
-            TUNNEL => forward(ByteStream::new(socket), web_node, web_target).await,
+            TUNNEL => {
+                let (transport, moving) = byte_stream(socket);
+                tokio::join!(moving, forward(transport, web_node, web_target));
+            }
             named => {
-                channels::serve(socket, Framing::of(named), ports, web_node, web_target).await;
+                let framing = Framing::of(named);
+                channels::serve(socket, framing, ports, half_close, web_node, web_target).await;
             }
         },
         async move |transport| forward(transport, node, target).await,
@@ -131,8 +138,9 @@ async fn pairs(mut accepted: mpsc::Receiver<Stream>, node: Arc<dyn Backend>, tar
         // Removes finished tasks.
         while connections.try_join_next().is_some() {}
     }
-    // The client has disconnected.
-    connections.shutdown().await;
+    // The client has disconnected, but its last bytes may still wait for the pod.
+    drop((accepted, waiting));
+    while connections.join_next().await.is_some() {}
 }
 
 /// The way in which a new stream breaks the protocol.
@@ -179,64 +187,46 @@ fn join(
 
 async fn connect(pair: Pair, node: Arc<dyn Backend>, target: Arc<Target>) {
     let Pair { port, data, error } = pair;
-    let to_client = data.outgoing.clone();
-    let forwarding = async {
-        match node.dial(&target.namespace, &target.pod, port).await {
-            // kubectl ends all its connections at an error message, so a broken one is only reset.
-            Ok(socket) => {
-                if let Err(error) = copy(socket, data).await {
-                    tracing::debug!(%error, port, "a forwarded connection broke");
-                    to_client.reset().await?;
-                }
-            }
-            Err(failed) => {
-                // Otherwise the client would wait for data.
-                to_client.reset().await?;
-                error.outgoing.send(target.failure(port, &failed).into()).await?;
-            }
+    let client = Writers { data: data.outgoing, error: error.outgoing };
+    match node.dial(&target.namespace, &target.pod, port).await {
+        Ok(pod) => copy::copy(pod, data.incoming, Box::new(client)).await,
+        Err(failed) => {
+            // Without the reset the client would wait for data. All fail if it has gone.
+            let _ = client.data.reset().await;
+            let _ = client.error.send(target.failure(port, &failed).into()).await;
+            let _ = client.error.finish().await;
         }
-        error.outgoing.finish().await
-    };
-    if forwarding.await.is_err() {
-        tracing::debug!(port, "the client left before the connection ended");
     }
 }
 
-/// Copies data in both directions; each direction ends independently.
-async fn copy(socket: tokio::net::TcpStream, stream: Stream) -> std::io::Result<()> {
-    let (mut from_pod, mut to_pod) = socket.into_split();
-    let Stream { mut incoming, outgoing, .. } = stream;
-    let inward = async {
-        while let Some(bytes) = incoming.recv().await {
-            to_pod.write_all(&bytes).await?;
-        }
-        to_pod.shutdown().await
-    };
-    let outward = async {
-        let mut buffer = BytesMut::new();
-        loop {
-            buffer.reserve(READ_SIZE);
-            if from_pod.read_buf(&mut buffer).await? == 0 {
-                break;
-            }
-            outgoing.send(buffer.split().freeze()).await.map_err(std::io::Error::other)?;
-        }
-        outgoing.finish().await.map_err(std::io::Error::other)
-    };
-    // After the pod has closed the connection, the client's data has no receiver.
-    tokio::pin!(inward);
-    tokio::select! {
-        result = outward => result,
-        result = async {
-            (&mut inward).await?;
-            outgoing.abandoned().await;
-            Ok(())
-        } => result,
+/// Sends on both streams of a connection.
+struct Writers {
+    data: StreamWriter,
+    error: StreamWriter,
+}
+
+#[async_trait]
+impl copy::Client for Writers {
+    async fn send(&self, bytes: Bytes) -> bool {
+        self.data.send(bytes).await.is_ok()
+    }
+
+    async fn gone(&self) {
+        self.data.abandoned().await;
+    }
+
+    async fn finish(self: Box<Self>, result: std::io::Result<()>) {
+        // kubectl ends all its connections at an error message, so a broken one is only reset.
+        let _ = if result.is_ok() { self.data.finish().await } else { self.data.reset().await };
+        let _ = self.error.finish().await;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
+    use tokio::io::AsyncWriteExt;
+
     use super::*;
     use crate::server::spdy::{
         frame::{self, Frame},

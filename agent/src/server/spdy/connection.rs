@@ -5,13 +5,11 @@
 //! slow, writers wait.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::{mpsc, watch},
-    time::timeout,
 };
 
 use super::{
@@ -21,8 +19,6 @@ use super::{
     headers::{Decoder, Encoder, Headers},
 };
 
-/// Time for the client to read the megabytes that sockets buffer, and disconnect.
-const FAREWELL: Duration = Duration::from_secs(120);
 /// Number of frames that wait for the client; then senders wait.
 const QUEUE: usize = 32;
 /// Bytes that wait for the reader of one stream; then the client waits.
@@ -111,10 +107,15 @@ where
     // The writer ends when the last `frames_tx` is dropped and the queue is written.
     // After a protocol violation both end at once, and users of open streams get an
     // error.
-    tokio::try_join!(read(&mut reader, accepted, frames_tx), write(writer, frames_rx))?;
-    // Closing a socket with unread data would lose frames that are still being sent.
-    let drained = async { while let Ok(1..) = reader.read(&mut [0; 1024]).await {} };
-    let _ = timeout(FAREWELL, drained).await;
+    let write = async {
+        // Data of a client that has gone is still read.
+        if let Err(error) = write(writer, frames_rx).await {
+            tracing::debug!(%error, "cannot write to a SPDY client");
+        }
+        Ok(())
+    };
+    tokio::try_join!(read(&mut reader, accepted, frames_tx), write)?;
+    skiff_websocket::linger(reader).await;
     Ok(())
 }
 
@@ -222,10 +223,9 @@ async fn read<R: AsyncRead + Unpin>(
                 Frame::GoAway => return Ok(()),
                 Frame::Ignored => None,
             };
-            if let Some(reply) = reply
-                && frames.send(reply).await.is_err()
-            {
-                return Ok(());
+            if let Some(reply) = reply {
+                // Fails if the client has gone.
+                let _ = frames.send(reply).await;
             }
         }
         // The receiver may be dropped while the client is idle.
@@ -238,6 +238,9 @@ async fn read<R: AsyncRead + Unpin>(
 
 #[cfg(test)]
 mod tests {
+    use skiff_websocket::LINGER;
+    use tokio::time::timeout;
+
     use super::*;
 
     /// A client that sends frames over an in-memory pipe.
@@ -356,8 +359,8 @@ mod tests {
         client.open(1, "data").await;
         let stream = accepted.recv().await.unwrap();
         client.send(Frame::Data { id: 1, fin: true, payload: Bytes::new() }).await;
-        assert!(timeout(FAREWELL, stream.outgoing.abandoned()).await.is_err());
+        assert!(timeout(LINGER, stream.outgoing.abandoned()).await.is_err());
         client.send(Frame::Reset { id: 1, status: Reset::Cancel as u32 }).await;
-        timeout(FAREWELL, stream.outgoing.abandoned()).await.unwrap();
+        timeout(LINGER, stream.outgoing.abandoned()).await.unwrap();
     }
 }

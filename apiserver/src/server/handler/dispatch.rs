@@ -40,7 +40,7 @@ impl State {
         // Aggregated servers upgrade their own watches.
         let is_own_watch =
             permit.is_some() && self.aggregation.find(&info.api_group, &info.api_version).is_none();
-        let socket = if is_own_watch { WatchSocket::requested(&mut parts).await } else { None };
+        let socket = if is_own_watch { WatchSocket::requested(&mut parts) } else { None };
         let mut response = self.route(info, user, parts, body, recorder).await?;
         if let Some(permit) = permit {
             response = watches::hold(permit, response);

@@ -1,0 +1,69 @@
+//! The opening handshake (RFC 6455, section 4.2).
+
+use futures::{FutureExt, future::BoxFuture};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use skiff_panics::{Work, guard};
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+
+use crate::Socket;
+
+/// A client's request for a WebSocket.
+pub struct Upgrade {
+    accept_key: HeaderValue,
+    connection: OnUpgrade,
+}
+
+impl Upgrade {
+    /// Takes the upgrade out of a request. `None` if the request is not a valid handshake.
+    pub fn requested(parts: &mut Parts) -> Option<Self> {
+        let headers = &parts.headers;
+        let is_valid = parts.method == Method::GET
+            && is_websocket(headers)
+            && tokens(headers, "connection").any(|token| token.eq_ignore_ascii_case("upgrade"))
+            && headers.get(header::SEC_WEBSOCKET_VERSION)? == "13";
+        let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_valid)?;
+        let accept_key = derive_accept_key(key.as_bytes()).try_into().ok()?;
+        Some(Self { accept_key, connection: parts.extensions.remove()? })
+    }
+
+    /// Returns the response, after which a task runs `serve`. An empty `protocol` selects none.
+    /// A client's message of more than `max_bytes` ends the connection.
+    pub fn accept<B: Default>(
+        self,
+        protocol: &str,
+        max_bytes: usize,
+        serve: impl FnOnce(Socket) -> BoxFuture<'static, ()> + Send + 'static,
+    ) -> Response<B> {
+        let serving = async move {
+            // Fails if the client has disconnected.
+            if let Ok(connection) = self.connection.await {
+                serve(Socket::new(Box::new(TokioIo::new(connection)), max_bytes).await).await;
+            }
+        };
+        tokio::spawn(guard(Work::Connection, || "a WebSocket".into(), serving).map(drop).boxed());
+
+        let mut response = Response::default();
+        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        let headers = response.headers_mut();
+        headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+        headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, self.accept_key);
+        if let Some(protocol) = HeaderValue::from_str(protocol).ok().filter(|it| !it.is_empty()) {
+            headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+        }
+        response
+    }
+}
+
+/// Whether a request or response upgrades to WebSocket.
+pub fn is_websocket(headers: &HeaderMap) -> bool {
+    tokens(headers, "upgrade").any(|token| token.eq_ignore_ascii_case("websocket"))
+}
+
+/// The comma-separated items in all headers of one name.
+pub fn tokens<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
+    let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(str::trim)
+}
