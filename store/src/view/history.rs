@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::tails::Tails;
 use crate::types::{Event, KeyRange, Revision, StoreError};
 
 /// Memory of an event and its entry without the values, counted towards the
@@ -23,10 +24,14 @@ const EVENT_OVERHEAD: usize = 320;
 /// always resume.
 const ALWAYS_KEPT: usize = 1000;
 
+/// Ratio of the bytes of the window to those of the tails.
+const TAILS_RATIO: usize = 32;
+
 /// The events after `floor` up to `newest`, complete and in order.
 #[derive(Debug)]
 pub(crate) struct History {
     ring: VecDeque<(Duration, Arc<Event>)>,
+    tails: Tails,
     floor: Revision,
     newest: Revision,
     bytes: usize,
@@ -47,6 +52,7 @@ impl History {
     pub(crate) fn new(revision: Revision, max_age: Duration, max_bytes: usize) -> Self {
         Self {
             ring: VecDeque::new(),
+            tails: Tails::new(revision),
             floor: revision,
             newest: revision,
             bytes: 0,
@@ -75,17 +81,20 @@ impl History {
             }
             // A revision is dropped as a whole: a part of it would be a gap.
             let floor = event.revision;
-            self.drop_through(floor);
+            self.raise_floor(floor);
         }
     }
 
     /// Drops all events up to and including `revision`.
     pub(crate) fn drop_through(&mut self, revision: Revision) {
-        while let Some((_, event)) =
-            self.ring.front().filter(|(_, event)| event.revision <= revision)
-        {
-            self.bytes -= event_bytes(event);
-            self.ring.pop_front();
+        self.raise_floor(revision);
+        self.tails = Tails::new(self.floor);
+    }
+
+    fn raise_floor(&mut self, revision: Revision) {
+        while let Some((_, event)) = self.ring.pop_front_if(|(_, it)| it.revision <= revision) {
+            self.bytes -= event_bytes(&event);
+            self.tails.push(event, self.max_bytes / TAILS_RATIO);
         }
         self.floor = self.floor.max(revision);
         self.newest = self.newest.max(revision);
@@ -136,7 +145,7 @@ impl History {
         self.ring.len()
     }
 
-    /// Whether a watch may start after `revision`.
+    /// Whether the window has all events after `revision`.
     pub(crate) fn check(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.floor {
             return Err(StoreError::Compacted { wanted: revision, oldest: self.floor });
@@ -155,6 +164,11 @@ impl History {
         after: Revision,
         max: usize,
     ) -> Result<Page, StoreError> {
+        if after < self.floor
+            && let Some(events) = self.tails.after(range, after)
+        {
+            return Ok(Page { events, seen: self.floor });
+        }
         self.check(after)?;
         let mut page = Page { events: Vec::new(), seen: after };
         for (looked_at, event) in self.after(after).enumerate() {
@@ -199,7 +213,7 @@ impl History {
     }
 }
 
-fn event_bytes(event: &Event) -> usize {
+pub(super) fn event_bytes(event: &Event) -> usize {
     EVENT_OVERHEAD + event.previous.as_ref().map_or(0, |previous| previous.value.len())
 }
 
@@ -327,6 +341,44 @@ mod tests {
         // A single change larger than the window is kept.
         history.push(vec![event(101, "a", 50_000)], Duration::ZERO);
         assert_eq!((history.len(), history.floor()), (1, Revision(100)));
+    }
+
+    #[test]
+    fn a_quiet_collection_outlasts_the_window() {
+        let mut history = History::new(Revision(1), SECOND, 8 << 20);
+        for revision in 2..=3000 {
+            let (key, replaced_bytes) = match revision {
+                2 | 3 => ("/g/quiet/a/x", 0),
+                4 => ("/g/quiet/b/x", 0),
+                5 => ("/g/large/x", 1 << 20),
+                _ => ("/g/busy/x", 0),
+            };
+            history.push(vec![event(revision, key, replaced_bytes)], Duration::from_secs(revision));
+        }
+        let resume = |history: &History, prefix, after| {
+            let page = history.page(&KeyRange::prefix(prefix), Revision(after), 1).ok()?;
+            assert_eq!(page.seen, Revision(2000));
+            Some(revisions(&page))
+        };
+        let cases = [
+            ("/g/quiet/", 4, Some(vec![])),
+            ("/g/quiet/", 2, Some(vec![3, 4])),
+            ("/g/quiet/a/", 1, Some(vec![2, 3])),
+            ("/g/quiet/", 0, None),
+            ("/g/unused/", 1, Some(vec![])),
+            ("/g/unused/", 0, None),
+            ("/g/large/", 5, Some(vec![])),
+            ("/g/large/", 4, None),
+            ("/g/busy/", 1900, Some((1901..=2000).collect())),
+            ("/g/busy/", 1899, None),
+            ("/g/", 1999, None),
+        ];
+        for (prefix, after, expected) in cases {
+            assert_eq!(resume(&history, prefix, after), expected, "{prefix} after {after}");
+        }
+        // A snapshot skips events.
+        history.drop_through(Revision(4000));
+        assert_eq!(resume(&history, "/g/unused/", 3000), None);
     }
 
     #[test]

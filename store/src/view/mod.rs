@@ -5,10 +5,11 @@
 //! watch) sees no gap and no duplicate. The lock is never held across an
 //! `await` or while iterating over entries.
 //!
-//! `history` keeps the newest events, `watch` follows them, and `waiters` wakes the watches that a
-//! write concerns. `ages` records when each revision was seen.
+//! `history` and `tails` keep the newest events, `watch` follows them, and `waiters` wakes the
+//! watches that a write concerns. `ages` records when each revision was seen.
 
 pub(crate) mod history;
+mod tails;
 mod waiters;
 pub(crate) mod watch;
 

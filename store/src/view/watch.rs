@@ -41,7 +41,7 @@ impl Watch {
         range: KeyRange,
         after: Revision,
     ) -> Result<Self, StoreError> {
-        shared.view.read().history.check(after)?;
+        shared.view.read().history.page(&range, after, 0)?;
         let newest_rx = shared.newest_tx.subscribe();
         let ended_rx = shared.ended_tx.subscribe();
         Ok(Self { shared, range, seen: after, quiet_rx: None, newest_rx, ended_rx })
