@@ -8,7 +8,7 @@ use serde::de::Error as _;
 use serde_json::{Value, json};
 use skiff_api::kubeconfig::{CLUSTERS, List, USERS};
 
-use super::{Issued, PkiError};
+use super::{Issued, PkiError, sec1};
 
 /// Name of the administrator's kubeconfig in the directory of a master or a lab.
 pub const FILE: &str = "admin.kubeconfig";
@@ -110,7 +110,7 @@ pub fn render(
             "name": user,
             "user": {
                 "client-certificate-data": BASE64.encode(&identity.certificate_pem),
-                "client-key-data": BASE64.encode(&identity.key_pem),
+                "client-key-data": BASE64.encode(sec1::from_pkcs8(&identity.key_pem)),
             },
         }],
         "contexts": [{ "name": context, "context": { "cluster": "skiff", "user": user } }],

@@ -16,6 +16,7 @@ use skiff_api::untyped::Place as _;
 
 use super::ca::{self, Issued};
 use super::kubeconfig::{ADMIN, CLUSTER, read, trusts};
+use super::sec1;
 
 /// A cluster, and credentials for it.
 pub struct Entries<'a> {
@@ -39,6 +40,8 @@ pub enum Login<'a> {
     Admin(&'a Issued),
     /// The name and the token of an account, which becomes the current context.
     Account(&'a str, &'a str),
+    /// Like `Admin`, with one name for cluster, user and context.
+    Named(&'a str, &'a Issued),
 }
 
 struct Names {
@@ -91,10 +94,11 @@ impl Entries<'_> {
 
         let fields = ensure_entry(&mut file, USERS, &user)?;
         match self.login {
-            Login::Renewal(identity) | Login::Admin(identity) => fields.extend([
-                ("client-certificate-data".to_owned(), data(&identity.certificate_pem)),
-                ("client-key-data".to_owned(), data(&identity.key_pem)),
-            ]),
+            Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => fields
+                .extend([
+                    ("client-certificate-data".to_owned(), data(&identity.certificate_pem)),
+                    ("client-key-data".to_owned(), data(&sec1::from_pkcs8(&identity.key_pem))),
+                ]),
             Login::Account(_, token) => fields.extend([("token".to_owned(), token.into())]),
         }
 
@@ -147,6 +151,7 @@ impl Entries<'_> {
             let [context, user, cluster] = match self.login {
                 Login::Renewal(_) => [format!("{ADMIN}@{name}"), format!("{ADMIN}{suffix}"), name],
                 Login::Admin(_) => [name.clone(), format!("{name}-admin"), name],
+                Login::Named(name, _) => [(); 3].map(|()| format!("{name}{suffix}")),
                 Login::Account(user, _) => [(); 3].map(|()| format!("{name}-user-{user}")),
             };
             let names = Names { cluster, user, context };
@@ -161,7 +166,7 @@ impl Entries<'_> {
     /// Whether the entries of these names are missing, or are from an earlier merge.
     fn may_use(&self, file: &Value, names: &Names) -> bool {
         let is_our_user = |user: &Value| match self.login {
-            Login::Renewal(identity) | Login::Admin(identity) => {
+            Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => {
                 let known = user["client-certificate-data"].as_str().and_then(skiff_json::base64);
                 known.is_some_and(|pem| holder(&pem) == holder(identity.certificate_pem.as_bytes()))
             }
@@ -234,6 +239,28 @@ mod tests {
         for list in ["clusters", "users", "contexts"] {
             assert_eq!(both[list][0], first[list][0]);
         }
+    }
+
+    #[test]
+    fn named_entries_keep_clusters_apart() {
+        let merge = |file: &Value, name, ca| of(ca, Login::Named(name, &identity(ca))).merge(file);
+        let first = merge(&Value::Null, "home", "one").unwrap();
+        assert_eq!(first["contexts"][0]["context"], json!({"cluster": "home", "user": "home"}));
+        assert_eq!(merge(&first, "home", "one").unwrap(), first);
+        assert_eq!(merge(&first, "edge", "two").unwrap()["current-context"], "edge");
+        assert_eq!(merge(&first, "home", "two").unwrap()["current-context"], "home-2");
+    }
+
+    #[test]
+    fn a_renewal_converts_the_key_of_an_earlier_release() {
+        let key_pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let mut file = skiff_yaml::read(&original()).unwrap();
+        file["users"][0]["user"]["client-key-data"] = STANDARD.encode(&key_pem).into();
+        let same = Issued { key_pem, ..identity("old") };
+        let renewed = of("one", Login::Renewal(&same)).merge(&file).unwrap();
+        let key = renewed["users"][0]["user"]["client-key-data"].as_str().unwrap();
+        assert!(STANDARD.decode(key).unwrap().starts_with(b"-----BEGIN EC PRIVATE KEY"));
+        assert!(render(URL, "one", ADMIN, &same).unwrap().contains(key));
     }
 
     #[test]

@@ -25,6 +25,7 @@ pub mod front_proxy;
 pub mod kubeconfig;
 pub mod merge;
 pub(crate) mod mesh;
+mod sec1;
 pub mod service_account;
 pub mod signer;
 pub mod tls;

@@ -40,6 +40,10 @@ pub(crate) struct KubeconfigArgs {
     /// Merge the kubeconfig into ~/.kube/config of this local user, instead of printing it
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
+    /// Name of the cluster, its user and its context, so that the kubeconfigs of several clusters
+    /// can be merged [default: skiff, and skiff-admin for the user]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: Option<String>,
 }
 
 pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
@@ -58,7 +62,10 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         // Old clients ignore `tls-server-name`, so it appears only where it is needed.
         server_name: verify_name(&keys, &server).is_err().then_some(SERVER_NAME),
         ca_pem: ca.certificate_pem(),
-        login: Login::Admin(&identity),
+        login: match &args.name {
+            Some(name) => Login::Named(name, &identity),
+            None => Login::Admin(&identity),
+        },
     };
     match &args.user {
         Some(name) => give(name, &entries)?,
