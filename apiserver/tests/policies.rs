@@ -39,7 +39,7 @@ async fn mutating(server: &Server, name: &str, resources: &[&str], expression: &
     });
     policy.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
     let binding = json!({ "policyName": name });
-    create(server, "v1beta1/mutatingadmissionpolic", name, policy, binding).await;
+    create(server, "v1/mutatingadmissionpolic", name, policy, binding).await;
 }
 
 async fn create(server: &Server, kind: &str, name: &str, policy: Value, binding: Value) {

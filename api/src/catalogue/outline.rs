@@ -96,7 +96,10 @@ impl Outline {
             namespaced: entry.namespaced,
             verbs: entry.verbs,
             subresources: entry.subresources,
-            type_name: (entry.group, entry.version, entry.kind),
+            type_name: match entry.legacy {
+                Some(view) if !view.own_type => (view.current.0, view.current.1, entry.kind),
+                _ => (entry.group, entry.version, entry.kind),
+            },
             to_current: None,
             allows: None,
         }

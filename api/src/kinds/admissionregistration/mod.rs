@@ -9,7 +9,7 @@ mod validating_admission_policy_binding;
 mod validating_webhook_configuration;
 mod webhook;
 
-use crate::catalogue::Resource;
+use crate::catalogue::{Legacy, Resource};
 use crate::validation::{MetaRules, names};
 
 const META: MetaRules = MetaRules::cluster(names::subdomain_name);
@@ -17,9 +17,32 @@ const META: MetaRules = MetaRules::cluster(names::subdomain_name);
 /// Fields that all entries of the group share.
 const ADMISSION: Resource = Resource { group: "admissionregistration.k8s.io", ..Resource::BASE };
 
+/// The view of a `v1beta1` kind as `v1`, which Kubernetes 1.36 adds with the same fields.
+const fn promoted(plural: &'static str) -> Legacy {
+    Legacy {
+        current: (ADMISSION.group, "v1beta1", plural),
+        own_type: false,
+        reshaped: false,
+        warning: None,
+        to_current: |_| {},
+        from_current: |_| {},
+        allows: |_| false,
+    }
+}
+
 pub(crate) const ENTRIES: &[Resource] = &[
     mutating_admission_policy::ENTRY,
     mutating_admission_policy_binding::ENTRY,
+    Resource {
+        version: "v1",
+        legacy: Some(&promoted(mutating_admission_policy::ENTRY.plural)),
+        ..mutating_admission_policy::ENTRY
+    },
+    Resource {
+        version: "v1",
+        legacy: Some(&promoted(mutating_admission_policy_binding::ENTRY.plural)),
+        ..mutating_admission_policy_binding::ENTRY
+    },
     mutating_webhook_configuration::ENTRY,
     validating_admission_policy::ENTRY,
     validating_admission_policy_binding::ENTRY,

@@ -91,6 +91,11 @@ fn type_of(version: &str, kind: &str) -> Option<&'static Struct> {
     let short = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
     Struct::named(&format!("{short}.{version}.{kind}"))
         .filter(|_| is_known)
+        .or_else(|| {
+            // A promoted version has the field numbers of the stored one; a dropped one may not.
+            let view = catalogue::find_kind(group, version, kind)?;
+            view.behaviour.shape().filter(|_| view.legacy.is_some() && !view.is_dropped())
+        })
         .or_else(|| Struct::named(&format!("meta.v1.{kind}")))
 }
 

@@ -38,6 +38,13 @@ fn definitions_have_schemas() {
 }
 
 #[test]
+fn a_promoted_version_has_the_fields_of_the_stored_one() {
+    let (version, kind) = ("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding");
+    let read = decode(&envelope(version, kind, &bytes(2, &bytes(1, b"p")))).unwrap();
+    assert_eq!((&read["apiVersion"], &read["spec"]["policyName"]), (&json!(version), &json!("p")));
+}
+
+#[test]
 fn objects_equal_those_in_json() {
     let label = bytes(11, &[bytes(1, b"app"), bytes(2, b"web")].concat());
     // name, generateName, creationTimestamp and generation as Go writes them.
