@@ -242,7 +242,10 @@ fn same(known: &PodStatus, computed: &PodStatus) -> bool {
         conditions.order_by(|a, b| a.type_.cmp(&b.type_));
         PodStatus { conditions: Some(conditions), ..status.clone() }
     };
-    equal(&ours(known), &ours(computed))
+    // Others set `DisruptionTarget` too, so it counts only if the agent has one to report.
+    let is_known =
+        |new: &PodCondition| known.conditions.iter().flatten().any(|old| old.type_ == new.type_);
+    equal(&ours(known), &ours(computed)) && computed.conditions.iter().flatten().all(is_known)
 }
 
 /// Time until which a status is held back if it only acknowledges the deletion.
@@ -334,5 +337,13 @@ mod tests {
             pod.status = Some(theirs);
             assert_eq!(ours.is_overwritten_by(&pod), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn a_disruption_alone_is_reported() {
+        let evicted =
+            typed(json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]}));
+        assert!(!same(&PodStatus::default(), &evicted));
+        assert!(same(&evicted, &PodStatus::default()), "the condition of another client");
     }
 }
