@@ -114,6 +114,35 @@ fn api_proxy_reaches_pods() {
 }
 
 #[test]
+fn the_limit_of_open_files_is_not_left_to_the_host() {
+    let lab = LAB.get();
+    web(&lab);
+    let id = status(&lab, "containerStatuses[0].containerID").replace("docker://", "");
+    let asked = docker(&["inspect", "-f", "{{json .HostConfig.Ulimits}}", &id]).ok();
+    let soft = format!("\"Soft\":{}", shell(&lab, "ulimit -n").trim());
+    assert!(asked.contains("nofile") && asked.contains(&soft), "{asked} lacks {soft}");
+}
+
+#[test]
+fn an_exec_probe_is_timed_from_its_start_to_its_exit() {
+    let lab = LAB.get();
+    let probes =
+        [("child", "1", "sleep 3 & exit 0"), ("late", "1", "sleep 9"), ("small", "20m", ":")];
+    let containers = probes.map(|(name, cpu, script)| {
+        serde_json::json!({"name": name, "image": "skiff-example/busybox:latest",
+            "imagePullPolicy": "Never", "command": ["sleep", "600"],
+            "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": cpu}},
+            "readinessProbe": {"exec": {"command": ["sh", "-c", script]}, "periodSeconds": 1}})
+    });
+    lab.apply(&[serde_json::json!({"apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": "probed"}, "spec": {"containers": containers}})]);
+    let shows = |line: &str, text: &str| until(text, || lab.kubectl_line(line).ok().contains(text));
+    shows("get pod probed -o jsonpath={..ready}", "true false true");
+    shows("describe pod probed", "sleep 9\" timed out after 1s");
+    lab.kubectl_line("delete pod probed --now").ok();
+}
+
+#[test]
 fn hostname_as_fqdn() {
     let lab = LAB.get();
     web(&lab);

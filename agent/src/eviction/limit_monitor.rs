@@ -52,7 +52,7 @@ pub(super) async fn run(
 
 async fn exceeded(config: &Config, runtime: &dyn Runtime, pod: &Arc<Pod>) -> Option<String> {
     // A pod cannot free what ended containers hold.
-    let place = Place { volumes: true, containers: pod_limit(pod).is_some(), ended: false };
+    let place = Place { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
     match measure::disk(runtime, config, std::slice::from_ref(pod), Kind::Disk, place).await {
         Ok(uses) => limits::exceeded(pod, uses.get(uid(pod))?),
         Err(error) => {

@@ -35,8 +35,8 @@ pub(super) struct Place {
     pub(super) volumes: bool,
     /// Writable layers and logs of containers.
     pub(super) containers: bool,
-    /// Those of ended containers as well.
-    pub(super) ended: bool,
+    /// Also the parts that count against no limit: ended containers and anonymous volumes.
+    pub(super) for_ranking: bool,
 }
 
 /// Disk use of `pods` by UID, in bytes, or in files for [`Kind::Inodes`]. Reads every
@@ -57,10 +57,10 @@ pub(super) async fn disk(
             let mut wanted = config.container_labels();
             wanted.insert(labels::POD_UID.into(), uid(pod).into());
             for container in runtime.list(&wanted).await? {
-                if !place.ended && !container.is_running() {
+                if !place.for_ranking && !container.is_running() {
                     continue;
                 }
-                let taken = container_disk(runtime, &container, kind).await?;
+                let taken = container_disk(runtime, &container, kind, place).await?;
                 let name = container.label(labels::CONTAINER).to_owned();
                 *used.containers.entry(name).or_default() += taken;
             }
@@ -69,18 +69,13 @@ pub(super) async fn disk(
             continue;
         }
         let dir = config.pod_dir(uid(pod));
-        let measure = async |dir: PathBuf| {
-            // A pod that has not started or was removed has no directory.
-            let tree = blocking(move || Tree::of(&dir)).await.ok()?;
-            Some(if kind == Kind::Inodes { tree.files } else { tree.bytes })
-        };
         for volume in spec(pod).volumes.iter().flatten().filter(|volume| is_on_disk(volume)) {
-            if let Some(amount) = measure(volume_path(&dir, &volume.name)).await {
+            if let Some(amount) = directory(volume_path(&dir, &volume.name), kind).await {
                 used.volumes.insert(volume.name.clone(), amount);
             }
         }
         // Containers write here as well: three files of /etc, and termination messages.
-        used.files = measure(dir.join("containers")).await.unwrap_or_default();
+        used.files = directory(dir.join("containers"), kind).await.unwrap_or_default();
         for file in ["etc-hosts", "resolv.conf", "hostname"] {
             let Ok(found) = tokio::fs::symlink_metadata(dir.join(file)).await else { continue };
             used.files += if kind == Kind::Inodes { 1 } else { found.blocks() * 512 };
@@ -89,8 +84,30 @@ pub(super) async fn disk(
     Ok(uses)
 }
 
+/// Bytes or files of one container.
+async fn container_disk(
+    runtime: &dyn Runtime,
+    container: &Container,
+    kind: Kind,
+    place: Place,
+) -> Result<u64> {
+    let mut taken = layer_and_log(runtime, container, kind).await?;
+    if place.for_ranking {
+        for (_, dir) in runtime.anonymous_volumes(&container.id).await.unwrap_or_default() {
+            taken += directory(dir, kind).await.unwrap_or_default();
+        }
+    }
+    Ok(taken)
+}
+
+/// Bytes or files in a directory. A pod that has not started or was removed has none.
+async fn directory(dir: PathBuf, kind: Kind) -> Option<u64> {
+    let tree = blocking(move || Tree::of(&dir)).await.ok()?;
+    Some(if kind == Kind::Inodes { tree.files } else { tree.bytes })
+}
+
 /// Bytes of a container's layer and log, or files in its layer.
-async fn container_disk(runtime: &dyn Runtime, container: &Container, kind: Kind) -> Result<u64> {
+async fn layer_and_log(runtime: &dyn Runtime, container: &Container, kind: Kind) -> Result<u64> {
     if kind == Kind::Inodes {
         let State::Running { pid, .. } = container.state else { return Ok(0) };
         let count = move || {
@@ -125,5 +142,21 @@ mod tests {
         let root = "1 0 0:7 / / rw - overlay overlay rw,lowerdir=/a:/b,upperdir=/c,workdir=/d";
         assert_eq!(writable_layer(&format!("{other}{root}")), Some("/c"));
         assert_eq!(writable_layer(other), None);
+    }
+
+    #[tokio::test]
+    async fn anonymous_volumes_count_only_in_the_ranking() {
+        let (runtime, dir) =
+            (crate::runtime::fake::FakeRuntime::new(), tempfile::tempdir().unwrap());
+        fs::write(dir.path().join("rows"), [1; 1 << 16]).unwrap();
+        runtime.add_image("db");
+        runtime.add_anonymous_volume(dir.path());
+        let spec = crate::runtime::ContainerSpec { image: "db".into(), ..Default::default() };
+        let container = runtime.inspect(&runtime.create(&spec).await.unwrap()).await.unwrap();
+        for (kind, for_ranking) in [(Kind::Disk, true), (Kind::Inodes, true), (Kind::Disk, false)] {
+            let place = Place { for_ranking, ..Place::default() };
+            let taken = container_disk(&runtime, &container, kind, place).await.unwrap();
+            assert_eq!(taken > 0, for_ranking, "{kind:?}");
+        }
     }
 }

@@ -182,7 +182,11 @@ impl Evictor {
         let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
         let is_one = device(Path::new(&root)) == device(&self.config.data_dir);
         let of_runtime = matches!(signal, Signal::Imagefs | Signal::ImagefsInodes);
-        Ok(Place { volumes: is_one || !of_runtime, containers: is_one || of_runtime, ended: true })
+        Ok(Place {
+            volumes: is_one || !of_runtime,
+            containers: is_one || of_runtime,
+            for_ranking: true,
+        })
     }
 
     /// Removes ended containers that are kept for their logs, and unused images that

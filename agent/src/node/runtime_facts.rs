@@ -2,7 +2,7 @@
 //!
 //! Requested rarely and in the background: a hanging runtime must not delay the lease.
 //! A runtime that does not answer in time counts as down, even if its event stream is
-//! open.
+//! open. The list of images has no say in that: one damaged image can fail it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ContainerImage;
 use skiff_sort::Order;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
 
@@ -19,11 +19,13 @@ use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
 const PERIOD: Duration = Duration::from_secs(300);
 /// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(1);
+/// Longest wait for the images while the node's readiness waits for the answer.
+const IMAGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of images in the status.
 const MAX_IMAGES: usize = 50;
 
 /// A pending request.
-type Question = BoxFuture<'static, Result<(Version, Vec<Image>)>>;
+type Question = BoxFuture<'static, Result<(Version, Option<Vec<Image>>)>>;
 
 /// The runtime's last answers.
 #[derive(Default)]
@@ -50,7 +52,15 @@ impl Facts {
         if self.question.is_none() && is_due {
             self.asked_at = Some(Instant::now());
             let runtime = runtime.clone();
-            let question = async move { Ok((runtime.version().await?, runtime.images().await?)) };
+            let limit = if is_missing { IMAGES_TIMEOUT } else { PERIOD };
+            let question = async move {
+                let version = runtime.version().await?;
+                let images = timeout(limit, runtime.images()).await;
+                if let Ok(Err(error)) = &images {
+                    tracing::warn!(%error, "the node's list of images is not updated; try `docker images`");
+                }
+                Ok((version, images.ok().and_then(Result::ok)))
+            };
             self.question = Some(question.boxed());
         }
     }
@@ -65,7 +75,9 @@ impl Facts {
         match answer {
             Ok((version, images)) => {
                 self.version = Some(version);
-                self.images = named_images(images);
+                if let Some(images) = images {
+                    self.images = named_images(images);
+                }
                 self.silence = None;
             }
             // Earlier answers stay valid.
@@ -156,5 +168,19 @@ mod tests {
         assert!(facts.hangs);
         facts.outdate();
         assert!(!facts.hangs);
+    }
+
+    #[tokio::test]
+    async fn a_failing_list_of_images_is_no_outage() {
+        let fake = Arc::new(FakeRuntime::new());
+        fake.add_image("a:1");
+        let (runtime, mut facts): (Arc<dyn Runtime>, _) = (fake.clone(), Facts::default());
+        for _ in 0..2 {
+            facts.outdate();
+            facts.ask(&runtime, true);
+            facts.answered().await;
+            assert_eq!((&facts.silence, facts.hangs, facts.images.len()), (&None, false, 1));
+            fake.fail_call("images");
+        }
     }
 }

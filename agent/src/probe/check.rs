@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use skiff_api::pod::port_number;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::exec::{begin, ended};
 use super::{Target, grpc, http};
 use crate::env::expand;
 use crate::runtime::Runtime;
+
+/// Time for the runtime to start a command and to report its end.
+const RUNTIME_TIMEOUT: Duration = Duration::from_secs(120);
 
 const NO_ADDRESS: &str = "the pod has no such port or no address";
 
@@ -113,28 +116,33 @@ impl Check {
     /// Runs the command. If the runtime cannot do that, the result is unknown.
     async fn exec(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
         let in_time = self.timeout;
-        let session = match timeout(in_time, begin(runtime, &self.id, command)).await {
-            Ok(session) => session,
+        let session = match timeout(RUNTIME_TIMEOUT, begin(runtime, &self.id, command)).await {
+            Ok(Ok(session)) => session,
+            Ok(Err(error)) => return Outcome::Unknown(error.to_string()),
             Err(_) => {
-                let message = format!("the container runtime does not answer within {in_time:?}");
+                let message =
+                    format!("the container runtime does not answer within {RUNTIME_TIMEOUT:?}");
                 return Outcome::Unknown(message);
             }
         };
-        let id = session.as_ref().ok().map(|session| session.id.clone());
-        let run = async { ended(runtime, session?).await };
-        // The wait for the runtime, as while Docker starts, is not the command's time.
-        match timeout(in_time, run).await {
-            Ok(Ok((0, _))) => Outcome::Success(None),
+        let id = session.id.clone();
+        // Only the time of the process counts. A child may keep its output open for longer.
+        let result = tokio::select! {
+            biased;
+            result = ended(runtime, session) => Some(result),
+            Ok(true) = runtime.exec_outlasts(&id, in_time) => None,
+            () = sleep(in_time.saturating_add(RUNTIME_TIMEOUT)) => None,
+        };
+        match result {
+            Some(Ok((0, _))) => Outcome::Success(None),
             // Docker reports a command that it cannot start as output.
-            Ok(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => {
+            Some(Ok((_, output))) if output.starts_with("OCI runtime exec failed") => {
                 Outcome::Unknown(output)
             }
-            Ok(Ok((_, output))) => Outcome::Failure(output),
-            Ok(Err(error)) => Outcome::Unknown(error.to_string()),
-            Err(_) => {
-                if let Some(id) = id {
-                    end(runtime, &id).await;
-                }
+            Some(Ok((_, output))) => Outcome::Failure(output),
+            Some(Err(error)) => Outcome::Unknown(error.to_string()),
+            None => {
+                end(runtime, &id).await;
                 let command = command.join(" ");
                 let message = format!("command timed out: {command:?} timed out after {in_time:?}");
                 Outcome::Failure(message)
@@ -231,10 +239,10 @@ mod tests {
         let id = runtime.create(&spec).await.unwrap();
         runtime.start(&id).await.unwrap();
         let probe = serde_json::from_value(json!({"exec": {"command": ["sleep", "9"]}})).unwrap();
-        runtime.slow_creates(Duration::from_millis(900));
+        runtime.slow_creates(Duration::from_millis(2900));
         let begun = tokio::time::Instant::now();
         let outcome = Check::of(&probe, &target(&id, None)).run(&runtime).await;
-        assert!(begun.elapsed() >= Duration::from_millis(1900), "the command has its full second");
+        assert!(begun.elapsed() >= Duration::from_millis(3900), "the command has its full second");
         assert!(matches!(outcome, Outcome::Failure(_)), "{outcome:?}");
         let calls = runtime.calls();
         assert!(calls.last().unwrap().starts_with("end_exec exec-"), "{calls:?}");

@@ -221,7 +221,23 @@ async fn docker_passes_the_contract_tests() {
     images(&fixture).await;
     cannot_start(&fixture).await;
     measures_in_a_sandbox(&fixture).await;
+    tokio::join!(attach_ends(&fixture, false), attach_ends(&fixture, true));
     fixture.clean().await;
+}
+
+/// An attach ends whether it began before or after the container's exit.
+async fn attach_ends(fixture: &Fixture, tty: bool) {
+    let runtime = fixture.runtime.as_ref();
+    let spec = ContainerSpec { tty, stdin: true, ..fixture.spec(&format!("attach-{tty}")) };
+    let id = runtime.create(&spec).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    let options = AttachOptions { stdin: true, stdout: true, stderr: true };
+    let early = runtime.attach(&id, &options).await.unwrap();
+    runtime.stop(&id, Duration::ZERO).await.unwrap();
+    for session in [early, runtime.attach(&id, &options).await.unwrap()] {
+        let pieces = tokio::time::timeout(Duration::from_secs(20), session.output.count()).await;
+        assert_eq!(pieces, Ok(0), "tty: {tty}");
+    }
 }
 
 /// Docker itself has no statistics for a container in a sandbox's network.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
-/// The capability to lower a process's out-of-memory score.
+/// The capability to lower a process's out-of-memory score, and to raise its hard limits.
 const CAP_SYS_RESOURCE: u32 = 24;
 
 /// The process behind the engine's socket; `None` if unknown.
@@ -33,7 +33,7 @@ pub fn foreign_netns(engine: Option<i32>) -> Option<PathBuf> {
 pub fn least_oom_score(engine: Option<i32>) -> i64 {
     let of = engine.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
     let Ok(status) = std::fs::read_to_string(format!("/proc/{of}/status")) else { return 0 };
-    if may_lower(&status) {
+    if has_sys_resource(&status) {
         return -1000;
     }
     let own = std::fs::read_to_string(format!("/proc/{of}/oom_score_adj")).ok();
@@ -48,7 +48,7 @@ pub fn enforces_app_armor() -> bool {
         && Path::new("/sys/kernel/security/apparmor").exists()
 }
 
-fn may_lower(status: &str) -> bool {
+pub(super) fn has_sys_resource(status: &str) -> bool {
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits =
         effective.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()).unwrap_or_default();
@@ -61,8 +61,8 @@ mod tests {
 
     #[test]
     fn capabilities_are_read_from_proc() {
-        assert!(may_lower("Name:\tx\nCapEff:\t000001ffffffffff\n"));
-        assert!(!may_lower("Name:\tx\nCapEff:\t000001fffeffffff\n"));
-        assert!(!may_lower(""));
+        assert!(has_sys_resource("Name:\tx\nCapEff:\t000001ffffffffff\n"));
+        assert!(!has_sys_resource("Name:\tx\nCapEff:\t000001fffeffffff\n"));
+        assert!(!has_sys_resource(""));
     }
 }

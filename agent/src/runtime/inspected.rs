@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::labels::{ATTEMPT, CONTAINER, POD_NAME, POD_NAMESPACE, POD_UID, SANDBOX};
-use super::{Container, State};
+use super::{Container, State, processes::exists};
 use crate::blocking;
 use crate::layout::{Layout, logs};
 
@@ -81,10 +81,9 @@ impl Inspected {
             let mut known = self.known.lock();
             known.is_complete = true;
             // The list itself may lack one that started meanwhile.
-            let lives = |pid: i32| Path::new(&format!("/proc/{pid}")).exists();
             known
                 .running
-                .retain(|_, one| matches!(one.state, State::Running { pid, .. } if lives(pid)));
+                .retain(|_, one| matches!(one.state, State::Running { pid, .. } if exists(pid)));
         }
         self.change_links(logs::prune).await;
     }

@@ -16,7 +16,7 @@ pub mod fake;
 pub mod image_name;
 mod inspected;
 pub mod labels;
-mod processes;
+pub(crate) mod processes;
 pub mod program_image;
 pub mod sandbox_image;
 mod spec;
@@ -27,6 +27,7 @@ mod streams;
 mod conformance;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -119,7 +120,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// The directory below which containers have their log files, once one has started.
-    fn logs_dir(&self) -> Option<std::path::PathBuf> {
+    fn logs_dir(&self) -> Option<PathBuf> {
         None
     }
 
@@ -160,6 +161,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// A local image by name, digest or id; `None` if it is missing. Never contacts a
     /// registry.
     async fn image(&self, name: &str) -> Result<Option<Image>>;
+
+    /// The paths that a local image declares with `VOLUME`, in the image's spelling.
+    async fn declared_volumes(&self, _image: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
 
     /// All local images.
     async fn images(&self) -> Result<Vec<Image>>;
@@ -206,10 +212,18 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns early if the runtime cannot tell.
     async fn process_ended(&self, _of: &Terminal) {}
 
+    /// Waits until the process of a new exec session has run for `limit`, and returns whether it
+    /// still runs. The time that the runtime needs to start it does not count.
+    async fn exec_outlasts(&self, _session: &str, limit: Duration) -> Result<bool> {
+        tokio::time::sleep(limit).await;
+        Ok(true)
+    }
+
     /// Kills the process of an abandoned exec session.
     async fn end_exec(&self, session: &str) -> Result<()>;
 
-    /// Attaches to a running container's first process.
+    /// Attaches to a running container's first process. The output ends with the container,
+    /// even if that has just exited.
     async fn attach(&self, id: &str, options: &AttachOptions) -> Result<Session>;
 
     /// Sets the size of a terminal.
@@ -233,6 +247,12 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Disk use of a container. Expensive: the runtime counts its files.
     async fn disk_use(&self, id: &str) -> Result<DiskUse>;
+
+    /// The volumes that the runtime has made for the `VOLUME`s of a container's image: the path in
+    /// the container, and the directory on the host. A new one has the image's files.
+    async fn anonymous_volumes(&self, _id: &str) -> Result<Vec<(String, PathBuf)>> {
+        Ok(Vec::new())
+    }
 
     /// The content of a file in a container, running or not; `None` if it is missing.
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>>;

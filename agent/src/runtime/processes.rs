@@ -47,6 +47,11 @@ pub(super) fn kill_first(pid: i32, container: &str) -> io::Result<()> {
     }
 }
 
+/// Whether a process with this id exists.
+pub(crate) fn exists(pid: i32) -> bool {
+    std::path::Path::new(&format!("/proc/{pid}")).exists()
+}
+
 /// Waits for the end of a process.
 pub(super) async fn ended(pid: i32) -> io::Result<()> {
     let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };

@@ -144,6 +144,7 @@ pub fn sandbox(
             .map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()))
             .collect_by_insert(),
         read_only_rootfs: true,
+        // It only sleeps, so it needs no limits, variables or terminal.
         ..ContainerSpec::default()
     }
 }
@@ -176,8 +177,7 @@ pub fn container(
     // Otherwise the container would inherit this label from its image.
     all.insert(labels::BACK_OFF.into(), String::new());
     all.insert(labels::SPEC_HASH.into(), spec_hash(container));
-    // Docker computes with nanoseconds, which a longer time could overflow.
-    let grace_seconds = spec_grace(owner.pod).as_secs().clamp(2, i32::MAX as u64);
+    let grace_seconds = spec_grace(owner.pod).as_secs().max(2);
     all.insert(labels::STOP_TIMEOUT.into(), grace_seconds.to_string());
     let joined = format!("container:{}", inputs.sandbox_id);
     let mut env = inputs.env.clone();

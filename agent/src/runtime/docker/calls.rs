@@ -12,7 +12,9 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::errors::{from_docker, gone_is_fine, is_empty_image};
-use super::{CALL_TIMEOUT, Docker, TRANSFER_TIMEOUT, convert, files, list, pull, streams};
+use super::{
+    CALL_TIMEOUT, Docker, TRANSFER_TIMEOUT, convert, files, list, open_files, pull, streams,
+};
 use crate::blocking;
 use crate::metrics::operations;
 use crate::runtime::{
@@ -118,8 +120,9 @@ impl Runtime for Docker {
     async fn create(&self, spec: &ContainerSpec) -> Result<String> {
         let options = query::CreateContainerOptionsBuilder::new().name(&spec.name).build();
         let began = Instant::now();
-        let created =
-            self.client().await?.create_container(Some(options), convert::create_body(spec)).await;
+        let client = self.client().await?;
+        let body = convert::create_body(spec, open_files::limit(&client, &self.socket, spec).await);
+        let created = client.create_container(Some(options), body).await;
         let created =
             operations::runtime("create_container", began, created).map_err(from_docker)?;
         for warning in &created.warnings {
@@ -217,6 +220,11 @@ impl Runtime for Docker {
         }
     }
 
+    async fn declared_volumes(&self, image: &str) -> Result<Vec<String>> {
+        let found = self.client().await?.inspect_image(image).await.map_err(from_docker)?;
+        Ok(found.config.and_then(|config| config.volumes).unwrap_or_default())
+    }
+
     async fn images(&self) -> Result<Vec<Image>> {
         let found = self
             .client()
@@ -291,6 +299,16 @@ impl Runtime for Docker {
         }
     }
 
+    async fn exec_outlasts(&self, session: &str, limit: Duration) -> Result<bool> {
+        let Some(pid) = streams::exec_pid(&self.client().await?, session).await? else {
+            return Ok(false);
+        };
+        tokio::time::sleep(limit).await;
+        // The kernel is asked first. Docker handles a container's exits in turn, and waits up to
+        // two seconds for the output of each.
+        Ok(processes::exists(pid) && self.exec_exit_code(session).await?.is_none())
+    }
+
     async fn end_exec(&self, session: &str) -> Result<()> {
         let found = self.client().await?.inspect_exec(session).await.map_err(from_docker)?;
         let pid = found.pid.and_then(|pid| i32::try_from(pid).ok());
@@ -361,6 +379,13 @@ impl Runtime for Docker {
     async fn user(&self, container: &Container) -> Option<User> {
         let State::Running { pid, .. } = container.state else { return container.user.clone() };
         container.user.clone().or_else(|| processes::user(pid, &container.id))
+    }
+
+    async fn anonymous_volumes(&self, id: &str) -> Result<Vec<(String, PathBuf)>> {
+        let found = self.client().await?.inspect_container(id, None).await.map_err(from_docker)?;
+        // Skiff's own mounts are binds, which have no name.
+        let volumes = found.mounts.into_iter().flatten().filter(|mount| mount.name.is_some());
+        Ok(volumes.filter_map(|mount| Some((mount.destination?, mount.source?.into()))).collect())
     }
 
     async fn disk_use(&self, id: &str) -> Result<DiskUse> {

@@ -1,4 +1,7 @@
 //! Converts between runtime types and Docker's JSON. Pure.
+//!
+//! Docker fills a field that a request leaves empty from the image or from `daemon.json`. So each
+//! field is either set here, or has a comment that says why it is not.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -7,7 +10,7 @@ use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary,
     DeviceInfo, EventMessage, HostConfig, HostConfigCgroupnsModeEnum, HostConfigLogConfig,
     ImageInspect, ImageSummary, MountBindOptions, MountBindOptionsPropagationEnum, MountType,
-    SystemInfo, SystemInfoCgroupDriverEnum,
+    ResourcesUlimits, SystemInfo, SystemInfoCgroupDriverEnum,
 };
 use jiff::Timestamp;
 
@@ -24,12 +27,24 @@ pub(super) const CPU_PERIOD_US: i64 = 100_000;
 const LOG_MAX_SIZE: &str = "10m";
 const LOG_MAX_FILES: &str = "5";
 
-pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
+/// Longest time that Docker's own stops give a container. systemd kills a stopping Docker after
+/// 90 seconds, and the next one serves nothing until it has stopped the container again. The
+/// agent's stops pass the whole grace period.
+const MAX_STOP_SECONDS: i64 = 80;
+
+pub(super) fn create_body(
+    spec: &ContainerSpec,
+    open_files: Option<ResourcesUlimits>,
+) -> ContainerCreateBody {
     let mut labels = HashMap::from_iter(spec.labels.clone());
     labels.insert(CREATED_FROM.into(), spec.image.clone());
     // A container without a pod must not inherit one from its image.
     labels.entry(POD_UID.into()).or_default();
+    let stop_seconds = spec.labels.get(STOP_TIMEOUT).and_then(|text| text.parse::<i64>().ok());
+    // As in Kubernetes, the image supplies a missing user, command, working directory and stop
+    // signal, and further variables. Docker adds `PATH`, `HOSTNAME` and, with a terminal, `TERM`.
     ContainerCreateBody {
+        // A container that joins a sandbox gets the sandbox's names.
         hostname: spec.hostname.clone(),
         domainname: spec.domainname.clone(),
         // The container still gets a network namespace with a loopback interface. Docker
@@ -45,7 +60,8 @@ pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
         image: Some(spec.image.clone()),
         working_dir: spec.working_dir.clone(),
         labels: Some(labels),
-        stop_timeout: spec.labels.get(STOP_TIMEOUT).and_then(|seconds| seconds.parse().ok()),
+        // A sandbox has none, because it ends on the first signal.
+        stop_timeout: stop_seconds.map(|seconds| seconds.min(MAX_STOP_SECONDS)),
         stop_signal: spec.stop_signal.clone(),
         // Disabled: the image's own health check would run in addition to the pod's
         // probes.
@@ -53,12 +69,17 @@ pub(super) fn create_body(spec: &ContainerSpec) -> ContainerCreateBody {
             test: Some(vec!["NONE".into()]),
             ..Default::default()
         }),
-        host_config: Some(host_config(spec)),
+        host_config: Some(host_config(spec, open_files)),
+        // - `Volumes`: no request can remove the image's. Each becomes an anonymous volume, unless
+        //   a mount has the same path; `volume::declared` adds those mounts below claims.
+        // - `ExposedPorts`, `NetworkingConfig`: they concern only Docker's own networks.
+        // - `AttachStdin`, `AttachStdout`, `AttachStderr`: each attach names its streams.
+        // - `OnBuild`, `Shell`, `ArgsEscaped`: only builds, health checks and Windows use them.
         ..Default::default()
     }
 }
 
-fn host_config(spec: &ContainerSpec) -> HostConfig {
+fn host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> HostConfig {
     let limits = &spec.limits;
     let log_options = [("max-size", LOG_MAX_SIZE), ("max-file", LOG_MAX_FILES)];
     let nodes: Vec<_> = spec.devices.iter().filter_map(device_node).collect();
@@ -82,32 +103,60 @@ fn host_config(spec: &ContainerSpec) -> HostConfig {
         mounts: Some(spec.mounts.iter().map(mount).collect()),
         devices: (!nodes.is_empty()).then_some(nodes),
         device_requests: (!requests.is_empty()).then_some(requests),
+        // Without a pod cgroup, the administrator's `cgroup-parent` applies.
         cgroup_parent: spec.cgroup_parent.clone(),
         cpu_shares: limits.cpu_shares,
         cpu_period: limits.cpu_quota_us.map(|_| CPU_PERIOD_US),
         cpu_quota: limits.cpu_quota_us,
         memory: limits.memory_bytes,
-        // Equal to the memory limit, which disables swap.
+        // Equal to the memory limit, which disables swap. Docker takes none without that limit.
         memory_swap: limits.memory_bytes,
         pids_limit: limits.pids,
+        // The other limits come from `default-ulimits` or containerd, as under a kubelet.
+        ulimits: open_files.map(|limit| vec![limit]),
         oom_score_adj: Some(spec.oom_score_adj),
         privileged: Some(spec.privileged),
         // The container's own program is process 1, whatever Docker's default is.
         init: Some(false),
+        // Kubernetes defines both lists relative to the runtime's default set.
         cap_add: not_empty(&spec.cap_add),
         cap_drop: not_empty(&spec.cap_drop),
+        // An administrator's `no-new-privileges` and `seccomp-profile` harden pods too.
         security_opt: not_empty(&spec.security_opt),
+        // Unless the pod sets them, Docker allows ping and ports below 1024 to all users of a
+        // sandbox's network. Images for Docker rely on that.
         sysctls: Some(spec.sysctls.clone().into_iter().collect()),
         readonly_rootfs: Some(spec.read_only_rootfs),
         group_add: Some(spec.groups.iter().map(i64::to_string).collect()),
+        // A pod has no field for it: 64 MiB, or the administrator's `default-shm-size`.
         shm_size: spec.shm_size,
+        // Without a RuntimeClass, `default-runtime` applies; set-ups for GPUs depend on it.
         runtime: spec.handler.clone(),
+        // `procMount: Default` means the runtime's lists, which grow with its security fixes.
         masked_paths: spec.unmasked_proc.then(Vec::new),
         readonly_paths: spec.unmasked_proc.then(Vec::new),
+        // Docker adds the other `log-opts` of `json-file`. `mode` cannot be set against them: with
+        // an inherited `max-buffer-size`, Docker would refuse every container.
         log_config: Some(HostConfigLogConfig {
             typ: Some("json-file".into()),
             config: Some(log_options.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
         }),
+        // Inherited from `daemon.json`:
+        // - `Dns`, `DnsOptions`, `DnsSearch`: the agent's `resolv.conf` hides Docker's.
+        // - `UsernsMode`: opting out would undo the administrator's `userns-remap`.
+        // - `StorageOpt`: most file systems refuse a size. Eviction enforces a pod's disk limits.
+        //
+        // Off when empty:
+        // - `RestartPolicy`, `AutoRemove`: the agent restarts and removes containers.
+        // - `UTSMode`: Docker cannot join a sandbox's namespace, and copies its host name instead.
+        // - `PortBindings`, `PublishAllPorts`, `Links`, `ExtraHosts`: the agent owns the network.
+        // - `Binds`, `Tmpfs`, `VolumesFrom`, `VolumeDriver`: all volumes are in `Mounts`.
+        // - `NanoCpus`, `DeviceCgroupRules`: `CpuQuota` and `Devices` cover them.
+        // - `Cpuset*`, `CpuRealtime*`, `Blkio*`, `MemoryReservation`, `MemorySwappiness`,
+        //   `OomKillDisable`, `Cgroup`: a pod has no such settings, so the parent cgroup decides.
+        // - `ConsoleSize`: a client sends its size when it attaches.
+        // - `ContainerIDFile`: only Docker's client reads it.
+        // - `Isolation`, `CpuCount`, `CpuPercent`, `IOMaximum*`: only for Windows.
         ..Default::default()
     }
 }
@@ -221,6 +270,7 @@ fn limits(config: &HostConfig) -> Limits {
 
 fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
     let started = state.started_at.as_deref().and_then(time);
+    // A paused container counts as running; Kubernetes has no such state.
     if state.running.unwrap_or(false) {
         let pid = state.pid.and_then(|pid| i32::try_from(pid).ok()).unwrap_or_default();
         return State::Running { pid, started: started.unwrap_or(created) };
@@ -232,6 +282,7 @@ fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
     if state.status == Some(ContainerStateStatusEnum::CREATED) && !has_failed {
         return State::Created;
     }
+    // For a failed start Docker picks the code as a shell would, such as 127 for a missing program.
     let exit_code = state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1);
     State::Exited {
         exit_code,
@@ -242,6 +293,7 @@ fn state(state: bollard::models::ContainerState, created: Timestamp) -> State {
             && matches!(exit_code, 1..=128 | SIGKILLED | 193..=254),
         error,
         started,
+        // A failed start has no times, so its back-off counts from the creation.
         finished: state.finished_at.as_deref().and_then(time).or(started).unwrap_or(created),
     }
 }
@@ -300,6 +352,7 @@ pub(super) fn image_summary(found: ImageSummary) -> Image {
         id: found.id,
         tags: named(tags(found.repo_tags)),
         digests: named(found.repo_digests),
+        // Includes the layers that other images share, so a removal may free less.
         size: found.size,
         ..Default::default()
     }
@@ -498,9 +551,18 @@ mod tests {
     #[test]
     fn only_privileged_containers_get_the_hosts_cgroup_namespace() {
         for privileged in [true, false] {
-            let mode =
-                host_config(&ContainerSpec { privileged, ..Default::default() }).cgroupns_mode;
+            let mode = host_config(&ContainerSpec { privileged, ..Default::default() }, None)
+                .cgroupns_mode;
             assert_eq!(mode == Some(HostConfigCgroupnsModeEnum::HOST), privileged);
+        }
+    }
+
+    #[test]
+    fn dockers_own_stop_ends_before_systemd_kills_it() {
+        for (grace, expected) in [("30", 30), ("3600", 80)] {
+            let labels = [(STOP_TIMEOUT.to_owned(), grace.to_owned())].into();
+            let body = create_body(&ContainerSpec { labels, ..Default::default() }, None);
+            assert_eq!(body.stop_timeout, Some(expected));
         }
     }
 }

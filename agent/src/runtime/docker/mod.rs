@@ -18,6 +18,7 @@ mod files;
 mod line_times;
 mod list;
 mod load;
+mod open_files;
 mod pull;
 mod repeated_lines;
 mod streams;

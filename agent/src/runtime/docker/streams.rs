@@ -1,16 +1,24 @@
 //! Opens the streams of logs, exec and attach. Those of a terminal go through `terminal`.
 
+use std::time::Duration;
+
 use bollard::container::LogOutput;
 use bollard::{
     errors::Error, exec::StartExecResults, models::ExecConfig, query_parameters as query,
 };
-use futures::{StreamExt, future, stream::BoxStream};
+use futures::{StreamExt, future, stream, stream::BoxStream};
+use tokio::time::sleep;
 
-use super::{Docker, errors::from_docker, terminal};
+use super::{Docker, convert, errors::from_docker, terminal};
 use super::{line_times::LineTimes, repeated_lines::RepeatedLines};
 use crate::runtime::{
-    AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session,
+    AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session, State,
 };
+
+/// Time between two questions about a command that is starting.
+const START_CHECK: Duration = Duration::from_millis(50);
+/// Time for the first output of an exited container to come out of Docker's buffer.
+const LAST_OUTPUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn logs(
     docker: &Docker,
@@ -57,6 +65,7 @@ pub(super) async fn exec(docker: &Docker, id: &str, options: &ExecOptions) -> Re
         attach_stdin: Some(options.stdin),
         attach_stdout: Some(options.stdout),
         attach_stderr: Some(options.stderr),
+        // User, privileges, variables and working directory are the container's.
         ..Default::default()
     };
     let created = client.create_exec(id, config).await.map_err(from_docker)?;
@@ -75,7 +84,46 @@ pub(super) async fn exec(docker: &Docker, id: &str, options: &ExecOptions) -> Re
     }
 }
 
+/// Waits for the process of an exec session; `None` if it has ended or cannot start.
+///
+/// Docker opens the stream and sends `exec_start` before it calls runc, which may take seconds
+/// under the container's CPU limit. No event follows, so this has to ask.
+pub(super) async fn exec_pid(client: &bollard::Docker, session: &str) -> Result<Option<i32>> {
+    loop {
+        sleep(START_CHECK).await;
+        let found = client.inspect_exec(session).await.map_err(from_docker)?;
+        match (found.exit_code, found.pid) {
+            (Some(_), _) => return Ok(None),
+            (None, Some(pid @ 1..)) => return Ok(pid.try_into().ok()),
+            (None, _) => {}
+        }
+    }
+}
+
+/// At a container's exit Docker closes the attachments that it has. A later one stays open and
+/// silent, for a next start. So any output, or a container that still runs, proves that Docker
+/// will end the stream; otherwise it ends here.
 pub(super) async fn attach(docker: &Docker, id: &str, options: &AttachOptions) -> Result<Session> {
+    let Session { id, output, input } = open_attachment(docker, id, options).await?;
+    let (client, container) = (docker.client().await?, id.clone());
+    let came_late = async move {
+        let found = client.inspect_container(&container, None).await.map_err(from_docker);
+        match found.map(|found| convert::container(found).state) {
+            Ok(State::Exited { .. }) | Err(RuntimeError::NotFound(_)) => sleep(LAST_OUTPUT).await,
+            _ => future::pending().await,
+        }
+    };
+    let output = stream::once(async {
+        tokio::select! {
+            biased;
+            (first, rest) = output.into_future() => Some(stream::iter([first?]).chain(rest)),
+            () = came_late => None,
+        }
+    });
+    Ok(Session { id, output: output.filter_map(future::ready).flatten().boxed(), input })
+}
+
+async fn open_attachment(docker: &Docker, id: &str, options: &AttachOptions) -> Result<Session> {
     let (client, api) = docker.negotiated().await?;
     if has_terminal(&client, id).await? {
         return terminal::attach(&docker.socket, api, id, options).await;

@@ -112,4 +112,16 @@ impl FakeRuntime {
     pub fn calls(&self) -> Vec<String> {
         self.inner.lock().calls.clone()
     }
+
+    /// Makes the method with this name fail.
+    #[cfg(test)]
+    pub(crate) fn fail_call(&self, call: &'static str) {
+        self.inner.lock().failing_call = Some(call);
+    }
+
+    /// Gives every container an anonymous volume in `dir`.
+    #[cfg(test)]
+    pub(crate) fn add_anonymous_volume(&self, dir: &std::path::Path) {
+        self.inner.lock().anonymous_volumes.push(("/data".into(), dir.into()));
+    }
 }

@@ -6,6 +6,7 @@
 mod control;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -59,6 +60,8 @@ struct Inner {
     drivers: Vec<String>,
     devices: Vec<String>,
     calls: Vec<String>,
+    failing_call: Option<&'static str>,
+    anonymous_volumes: Vec<(String, PathBuf)>,
     down: bool,
     next: u64,
 }
@@ -82,6 +85,9 @@ impl FakeRuntime {
     fn up(&self, call: &str, subject: &str) -> Result<MutexGuard<'_, Inner>> {
         let mut inner = self.inner.lock();
         inner.calls.push(format!("{call} {subject}"));
+        if inner.failing_call == Some(call) {
+            return Err(RuntimeError::Refused(format!("{call} fails")));
+        }
         if inner.down { Err(RuntimeError::Unavailable("stopped".into())) } else { Ok(inner) }
     }
 
@@ -513,6 +519,10 @@ impl Runtime for FakeRuntime {
     async fn user(&self, container: &Container) -> Option<User> {
         let root = || User::told("0:0", &[]).filter(|_| container.is_running());
         container.user.clone().or_else(root)
+    }
+
+    async fn anonymous_volumes(&self, _id: &str) -> Result<Vec<(String, PathBuf)>> {
+        Ok(self.inner.lock().anonymous_volumes.clone())
     }
 
     async fn disk_use(&self, id: &str) -> Result<DiskUse> {
