@@ -154,6 +154,25 @@ fn a_driver_that_hangs_dies_or_lies_loses_no_data() {
 }
 
 #[test]
+fn a_volume_without_a_mount_gets_a_warning() {
+    let lab = LAB.get();
+    let driver = install(&lab);
+    for verb in ["Stage", "Publish", "Unpublish", "Unstage"] {
+        driver.inject(&format!("Node{verb}Volume"), "bare", Fault::Lie);
+    }
+    let mut bare = pod("bare", "node-1", "bare");
+    bare["spec"]["containers"][0]["command"] = json!(["true"]);
+    lab.apply(&[&CsiDriver::volume("bare")[..], &[bare][..]].concat());
+    shows(&lab, "describe pod bare", "a mount at");
+    // A driver without mount propagation leaves only the directory.
+    let told = lab.kubectl_line("describe pod bare").ok();
+    fs::create_dir(told.split_whitespace().find(|word| word.ends_with("/bare/mount")).unwrap())
+        .unwrap();
+    shows(&lab, "get events --field-selector=reason=VolumeNotMounted", "not to volume bare");
+    finish(&lab, &driver);
+}
+
+#[test]
 fn registration_recovers_from_a_fault_in_each_call() {
     let lab = LAB.get();
     let mut driver = install(&lab);

@@ -181,10 +181,13 @@ impl Csi {
     async fn report_if_unmounted(&self, request: &Request<'_>, target: &Point) {
         if request.source.spec().is_some() && target.is_plain_directory().await.unwrap_or(false) {
             let message = format!(
-                "the CSI driver has mounted nothing at {}, so the pod writes to the node's disk; \
-                 the driver's pod needs mountPropagation: Bidirectional there",
-                target.path.display()
+                "the CSI driver has mounted nothing at {}, so the pod writes to the node's disk \
+                 and not to volume {}; the driver's pod needs mountPropagation: Bidirectional there",
+                target.path.display(),
+                request.place.name
             );
+            // The Event expires, while the pod goes on writing.
+            warn!(pod = request.pod.metadata.name, "{message}");
             self.recorder.pod(request.pod, None, Severity::Warning, "VolumeNotMounted", message);
         }
     }
