@@ -7,7 +7,7 @@ use serde_json::json;
 use skiff_tests::{Lab, docker, eventually, step};
 
 /// A user's container and image of one name.
-struct Committed(String);
+pub(crate) struct Committed(pub(crate) String);
 
 impl Drop for Committed {
     fn drop(&mut self) {

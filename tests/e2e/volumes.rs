@@ -5,6 +5,8 @@ use std::process::Command;
 
 use skiff_tests::{Lab, Namespace, Shared, docker, run, skiffctl};
 
+use crate::bystanders::Committed;
+
 static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
 
 /// A claim of this name; `more` are further lines of its spec.
@@ -109,6 +111,34 @@ fn a_claim_for_many_nodes_is_shared_without_set_up() {
     namespace.kubectl("delete pod,pvc --all --now").ok();
     namespace.wait("no volume", &format!("get pv/{volume} --ignore-not-found"), str::is_empty);
     assert!(!directory.exists(), "{directory:?} is left");
+}
+
+#[test]
+fn an_images_volume_below_a_claim_is_on_the_claim() {
+    let lab = LAB.get();
+    let own = Committed(format!("skiff-test-declared-{}", std::process::id()));
+    let (base, image) = ("skiff-example/busybox:latest", format!("{}:1", own.0));
+    let build = "mkdir -p /data/db; echo image >/data/db/rows; chown -R 70:71 /data/db";
+    docker(&["run", "--network=none", "--name", &own.0, base, "sh", "-c", build]).ok();
+    docker(&["commit", "--change", "VOLUME /data/db/", &own.0, &image]).ok();
+    let namespace = Namespace::new(&lab, "declared");
+    create(&namespace, &claim("data", ""));
+    let script = "cd /data/db; exec 2>&-; hostname >>rows; echo $(stat -c %u:%g . rows; cat rows)";
+    for (name, option, rows) in [
+        ("a", "", "image a"),
+        ("b", "", "image a b"),
+        ("c", "readOnly: true", "image a b"),
+        ("d", "subPath: part", "image d"),
+    ] {
+        let pod = pod(name, "data", script).replace(base, &image);
+        create(&namespace, &pod.replace("/data\n", &format!("/data\n      {option}\n")));
+        namespace.wait("its end", &format!("get pod {name}"), |row| row.contains("Completed"));
+        assert_eq!(
+            namespace.kubectl(&format!("logs {name}")).ok().trim(),
+            format!("70:71 70:71 {rows}")
+        );
+    }
+    namespace.kubectl("delete pod,pvc --all --now").ok();
 }
 
 #[test]

@@ -166,7 +166,7 @@ impl Parts {
 }
 
 /// The path with `..` resolved.
-fn normal(path: &Path) -> PathBuf {
+pub(super) fn normal(path: &Path) -> PathBuf {
     let mut parts = PathBuf::new();
     for part in path.components() {
         match part {
@@ -248,24 +248,36 @@ fn hide_lower(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
 /// The target path of an entry, with no link among its parents; `None` for the root.
 fn beneath(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
-    let (mut inside, mut links_left) = (PathBuf::new(), MAX_LINKS);
-    walk(root, &mut inside, parent, &mut links_left)?;
+    let inside = resolve(parent, &|path| fs::read_link(root.join(path)))?;
     Ok(Some(root.join(inside).join(name)))
 }
 
-/// Moves `inside` along `path`. Resolves `/`, `..` and links as if `root` were `/`.
-fn walk(root: &Path, inside: &mut PathBuf, path: &Path, links_left: &mut u8) -> io::Result<()> {
+/// Reads a link, given its path from a container's root.
+type ReadLink<'a> = &'a dyn Fn(&Path) -> io::Result<PathBuf>;
+
+/// Resolves `/`, `..` and links as a container would. The result is relative to its root.
+pub(super) fn resolve(path: &Path, read_link: ReadLink<'_>) -> io::Result<PathBuf> {
+    let (mut inside, mut links_left) = (PathBuf::new(), MAX_LINKS);
+    walk(read_link, &mut inside, path, &mut links_left).map(|()| inside)
+}
+
+/// Moves `inside` along `path`.
+fn walk(
+    read_link: ReadLink<'_>,
+    inside: &mut PathBuf,
+    path: &Path,
+    links_left: &mut u8,
+) -> io::Result<()> {
     for part in path.components() {
         match part {
             Component::RootDir => inside.clear(),
             Component::ParentDir => {
                 inside.pop();
             }
-            Component::Normal(name) => match fs::read_link(root.join(&*inside).join(name)) {
+            Component::Normal(name) => match read_link(&inside.join(name)) {
                 Ok(target) => {
-                    *links_left =
-                        links_left.checked_sub(1).ok_or_else(|| wrong("its links loop"))?;
-                    walk(root, inside, &target, links_left)?;
+                    *links_left = links_left.checked_sub(1).ok_or(rustix::io::Errno::LOOP)?;
+                    walk(read_link, inside, &target, links_left)?;
                 }
                 Err(error) if matches!(error.kind(), InvalidInput | NotFound) => inside.push(name),
                 Err(error) => return Err(error),

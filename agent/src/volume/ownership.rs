@@ -62,18 +62,21 @@ pub(super) fn give_volume_to_group(path: &Path, group: i64, change: GroupChange)
 /// follow symbolic links.
 pub(super) fn give_to_group(path: &Path, group: i64, read_only: bool) -> io::Result<()> {
     let group = u32::try_from(group).map_err(io::Error::other)?;
-    // Some file systems have no owners, and some files are immutable. The pod may not
-    // need the change, so it starts.
-    let tolerate = |given: io::Result<()>| match given {
-        Err(error) if REFUSALS.contains(&error.kind()) => Ok(()),
-        other => other,
-    };
     let enter = |entry: &Entry<'_>| {
-        tolerate(give(entry.parent, entry.name, group, read_only)).map(|()| true)
+        tolerate_refusal(give(entry.parent, entry.name, group, read_only)).map(|()| true)
     };
     tree::walk(path, enter, |_, _| Ok(()))?;
     // Last, because `OnRootMismatch` takes the root as proof for the rest.
-    tolerate(give(CWD, path, group, read_only))
+    tolerate_refusal(give(CWD, path, group, read_only))
+}
+
+/// Some file systems have no owners, and some files are immutable. The pod may not need the
+/// change, so it starts.
+pub(super) fn tolerate_refusal(changed: io::Result<()>) -> io::Result<()> {
+    match changed {
+        Err(error) if REFUSALS.contains(&error.kind()) => Ok(()),
+        other => other,
+    }
 }
 
 /// Changes the group of one file through a descriptor: otherwise a program in the pod

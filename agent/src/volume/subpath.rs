@@ -10,7 +10,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
@@ -61,7 +61,7 @@ pub(super) fn read(root: &Path, sub: &Path, bytes: usize) -> io::Result<Vec<u8>>
 /// Opens the file or directory `root`/`sub`.
 pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
     let found = open_beneath(root, sub, false)?;
-    let opened = format!("/proc/thread-self/fd/{}", found.as_raw_fd());
+    let opened = path_of(&found);
     let kind = fs::metadata(&opened)?;
     // Reading a pipe or device could block or have side effects.
     if !kind.is_file() && !kind.is_dir() {
@@ -70,10 +70,15 @@ pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
     File::open(&opened)
 }
 
+/// A path to an open file that no rename or link can redirect.
+pub(super) fn path_of(opened: &impl AsRawFd) -> PathBuf {
+    format!("/proc/thread-self/fd/{}", opened.as_raw_fd()).into()
+}
+
 fn bind_opened(target: &Path, open: impl FnOnce() -> io::Result<OwnedFd> + Send) -> io::Result<()> {
     in_host_namespace(|| {
         let part = open()?;
-        let opened = format!("/proc/thread-self/fd/{}", part.as_raw_fd());
+        let opened = path_of(&part);
         let found = fs::metadata(&opened)?;
         if is_mount_point(target)? {
             // A stale mount has no metadata.
@@ -87,7 +92,7 @@ fn bind_opened(target: &Path, open: impl FnOnce() -> io::Result<OwnedFd> + Send)
         }
         make_place(target, found.is_dir())?;
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-        Ok(mount(Some(opened.as_str()), target, None::<&str>, flags, None::<&str>)?)
+        Ok(mount(Some(&opened), target, None::<&str>, flags, None::<&str>)?)
     })
 }
 
@@ -106,7 +111,7 @@ fn make_place(target: &Path, is_dir: bool) -> io::Result<()> {
 }
 
 /// Opens `root`/`sub` without leaving `root`, and creates missing directories.
-fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
+pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
     let parts = sub.components().filter(|part| !matches!(part, Component::CurDir));
     let parts: Vec<_> = parts
         .map(|part| match part {
@@ -126,7 +131,7 @@ fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(flags)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let mut path = std::path::PathBuf::new();
+    let mut path = PathBuf::new();
     let mut found = openat2(&root, ".", how)?;
     for part in parts {
         path.push(part);
@@ -164,7 +169,7 @@ fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
 /// Sets permissions regardless of the umask. Uses the descriptor, because the path may
 /// point elsewhere now.
 fn allow(opened: &OwnedFd, mode: u32) -> io::Result<()> {
-    let path = format!("/proc/thread-self/fd/{}", opened.as_raw_fd());
+    let path = path_of(opened);
     let special = fs::metadata(&path)?.permissions().mode() & 0o7000;
     fs::set_permissions(&path, Permissions::from_mode(special | mode))
 }

@@ -4,6 +4,7 @@
 //! compressed, or packed again, and is refused without its last byte.
 
 #[path = "../../../agent/src/volume/archive/mod.rs"]
+#[expect(dead_code, reason = "`copy` only joins the two parts that are tested here")]
 mod product;
 
 use std::fs::{self, File};

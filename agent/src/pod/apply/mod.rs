@@ -5,6 +5,7 @@
 //! its name, and adopted or replaced.
 
 mod cgroup;
+mod declared_volumes;
 mod image;
 mod sandbox;
 mod start;

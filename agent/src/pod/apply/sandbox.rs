@@ -14,7 +14,7 @@ use super::super::container;
 use super::super::context::Context;
 use super::super::files;
 use super::super::model::Attempt;
-use super::{Failed, Ready, Shared, cgroup, create};
+use super::{Failed, Ready, Shared, cgroup, create, declared_volumes};
 use crate::add_on::Step;
 use crate::env::Sources;
 use crate::error::{StepError, tolerate};
@@ -46,7 +46,10 @@ pub async fn set_up(
     let volumes = prepare_volumes(ctx, pod, &[], &work.tokens, known).await?;
     // Sandbox: the container that holds the pod's namespaces.
     let sandbox = match old {
-        Some(old) if old.is_running() => old.container,
+        Some(old) if old.is_running() => {
+            Box::pin(declared_volumes::warn_of_adopted(ctx, pod)).await;
+            old.container
+        }
         dead => new_sandbox(ctx, pod, attempt, dead, work).await?,
     };
     // Network, and the files that name the pod's addresses.

@@ -15,7 +15,7 @@ use super::super::container::{self, Inputs};
 use super::super::context::Context;
 use super::image::image;
 use super::sandbox::{base_sources, with_devices};
-use super::{Failed, Start, cgroup, create, termination_log};
+use super::{Failed, Start, cgroup, create, declared_volumes, termination_log};
 use crate::env::{self, EnvFile, FileKey, Sources};
 use crate::error::StepError;
 use crate::events::Severity;
@@ -160,6 +160,10 @@ async fn container_spec(
     for add_on in ctx.add_ons() {
         add_on.complete(pod, wanted, &mut spec).await.map_err(config_error)?;
     }
+    let declared = Box::pin(declared_volumes::mounts(ctx, pod, wanted, start, &spec)).await;
+    spec.mounts.extend(
+        declared.map_err(|error| Failed::new("CreateContainerError", format!("{error:#}")))?,
+    );
     Ok(spec)
 }
 

@@ -13,7 +13,7 @@ mod pack;
 mod unpack;
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufReader, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{Mode, OFlags, mkdirat, openat};
@@ -21,6 +21,26 @@ use rustix::io::Errno;
 
 pub(super) use pack::{Packer, measure};
 pub(super) use unpack::unpack;
+
+/// Copies a tree into a new directory, with the metadata that its file system accepts. Fails if
+/// the tree changes meanwhile.
+pub(super) fn copy(from: &File, to: &File, judge: unpack::Judge) -> io::Result<()> {
+    let (reader, mut writer) = io::pipe()?;
+    let pack = move || {
+        let mut send = |piece: bytes::Bytes| writer.write_all(&piece);
+        let mut packer = Packer::new(&mut send);
+        packer.add_tree(from)?;
+        packer.finish().map(drop)
+    };
+    std::thread::scope(|scope| {
+        let packing = std::thread::Builder::new().spawn_scoped(scope, pack)?;
+        let unpacked = unpack::unpack_tar(&mut BufReader::new(reader), to, judge);
+        match packing.join() {
+            Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+            _ => unpacked.map(drop),
+        }
+    })
+}
 
 /// Opens directories below a root name by name, so that no link is followed and no path is too
 /// long. Keeps the last one open.

@@ -3,6 +3,7 @@
 //! A name with `..`, or one that leads through a symbolic link, is an error. A leading slash is
 //! dropped, and a later file replaces an earlier one of its name, as by `tar`.
 
+use std::convert::identity;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -26,10 +27,10 @@ pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
     let unpacked = input.read_exact(&mut magic).and_then(|()| {
         let mut input = Read::chain(magic.as_slice(), input);
         if magic != GZIP {
-            return unpack_tar(&mut input, root);
+            return unpack_tar(&mut input, root, identity);
         }
         let mut plain = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(input));
-        let has_members = unpack_tar(&mut plain, root)?;
+        let has_members = unpack_tar(&mut plain, root, identity)?;
         // The checksum comes last. BSD tar pads its output, which then has no further header.
         match io::copy(&mut plain, &mut io::sink()) {
             Err(error) if error.to_string() != "invalid gzip header" => Err(error),
@@ -42,11 +43,14 @@ pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
     })
 }
 
-fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
+/// Decides whether a failure to set an owner, mode, time or attribute is an error.
+pub(super) type Judge = fn(io::Result<()>) -> io::Result<()>;
+
+pub(super) fn unpack_tar(input: &mut dyn BufRead, root: &File, judge: Judge) -> io::Result<bool> {
     // No other user may swap a file between its creation and the change of its mode.
     let before = root.metadata()?;
-    fchown(root, Some(nix::unistd::geteuid().as_raw()), None)?;
-    fs::fchmod(root, Mode::RWXU)?;
+    judge(fchown(root, Some(nix::unistd::geteuid().as_raw()), None))?;
+    judge(fs::fchmod(root, Mode::RWXU).map_err(Into::into))?;
     let mut directories = Directories::new(root);
     let (mut unfinished, mut has_members) = (Vec::new(), false);
     while let Some(member) = Member::decode(input)? {
@@ -60,22 +64,22 @@ fn unpack_tar(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
             continue;
         }
         let dir = directories.open(&parent, true).map_err(failed)?;
-        match create(&member, dir, name, root, input) {
+        match create(&member, dir, name, root, input, judge) {
             // GNU tar links a file to itself if it is named twice.
             Err(_) if member.kind.is_hard_link() && member.link == member.path => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::unlinkat(dir, name, AtFlags::empty()).map_err(|error| failed(error.into()))?;
-                create(&member, dir, name, root, input).map_err(failed)?;
+                create(&member, dir, name, root, input, judge).map_err(failed)?;
             }
             created => created.map_err(failed)?,
         }
     }
     // Directories come last: new files would change their times, and inherit their ACLs.
-    fchown(root, Some(before.uid()), None)?;
-    root.set_permissions(before.permissions())?;
+    judge(fchown(root, Some(before.uid()), None))?;
+    judge(root.set_permissions(before.permissions()))?;
     for (path, member) in &unfinished {
         let dir = directories.open(path, false)?;
-        set_metadata(member, dir, b".").map_err(|error| at(path, &error))?;
+        set_metadata(member, dir, b".", judge).map_err(|error| at(path, &error))?;
     }
     Ok(has_members)
 }
@@ -101,6 +105,7 @@ fn create(
     name: &[u8],
     root: &File,
     input: &mut dyn BufRead,
+    judge: Judge,
 ) -> io::Result<()> {
     let private = Mode::RUSR | Mode::WUSR;
     let device = fs::makedev(member.device.0, member.device.1);
@@ -121,7 +126,7 @@ fn create(
         EntryType::Block => fs::mknodat(dir, name, FileType::BlockDevice, private, device)?,
         _ => return Err(io::Error::other("incremental and split archives are not supported")),
     }
-    set_metadata(member, dir, name)
+    set_metadata(member, dir, name, judge)
 }
 
 fn write_data(member: &Member, file: &File, input: &mut dyn BufRead) -> io::Result<()> {
@@ -148,16 +153,25 @@ fn write_data(member: &Member, file: &File, input: &mut dyn BufRead) -> io::Resu
 }
 
 /// Sets the owner first, because that clears set-user-ID bits and capabilities.
-fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8], judge: Judge) -> io::Result<()> {
+    let judged = |result: rustix::io::Result<()>| judge(result.map_err(Into::into));
     let (user, group) = (Uid::from_raw(member.owner.0), Gid::from_raw(member.owner.1));
-    fs::chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
+    judged(fs::chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW))?;
     for (key, value) in member.attributes.iter().filter(|(key, _)| is_kept_attribute(key)) {
         let path = [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat();
-        fs::lsetxattr(path, key.as_slice(), value, fs::XattrFlags::empty())
-            .map_err(|error| at(key, &error.into()))?;
+        judged(fs::lsetxattr(path, key.as_slice(), value, fs::XattrFlags::empty()))
+            .map_err(|error| at(key, &error))?;
     }
     if !member.kind.is_symlink() {
-        fs::chmodat(dir, name, Mode::from_raw_mode(member.mode), AtFlags::empty())?;
+        // Through a descriptor, because root in a pod could swap the file for a link.
+        let file = fs::openat(
+            dir,
+            name,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        judged(fs::chmod(path, Mode::from_raw_mode(member.mode)))?;
     }
     let time = |nanos: i128| Timespec {
         tv_sec: nanos.div_euclid(SECOND) as _,
@@ -165,5 +179,5 @@ fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8]) -> io::Result
     };
     let times =
         Timestamps { last_access: time(member.accessed), last_modification: time(member.modified) };
-    Ok(fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+    judged(fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW))
 }

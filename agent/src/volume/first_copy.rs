@@ -1,0 +1,275 @@
+//! Gives a new directory on a claim its first files, once. Blocks.
+//!
+//! The files are copied to `.skiff-copy-NAME` beside the directory, and then moved in unless their
+//! name is taken. The directory itself is never replaced: that would detach the mount that a
+//! running container has on it.
+//!
+//! The file `.skiff-lock-NAME` exists meanwhile. Its lock makes other pods wait, on any node. It has
+//! a length once the copy has begun, so the next start repeats a copy that a crash interrupted.
+//!
+//! Pods may change the claim at any time, so all paths start at open directories.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use rustix::fs::{
+    CWD, Mode, OFlags, RenameFlags, XattrFlags, fgetxattr, fsetxattr, renameat_with, syncfs,
+};
+use skiff_files::remove_tree;
+
+use super::archive;
+use super::ownership::{give_to_group, tolerate_refusal};
+use super::subpath::{open_beneath, path_of};
+use crate::error::tolerate;
+
+/// Extended attribute that tells an emptied directory from a bare mount point.
+const FILLED: &str = "user.skiff.filled";
+/// Root, and the user that an NFS server turns root into.
+const ROOTS: [u32; 2] = [0, 65534];
+/// Pods that may take the lock first, before a start fails and is retried.
+const MAX_HOLDERS: usize = 100;
+
+/// Whether `root`/`sub` is new, or its copy is incomplete.
+pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
+    let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(false) };
+    let parent = match open_beneath(root, parent, false) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+        parent => parent?,
+    };
+    let dir = path_of(&parent).join(name);
+    // In this order, because a copy has its lock before it changes the directory.
+    Ok(is_new(&dir)? || beside(&dir, "lock").symlink_metadata().is_ok())
+}
+
+/// Copies `source` to `root`/`sub` if that is due. `is_intact` confirms that the source has stayed.
+pub(super) fn ensure(
+    root: &Path,
+    sub: &Path,
+    source: &Path,
+    fs_group: Option<i64>,
+    is_intact: &dyn Fn() -> bool,
+) -> io::Result<()> {
+    let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(()) };
+    let parent = File::from(open_beneath(root, parent, true)?);
+    let dir = path_of(&parent).join(name);
+    let (lock_path, staging) = (beside(&dir, "lock"), beside(&dir, "copy"));
+    let lock = lock(&lock_path)?;
+    if lock.metadata()?.len() > 0 || is_new(&dir)? {
+        lock.set_len(1)?;
+        remove_tree(&staging)?;
+        // The volume's root shows whether its driver applies `fsGroup`.
+        let of_volume = root.metadata()?;
+        let group = fs_group.filter(|group| *group == i64::from(of_volume.gid()));
+        let filled = stage(source, &staging, group).and_then(|staged| {
+            if !is_intact() {
+                return Err(ErrorKind::Interrupted.into());
+            }
+            // A directory that cannot have its owner is as open as the volume, like a `subPath`.
+            let copied = staged.metadata()?;
+            let has_owner = copied.uid() == source.metadata()?.uid();
+            move_in(&staged, &ensure_dir(&dir)?, if has_owner { &copied } else { &of_volume })
+        });
+        filled.and(remove_tree(&staging))?;
+        // An NFS client may still see the file after its removal.
+        lock.set_len(0)?;
+    }
+    tolerate(ErrorKind::NotFound, fs::remove_file(lock_path))?;
+    // Otherwise a power cut could bring the lock back, and with it files that the pod has deleted.
+    tolerate_refusal(File::open(path_of(&parent)).and_then(|parent| parent.sync_all()))
+}
+
+fn stage(source: &Path, staging: &Path, group: Option<i64>) -> io::Result<File> {
+    let staged = ensure_dir(staging)?;
+    archive::copy(&File::open(source)?, &staged, tolerate_refusal)?;
+    if let Some(group) = group {
+        give_to_group(&path_of(&staged).join("."), group, false)?;
+    }
+    syncfs(&staged)?;
+    Ok(staged)
+}
+
+/// Moves the files, and gives `dir` the owner and mode of `model`.
+fn move_in(staged: &File, dir: &File, model: &fs::Metadata) -> io::Result<()> {
+    for entry in fs::read_dir(path_of(staged))?.collect::<io::Result<Vec<_>>>()? {
+        let (from, to) = (entry.path(), path_of(dir).join(entry.file_name()));
+        // NFS lacks the flag.
+        if renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).is_err()
+            && to.symlink_metadata().is_err()
+        {
+            fs::rename(from, to)?;
+        }
+    }
+    tolerate_refusal(fsetxattr(dir, FILLED, b"1", XattrFlags::empty()).map_err(Into::into))?;
+    tolerate_refusal(fchown(dir, Some(model.uid()), Some(model.gid())))?;
+    tolerate_refusal(dir.set_permissions(model.permissions()))?;
+    tolerate_refusal(dir.sync_all())
+}
+
+/// Whether `dir` is missing, or is only the mount point that runc made for an anonymous volume.
+fn is_new(dir: &Path) -> io::Result<bool> {
+    let dir = match open(dir, OFlags::DIRECTORY) {
+        Ok(dir) => dir,
+        Err(error) => return Ok(error.kind() == ErrorKind::NotFound),
+    };
+    let found = dir.metadata()?;
+    Ok(ROOTS.contains(&found.uid())
+        // `fsGroup` adds the group's right to write.
+        && matches!(found.mode() & 0o777, 0o755 | 0o775)
+        && fgetxattr(&dir, FILLED, &mut [0; 1]).is_err()
+        && fs::read_dir(path_of(&dir))?.next().is_none())
+}
+
+/// Creates and locks the file. Unlike `flock`, this kind of lock also holds between an NFS server
+/// and its clients.
+fn lock(path: &Path) -> io::Result<File> {
+    let whole =
+        libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+    for _ in 0..MAX_HOLDERS {
+        tolerate(ErrorKind::AlreadyExists, File::create_new(path).map(drop))?;
+        let attempt = || {
+            // Opening a device or pipe in its place could block or have side effects.
+            let found = open(path, OFlags::PATH)?;
+            if !found.metadata()?.is_file() {
+                return Err(io::Error::other(format!(
+                    "{:?} is not a file",
+                    path.file_name().unwrap_or_default()
+                )));
+            }
+            let file = File::options().write(true).open(path_of(&found))?;
+            match fcntl(&file, FcntlArg::F_OFD_SETLKW(&whole)) {
+                // A file system without locks still gets its files.
+                Ok(_) | Err(Errno::ENOLCK | Errno::ENOSYS | Errno::EOPNOTSUPP) => {}
+                Err(error) => return Err(error.into()),
+            }
+            // The previous holder may have removed it.
+            let is_current = path.symlink_metadata()?.ino() == file.metadata()?.ino();
+            if is_current { Ok(file) } else { Err(ErrorKind::NotFound.into()) }
+        };
+        match attempt() {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle
+                ) => {}
+            locked => return locked,
+        }
+    }
+    Err(ErrorKind::ResourceBusy.into())
+}
+
+fn beside(dir: &Path, purpose: &str) -> PathBuf {
+    dir.with_file_name(format!(
+        ".skiff-{purpose}-{}",
+        dir.file_name().unwrap_or_default().display()
+    ))
+}
+
+fn ensure_dir(path: &Path) -> io::Result<File> {
+    tolerate(ErrorKind::AlreadyExists, fs::create_dir(path))?;
+    open(path, OFlags::DIRECTORY)
+}
+
+fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+    Ok(rustix::fs::open(path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, chown};
+
+    use skiff_test_needs::{ROOT, skipped};
+
+    use super::*;
+
+    /// An image's directory with the files `a` and `b`, and an empty claim.
+    struct Fixture([tempfile::TempDir; 2]);
+
+    impl Fixture {
+        fn new(owner: u32) -> Option<Self> {
+            if skipped(ROOT) {
+                return None;
+            }
+            let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            for name in ["a", "b"] {
+                fs::write(dirs[0].path().join(name), "image").unwrap();
+            }
+            chown(&dirs[0], Some(owner), Some(owner)).unwrap();
+            fs::set_permissions(&dirs[0], fs::Permissions::from_mode(0o755)).unwrap();
+            Some(Self(dirs))
+        }
+
+        fn at(&self, path: &str) -> PathBuf {
+            self.0[1].path().join(path)
+        }
+
+        fn copy(&self, is_intact: &dyn Fn() -> bool) -> io::Result<()> {
+            ensure(&self.at(""), Path::new("data"), self.0[0].path(), Some(7), is_intact)
+        }
+
+        fn is_due(&self) -> bool {
+            is_due(&self.at(""), Path::new("data")).unwrap()
+        }
+
+        fn count(&self, dir: &str) -> usize {
+            fs::read_dir(self.at(dir)).unwrap().count()
+        }
+    }
+
+    #[test]
+    fn pods_that_start_together_copy_once() {
+        let Some(claim) = Fixture::new(0) else { return };
+        let first = std::sync::OnceLock::new();
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| {
+                    claim.copy(&|| first.set(()).is_ok()).unwrap();
+                    assert_eq!(claim.count("data"), 2);
+                });
+            }
+        });
+        assert_eq!(claim.count(""), 1);
+        for file in ["data/a", "data/b"] {
+            fs::remove_file(claim.at(file)).unwrap();
+        }
+        let has_attributes =
+            rustix::fs::setxattr(claim.at(""), FILLED, b"1", XattrFlags::empty()).is_ok();
+        assert_eq!(claim.is_due(), !has_attributes, "deleted files stay deleted");
+    }
+
+    #[test]
+    fn an_interrupted_copy_is_completed_and_overwrites_nothing() {
+        let Some(claim) = Fixture::new(999) else { return };
+        claim.copy(&|| false).unwrap_err();
+        for (dir, file) in [("data", "a"), (".skiff-copy-data", "b")] {
+            fs::create_dir(claim.at(dir)).unwrap();
+            fs::write(claim.at(dir).join(file), "other").unwrap();
+        }
+        assert!(claim.is_due());
+        claim.copy(&|| true).unwrap();
+        let texts = ["data/a", "data/b"].map(|file| fs::read_to_string(claim.at(file)).unwrap());
+        assert_eq!(texts, ["other", "image"]);
+        assert_eq!((claim.is_due(), claim.count("")), (false, 1));
+    }
+
+    #[test]
+    fn only_a_bare_mount_point_is_filled_and_stays_in_place() {
+        for (owner, expected) in [(0, (999, 7, 0o2775, 2)), (5, (5, 5, 0o755, 0))] {
+            let Some(claim) = Fixture::new(999) else { return };
+            chown(claim.at(""), None, Some(7)).unwrap();
+            let dir = ensure_dir(&claim.at("data")).unwrap();
+            fchown(&dir, Some(owner), Some(owner)).unwrap();
+            dir.set_permissions(fs::Permissions::from_mode(0o755)).unwrap();
+            claim.copy(&|| true).unwrap();
+            let found = dir.metadata().unwrap();
+            assert_eq!(
+                (found.uid(), found.gid(), found.mode() & 0o7777, claim.count("data")),
+                expected
+            );
+        }
+    }
+}
