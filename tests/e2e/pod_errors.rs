@@ -51,7 +51,7 @@ fn mistakes() -> Vec<Mistake> {
         mistake(
             "command-absent",
             json!({"containers": [container(json!({"command": ["/no/such/command"]}))]}),
-            "no such file or directory",
+            "CrashLoopBackOff",
             "no such file or directory",
         ),
         mistake(

@@ -114,7 +114,7 @@ pub const QUIET: SignedDuration = SignedDuration::from_mins(10);
 pub const BACK_OFF_MIN: SignedDuration = SignedDuration::from_secs(10);
 /// Maximum delay of a restart.
 pub const BACK_OFF_MAX: SignedDuration = SignedDuration::from_mins(5);
-/// Time for which a failed pull shows its error before it shows the back-off.
+/// Time for which a failed pull or start shows its error before it shows the back-off.
 pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 
 /// Time that a container without a probe must run before it is ready.
@@ -181,6 +181,14 @@ impl Failure {
 }
 
 impl Attempt {
+    /// The error of a start that has just failed, and the time until which the status shows it.
+    pub(super) fn recent_start_error(&self, now: Timestamp) -> Option<(&str, Timestamp)> {
+        let State::Exited { started: None, error, finished, .. } = &self.container.state else {
+            return None;
+        };
+        Some((error, waits_until(*finished, PULL_ERROR_SHOWN, now)?))
+    }
+
     /// Creates an attempt from a container and its labels.
     pub fn new(container: Container) -> Self {
         let number = |key| container.label(key).parse().unwrap_or(0);

@@ -383,7 +383,8 @@ impl Plan {
         let crashed = last.filter(|_| observed.current(&container.name).is_some());
         if let Some(due) = crashed.and_then(|crashed| crashed.successor_waits_until(container, now))
         {
-            self.look_at(due);
+            let shown = crashed.and_then(|crashed| crashed.recent_start_error(now));
+            self.look_at(shown.map_or(due, |(_, until)| until.min(due)));
             return;
         }
         self.actions.push(Action::Start {

@@ -457,8 +457,8 @@ impl View<'_> {
                 || !restarts(self.pod, container, attempt.exit_code()?);
             return killed.then(|| waiting("ContainerCreating", String::new()));
         };
-        if let State::Exited { started: None, error, .. } = &attempt.container.state {
-            return Some(waiting("RunContainerError", error.clone()));
+        if let Some((error, _)) = attempt.recent_start_error(self.now) {
+            return Some(waiting("RunContainerError", error.to_owned()));
         }
         let State::Exited { finished, .. } = &attempt.container.state else { return None };
         let wait = due.duration_since(*finished).as_secs();

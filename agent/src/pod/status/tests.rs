@@ -142,12 +142,12 @@ fn waiting_containers_have_a_reason() {
         last.labels.insert(labels::SPEC_HASH.into(), hash.clone());
         observed(vec![last])
     };
-    let start_error = State::Exited {
+    let start_error = |second| State::Exited {
         exit_code: 127,
         oom_killed: false,
         error: "no such file".into(),
         started: None,
-        finished: at(999),
+        finished: at(second),
     };
     let mut starting = crashed(1, exited(1, false));
     starting.busy.insert("a".into(), Work::Starting);
@@ -175,8 +175,9 @@ fn waiting_containers_have_a_reason() {
             "back-off 20s restarting failed container=a pod=p_ns(u)",
         ),
         ("being restarted", starting, "/terminated/reason", "Error"),
-        ("cannot start", crashed(1, start_error.clone()), "/waiting/reason", "RunContainerError"),
-        ("cannot start", crashed(1, start_error), "/waiting/message", "no such file"),
+        ("cannot start", crashed(1, start_error(999)), "/waiting/reason", "RunContainerError"),
+        ("could not start", crashed(1, start_error(995)), "/waiting/reason", "CrashLoopBackOff"),
+        ("cannot start", crashed(1, start_error(999)), "/waiting/message", "no such file"),
         (
             "first crash restarts at once",
             crashed(0, exited(0, false)),
