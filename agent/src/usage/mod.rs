@@ -9,6 +9,7 @@
 
 mod cadvisor;
 mod network;
+mod pod_cpu;
 mod tree;
 mod volumes;
 
@@ -30,7 +31,7 @@ use tokio::sync::Mutex;
 pub(crate) use tree::Tree;
 
 use crate::pod::workers::PodWorkers;
-use crate::runtime::{Container, Result, Runtime, State, Stats, labels};
+use crate::runtime::{Container, Result, Runtime, State, Stats, labels, processes};
 
 /// Minimum time between two readings for a rate.
 const WINDOW: Duration = Duration::from_secs(1);
@@ -52,14 +53,20 @@ pub struct Meter {
     pods_dir: PathBuf,
     /// Recent readings, the oldest first.
     recent: Mutex<Vec<Reading>>,
+    /// By pod UID.
+    pod_cpu: parking_lot::Mutex<HashMap<String, pod_cpu::PodCpu>>,
 }
 
 /// A reading of all counters.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct Reading {
     at: Timestamp,
     node: NodeUse,
     containers: Vec<ContainerUse>,
+    /// CPU time by pod UID, with that of ended containers.
+    pod_cpu_nanos: HashMap<String, u64>,
+    /// Whether every running container was measured.
+    is_complete: bool,
 }
 
 /// The machine's counters.
@@ -91,6 +98,7 @@ impl Meter {
             workers: Arc::default(),
             pods_dir: PathBuf::new(),
             recent: Mutex::default(),
+            pod_cpu: Default::default(),
         }
     }
 
@@ -100,41 +108,51 @@ impl Meter {
     }
 
     async fn read(&self) -> Result<Reading> {
-        let containers = self.containers().await?;
-        Ok(Reading { at: Timestamp::now(), node: NodeUse::read(), containers })
+        let mut running = self.runtime.running(&self.wanted).await?;
+        // The sandbox keeps a pod's total while its containers restart.
+        self.pod_cpu
+            .lock()
+            .retain(|uid, _| running.iter().any(|one| one.label(labels::POD_UID) == uid));
+        running.retain(|one| one.label(labels::CONTAINER) != labels::SANDBOX);
+        let measured: Vec<_> = futures::stream::iter(running)
+            .map(|container| self.measure(container))
+            .buffered(AT_ONCE)
+            .filter_map(std::future::ready)
+            .collect()
+            .await;
+        let mut reading =
+            Reading { is_complete: measured.iter().all(Result::is_ok), ..Reading::of_node() };
+        let mut pod_cpu = self.pod_cpu.lock();
+        for one in measured.into_iter().flatten() {
+            let pod = pod_cpu.entry(one.uid.clone()).or_default();
+            pod.add(&one);
+            reading.pod_cpu_nanos.insert(one.uid.clone(), pod.total_nanos);
+            reading.containers.push(one);
+        }
+        Ok(reading)
     }
 
     /// Counters of running containers.
     pub(crate) async fn containers(&self) -> Result<Vec<ContainerUse>> {
-        let containers = self.runtime.running(&self.wanted).await?;
-        let running = containers.into_iter().filter_map(|container| match container.state {
-            State::Running { started, .. }
-                if container.label(labels::CONTAINER) != labels::SANDBOX =>
-            {
-                Some((container, started))
-            }
-            _ => None,
-        });
-        Ok(futures::stream::iter(running)
-            .map(|(container, started)| self.measure(container, started))
-            .buffered(AT_ONCE)
-            .filter_map(std::future::ready)
-            .collect()
-            .await)
+        Ok(self.read().await?.containers)
     }
 
     /// `None` for a container that ended meanwhile.
-    async fn measure(&self, container: Container, started: Timestamp) -> Option<ContainerUse> {
-        let stats = self.runtime.stats(&container.id).await.ok()?;
+    async fn measure(&self, container: Container) -> Option<Result<ContainerUse>> {
+        let State::Running { pid, started } = container.state else { return None };
+        let stats = match self.runtime.stats(&container.id).await {
+            Ok(stats) => stats,
+            Err(error) => return processes::exists(pid).then_some(Err(error)),
+        };
         let label = |key| container.label(key).to_owned();
-        Some(ContainerUse {
+        Some(Ok(ContainerUse {
             namespace: label(labels::POD_NAMESPACE),
             pod: label(labels::POD_NAME),
             uid: label(labels::POD_UID),
             name: label(labels::CONTAINER),
             started,
             stats,
-        })
+        }))
     }
 
     /// Earlier readings, the preferred one first, and one of now.
@@ -193,7 +211,18 @@ impl Meter {
 
     /// Renders `/metrics/resource`.
     pub async fn resources(&self) -> Result<String> {
-        Ok(resources(&self.read().await?))
+        Ok(resources(&self.read().await.unwrap_or_else(|_| Reading::of_node())))
+    }
+}
+
+impl Reading {
+    /// An incomplete reading, without containers.
+    fn of_node() -> Self {
+        Self { at: Timestamp::now(), node: NodeUse::read(), ..Self::default() }
+    }
+
+    fn pod_cpu_nanos(&self, member: &ContainerUse) -> u64 {
+        self.pod_cpu_nanos.get(&member.uid).copied().unwrap_or_default()
     }
 }
 
@@ -305,7 +334,7 @@ fn summary(node: &str, earlier: &[Reading], now: &Reading, disk: Value) -> Value
                 "startTime": containers.iter().map(|(container, ..)| container.started).min(),
                 "window": window(since, now.at),
                 "containers": items,
-                "cpu": cpu(now.at, sum(|one| one.1), sum(|one| one.0.stats.cpu_nanos)),
+                "cpu": cpu(now.at, sum(|one| one.1), now.pod_cpu_nanos(first)),
                 "memory": memory(now.at, sum(|one| one.0.stats.memory_bytes)),
             })
         })
@@ -342,11 +371,11 @@ fn resources(reading: &Reading) -> String {
         }
         family
     };
-    let pods = |get: Get, mut family: Family| {
+    let pods = |fold: &dyn Fn(f64, &ContainerUse) -> f64, mut family: Family| {
         let mut sums = BTreeMap::<_, f64>::new();
         for one in &reading.containers {
-            *sums.entry([("namespace", &*one.namespace), ("pod", &one.pod)]).or_default() +=
-                get(one);
+            let sum = sums.entry([("namespace", &*one.namespace), ("pod", &one.pod)]).or_default();
+            *sum = fold(*sum, one);
         }
         for (labels, sum) in sums {
             family.add_at(&labels, sum, reading.at.as_millisecond());
@@ -358,7 +387,7 @@ fn resources(reading: &Reading) -> String {
         family
     };
     let start_help = "Start time of the container since unix epoch in seconds";
-    let error_help = "Always 0, even if a container could not be measured";
+    let error_help = "1 if a running container could not be measured, else 0";
     let (node_cpu, node_memory) =
         (reading.node.cpu_nanos as f64 / 1e9, reading.node.working_set() as f64);
     skiff_metrics::page([
@@ -389,17 +418,17 @@ fn resources(reading: &Reading) -> String {
             gauge("node_memory_working_set_bytes", "Current working set of the node in bytes"),
         ),
         pods(
-            cpu,
+            &|_, one| reading.pod_cpu_nanos(one) as f64 / 1e9,
             counter(
                 "pod_cpu_usage_seconds_total",
-                "CPU time consumed by the pod's running containers in core-seconds",
+                "Cumulative cpu time consumed by the pod in core-seconds",
             ),
         ),
         pods(
-            memory,
+            &|sum, one| sum + memory(one),
             gauge("pod_memory_working_set_bytes", "Current working set of the pod in bytes"),
         ),
-        node(0.0, gauge("resource_scrape_error", error_help)),
+        node(f64::from(!reading.is_complete), gauge("resource_scrape_error", error_help)),
     ])
 }
 
@@ -427,7 +456,7 @@ mod tests {
 
     fn reading(second: i64, cpu_nanos: u64, containers: Vec<ContainerUse>) -> Reading {
         let node = NodeUse { cpu_nanos, memory_total: 100, memory_available: 40 };
-        Reading { at: at(second), node, containers }
+        Reading { at: at(second), node, containers, ..Reading::default() }
     }
 
     #[test]
@@ -515,7 +544,13 @@ mod tests {
                 memory.start(&id).await.unwrap();
             }
         }
-        let meter = Meter::new(memory, "i", "n");
+        let meter = Meter::new(memory.clone(), "i", "n");
+        for (down, line) in
+            [(true, "\nresource_scrape_error 1"), (false, "\nresource_scrape_error 0")]
+        {
+            memory.set_down(down);
+            assert!(meter.resources().await.unwrap().contains(line), "{line}");
+        }
         let told = meter.summary(Path::new("/")).await.unwrap();
         let names: Vec<_> = told["pods"][0]["containers"]
             .as_array()
@@ -532,5 +567,16 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(other["pods"], json!([]));
+    }
+
+    #[test]
+    fn a_pods_cpu_time_survives_restarts() {
+        let mut pod = pod_cpu::PodCpu::default();
+        for (name, started, nanos, total) in
+            [("a", 1, 50, 50), ("b", 1, 5, 55), ("a", 1, 40, 55), ("a", 9, 2, 57), ("a", 9, 3, 58)]
+        {
+            pod.add(&container(name, started, 10, nanos));
+            assert_eq!(pod.total_nanos, total);
+        }
     }
 }
