@@ -32,7 +32,7 @@ endif
 RELEASED ?= 0bfd10fd
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults soak soak-tools endurance gateway-conformance mesh-scenes lessons upgrade compare beside-upstream
+.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults soak soak-tools endurance gateway-conformance mesh-scenes clients lessons upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -174,6 +174,11 @@ mesh-scenes: $(if $(SKIFF),,build) ## The same scenes in a lab without and with 
 	@scripts/install-deps --scenes
 	@scripts/build-images --own-names --scenes
 	@python3 -B tests/scenes/main.py $(if $(SKIFF),--skiff $(SKIFF)) $(if $(ONLY),--only '$(value ONLY)')
+
+clients: $(if $(SKIFF),,build) ## Python, Ansible, Java and JavaScript clients in a lab: make clients [ONLY=PATTERN] [ROUNDS=30] [SKIFF=PROGRAM]
+	@scripts/install-deps --clients
+	@scripts/build-images --own-names
+	@PYTHONPATH=tests/scenes python3 -B tests/clients/main.py $(if $(SKIFF),--skiff $(SKIFF)) $(if $(ONLY),--only '$(value ONLY)') $(if $(ROUNDS),--rounds $(ROUNDS))
 
 lessons: $(if $(SKIFF),,build) ## Each lesson's wrong answers and solution: make lessons [ONLY=PATTERN] [JOBS=3] [SKIFF=PROGRAM]
 	@scripts/fetch-helm

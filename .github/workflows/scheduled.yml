@@ -41,6 +41,7 @@ jobs:
           - { suite: upgrade, before: test-deps example-images }
           - { suite: gateway-conformance, before: deps example-images }
           - { suite: lessons, before: test-deps }
+          - { suite: clients, before: deps }
           - { suite: arm64-test, runner: ubuntu-24.04-arm }
     steps:
       - uses: actions/checkout@v6
@@ -53,7 +54,9 @@ jobs:
         uses: actions/upload-artifact@v6
         with:
           name: test-logs-${{ matrix.suite }}
-          path: target/test-logs/
+          path: |
+            target/test-logs/
+            target/clients/results/*.log
           if-no-files-found: ignore
           retention-days: 14
 

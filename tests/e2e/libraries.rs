@@ -185,6 +185,14 @@ fn python_client_without_nodes() {
 #[test]
 fn python_client_with_pods() {
     let Some(interpreter) = python() else { return };
+    let files = tempfile::tempdir().unwrap();
     let lab = Lab::up(1);
     run_python(&interpreter, &lab.kubeconfig(), &["--pods"]);
+
+    // Debian 12's client reads one frame for each wake-up, so it depends on how streams end.
+    let mut old = Command::new(repository().join("target/clients/python-22/bin/python"));
+    old.arg("-B").arg(repository().join("tests/clients/quick.py"));
+    old.arg(scaled(LIMIT).as_secs().to_string());
+    old.env("KUBECONFIG", lab.kubeconfig()).current_dir(&files);
+    assert_eq!(run(old, None).ok(), "done");
 }
