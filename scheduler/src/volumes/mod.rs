@@ -20,8 +20,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use skiff_api::volume::{
-    BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, WAIT_FOR_CONSUMER,
-    best_match, claim_name, class_of_claim, is_bound_to, is_built_in,
+    BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, SHARED_PROVISIONER,
+    WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim, is_bound_to, is_built_in,
 };
 
 use self::csi::Csi;
@@ -354,14 +354,18 @@ impl Volumes {
     }
 
     /// Chooses volumes for the waiting claims on the node. A claim with an
-    /// assumed choice needs no other, but must stay on its node.
+    /// assumed choice needs no other, but must stay on its node unless it is shared.
     pub fn choose(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<Vec<Choice>, Refusal> {
         let mut choices = Vec::new();
         let mut used: BTreeSet<&str> =
             self.assumed.values().filter_map(|assumed| assumed.volume.as_deref()).collect();
         for claim in &wants.delayed {
             if let Some(assumed) = self.assumed.get(&key_of(claim)) {
-                if assumed.node != node.name() {
+                let reaches_here = || match &assumed.volume {
+                    Some(name) => self.volumes.get(name).is_some_and(|it| reaches(it, node)),
+                    None => self.may_provision(claim, node),
+                };
+                if assumed.node != node.name() && !(self.is_shared(claim) && reaches_here()) {
                     return Err(Refusal::NoVolume);
                 }
                 continue;
@@ -382,7 +386,8 @@ impl Volumes {
             } else if !self.may_provision(claim, node) {
                 return Err(Refusal::NoVolume);
             } else if self.has_capacity(claim, node) {
-                choices.push(Choice::Provision(Arc::clone(claim), node.name().to_owned()));
+                let home = annotation(claim, SELECTED_NODE).unwrap_or(node.name());
+                choices.push(Choice::Provision(Arc::clone(claim), home.to_owned()));
             } else {
                 return Err(NO_CAPACITY);
             }
@@ -398,8 +403,14 @@ impl Volumes {
             && self.class(claim).is_some_and(|class| is_built_in(&class.provisioner))
     }
 
+    /// Whether the claim's volume will serve all nodes, whichever is selected for it.
+    fn is_shared(&self, claim: &PersistentVolumeClaim) -> bool {
+        self.class(claim).is_some_and(|class| class.provisioner == SHARED_PROVISIONER)
+    }
+
     fn may_provision(&self, claim: &PersistentVolumeClaim, node: &NodeInfo) -> bool {
-        if annotation(claim, SELECTED_NODE).is_some_and(|selected| selected != node.name()) {
+        let is_elsewhere = annotation(claim, SELECTED_NODE).is_some_and(|it| it != node.name());
+        if is_elsewhere && !self.is_shared(claim) {
             return false;
         }
         let Some(class) = self.class(claim) else { return false };

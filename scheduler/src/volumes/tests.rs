@@ -135,6 +135,23 @@ fn an_assumed_volume_is_used_once_and_its_claim_stays_on_the_node() {
 }
 
 #[test]
+fn pods_wait_for_a_shared_claim_on_any_node() {
+    for (provisioner, is_shared) in [(SHARED_PROVISIONER, true), ("x/y", false)] {
+        let selected = claim("data", "later", json!({SELECTED_NODE: "b"}), "");
+        let mut cluster = cluster(vec![selected, class(provisioner)]);
+        let choose = |cluster: &Cluster, node| {
+            let wants = cluster.wants(&user("p")).unwrap();
+            cluster.volumes().choose(&wants, cluster.node(node).unwrap()).ok()
+        };
+        let stays = matches!(choose(&cluster, "a").as_deref(), Some([Choice::Provision(_, home)]) if home == "b");
+        assert_eq!(stays, is_shared);
+        let first = choose(&cluster, "b").unwrap();
+        cluster.volumes_mut().assume("b", &first);
+        assert_eq!(choose(&cluster, "a").map(|choices| choices.len()), is_shared.then_some(0));
+    }
+}
+
+#[test]
 fn a_node_rejected_by_the_provisioner_is_chosen_again() {
     let mut cluster =
         cluster(vec![claim("data", "later", json!({SELECTED_NODE: "b"}), ""), class("x/y")]);
