@@ -37,7 +37,8 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
 const COMPONENT: &str = "cronjob-controller";
-/// Annotation of a CronJob that keeps its entry of `Rescheduled` for the next leader.
+/// Annotation of a CronJob that keeps its entry of `Rescheduled` for the next leader. It goes
+/// after the next run, because tools such as Terraform report it as a difference.
 const RESCHEDULED_AT: &str = "skiff.dev/schedule-changed-at";
 
 pub(crate) struct CronJobs {
@@ -162,15 +163,19 @@ impl CronJobs {
         status: CronJobStatus,
         rescheduled: Option<Timestamp>,
     ) -> Result<(), Error> {
-        let unstored = rescheduled.filter(|at| Some(*at) != stored_change(cron));
-        if unstored.is_none() && cron.status.as_ref().is_some_and(|known| equal(known, &status)) {
+        let last_run = status.last_schedule_time.as_ref().map(|time| time.0);
+        let rescheduled = rescheduled.filter(|at| Some(*at) > last_run);
+        if rescheduled == stored_change(cron)
+            && cron.status.as_ref().is_some_and(|known| equal(known, &status))
+        {
             return Ok(());
         }
         let mut update = CronJob { status: Some(status), ..cron.clone() };
-        if let Some(at) = unstored {
-            let annotations = update.metadata.annotations.get_or_insert_default();
-            annotations.insert(RESCHEDULED_AT.into(), at.to_string());
-        }
+        let annotations = update.metadata.annotations.get_or_insert_default();
+        match rescheduled {
+            Some(at) => annotations.insert(RESCHEDULED_AT.into(), at.to_string()),
+            None => annotations.remove(RESCHEDULED_AT),
+        };
         let updated = self.context.write_status("cronjob", key, &update).await?;
         self.own.wrote(key, &updated.metadata);
         Ok(())
@@ -285,6 +290,16 @@ mod tests {
         let written = lead(vec![cron("@yearly"), cron("@every 24h")]).await;
         let stored: CronJob = typed(written[0].1.clone());
         assert!(lead(vec![stored.clone()]).await.is_empty());
-        assert_eq!(lead(vec![stored, cron("@every 24h")]).await, written, "after a replacement");
+        assert_eq!(
+            lead(vec![stored.clone(), cron("@every 24h")]).await,
+            written,
+            "after a replacement"
+        );
+
+        let mut ran = stored;
+        ran.status.as_mut().unwrap().last_schedule_time = Some(meta::time(meta::now()));
+        let cleared: CronJob = typed(lead(vec![ran.clone()]).await[0].1.clone());
+        assert_eq!(stored_change(&cleared), None, "after the next run");
+        assert!(lead(vec![ran, cleared]).await.is_empty(), "it does not come back");
     }
 }
