@@ -8,6 +8,7 @@
 //! A rolling update deletes outdated pods from the highest ordinal down, as many at a
 //! time as `maxUnavailable` allows. Outdated pods that are not ready go first, within
 //! the same bound: in a parallel set they would never become available by waiting.
+//! An ordered set waits for such a pod, unless none of its containers has ever started.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -116,10 +117,27 @@ impl View<'_> {
         let has_no_partition = self.spec.update_strategy.as_ref().is_some_and(|strategy| {
             strategy.type_.as_deref() == Some("RollingUpdate") && strategy.rolling_update.is_none()
         });
-        let mut above = self.pods.range(ordinal..self.ordinals().end).map(|(_, pod)| pod);
+        let mut above = self.pods.range(ordinal + 1..self.ordinals().end).map(|(_, pod)| pod);
         has_no_partition
             && above.next().is_some_and(|pod| revision_of(pod) == self.current)
             && above.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
+    }
+
+    /// Whether an ordered set replaces this pod instead of waiting for it, as after a mistyped
+    /// image. A pod that has never run has nothing to lose.
+    fn gives_up_on(&self, ordinal: i32, pod: &Pod) -> bool {
+        // A pod of the current revision may only be slow, so it waits for its turn.
+        let has_turn = || {
+            let mut above = self.pods.range(ordinal + 1..self.ordinals().end);
+            !self.spares(ordinal)
+                && above.all(|(_, pod)| !self.is_outdated(pod) || has_never_run(pod))
+        };
+        self.is_ordered()
+            && self.is_outdated(pod)
+            && has_never_run(pod)
+            && self.rolling_update().is_some()
+            && self.updated_ordinals().contains(&ordinal)
+            && (revision_of(pod) != self.current || has_turn())
     }
 
     fn availability(&self, pod: &Pod) -> Availability {
@@ -145,6 +163,14 @@ impl View<'_> {
 /// Name of the revision from which the pod was made.
 pub(super) fn revision_of(pod: &Pod) -> &str {
     meta::label(&pod.metadata, REVISION_LABEL).unwrap_or_default()
+}
+
+fn has_never_run(pod: &Pod) -> bool {
+    let lists =
+        pod.status.iter().flat_map(|it| [&it.init_container_statuses, &it.container_statuses]);
+    let mut states = lists.flatten().flatten().flat_map(|it| it.state.iter().chain(&it.last_state));
+    pods::phase(pod) == "Pending"
+        && states.all(|it| it.running.is_none() && it.terminated.is_none())
 }
 
 impl Plan {
@@ -188,6 +214,10 @@ impl Plan {
                 Some(rest) => self.wake_after(rest),
                 None => self.steps.push(Step::Replace(ordinal, Arc::clone(pod))),
             }
+            return false;
+        }
+        if view.gives_up_on(ordinal, pod) {
+            self.steps.push(Step::Delete(Arc::clone(pod)));
             return false;
         }
         let set = meta::name(&view.set.metadata);

@@ -173,6 +173,30 @@ fn updates_replace_pods_from_the_highest_ordinal_down() {
 }
 
 #[test]
+fn an_ordered_set_replaces_an_outdated_pod_that_has_never_run() {
+    let (ready, stuck) = (|at, of| pod(at, of, "ready"), |at, of| pod(at, of, "pending"));
+    let mut initializing = stuck(1, "typo");
+    Arc::make_mut(&mut initializing).status = Some(testing::typed(serde_json::json!({
+        "phase": "Pending", "initContainerStatuses": [{"state": {"running": {}}}]})));
+    let manual = StatefulSetUpdateStrategy { type_: Some("OnDelete".into()), rolling_update: None };
+    let usual = || rolling(0, None);
+    for (name, strategy, pods, expected) in [
+        ("undone", usual(), vec![ready(0, "new"), stuck(1, "typo")], "-1"),
+        ("wrong from the start", usual(), vec![stuck(0, "old")], "-0"),
+        ("lost during the mistake", usual(), vec![stuck(0, "typo"), ready(1, "old")], "-0"),
+        ("not corrected", usual(), vec![ready(0, "old"), stuck(1, "new")], ""),
+        ("not its turn", usual(), vec![stuck(0, "old"), ready(1, "old")], ""),
+        ("an init container runs", usual(), vec![ready(0, "new"), initializing], ""),
+        ("below the partition", rolling(1, None), vec![stuck(0, "old")], ""),
+        ("by hand", manual, vec![stuck(0, "old")], ""),
+    ] {
+        let mut set = set(2);
+        set.spec.as_mut().unwrap().update_strategy = Some(strategy);
+        assert_eq!(planned(&set, &pods).join(" "), expected, "{name}");
+    }
+}
+
+#[test]
 fn parallel_updates_replace_unavailable_pods_first() {
     let old = |ordinal, state| pod(ordinal, "old", state);
     let new = |ordinal, state| pod(ordinal, "new", state);
