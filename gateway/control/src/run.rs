@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use kube::Client;
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_gateway::server::{Options, Proxy};
-use skiff_gateway::table::Dialler;
+use skiff_gateway::table::{Dialler, Port};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -20,7 +20,7 @@ use crate::kind::{Key, Kind};
 use crate::member::Membership;
 use crate::model::{HostPorts, Model};
 use crate::objects::{Changes, Objects};
-use crate::publish::address::{Bound, Reach};
+use crate::publish::address::{BALANCER, Bound, Reach, explain_in_use};
 use crate::publish::{Pod, View, ready_pods};
 use crate::settings::Settings;
 use crate::translation::{Frontend, service_key};
@@ -250,6 +250,7 @@ impl State {
         let (table, placements) =
             self.model.plan_table(&self.objects, &self.config.addresses, &self.host_ports);
         let results = self.proxy.apply(&table);
+        let is_retry = self.rebind_at.is_some_and(|at| at <= Instant::now());
         let had_failed = self.rebind_at.take().is_some();
         for (socket, result) in table.sockets.iter().zip(&results) {
             let Err(error) = result else { continue };
@@ -258,21 +259,27 @@ impl State {
                 warn!(address = %socket.bind, %error, "cannot listen, will try again");
             }
         }
-        let explain = |error: &io::Error| match error.kind() {
-            io::ErrorKind::AddrInUse => "another program listens on it".to_owned(),
+        // A Service's port is freed a moment after its change, so it is named until the next retry.
+        let earlier = |port: &Port| {
+            let same = self.bound.iter().filter(|it| !is_retry && it.port.number == port.number);
+            same.filter_map(|it| it.unavailable.clone()).find(|why| why.starts_with(BALANCER))
+        };
+        let explain = |error: &io::Error, port: &Port| match error.kind() {
+            io::ErrorKind::AddrInUse => earlier(port)
+                .unwrap_or_else(|| explain_in_use(&self.objects, &self.config.addresses, port)),
             _ => error.to_string(),
         };
         let bound = placements.into_iter().map(|placed| Bound {
             frontend: placed.frontend,
-            port: placed.port,
+            port: placed.port.clone(),
             private: placed
                 .private
                 .filter_map(|index| results[index].as_ref().ok().copied())
                 .collect(),
             unavailable: match placed.node {
-                Ok(sockets) => {
-                    results[sockets].iter().find_map(|result| result.as_ref().err().map(explain))
-                }
+                Ok(sockets) => results[sockets]
+                    .iter()
+                    .find_map(|result| Some(explain(result.as_ref().err()?, &placed.port))),
                 Err(reason) => Some(reason.to_string()),
             },
         });

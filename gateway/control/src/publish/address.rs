@@ -25,6 +25,8 @@ use crate::translation::{Frontend, UNAVAILABLE, service_key};
 
 /// Annotation with a hash of the applied object, which shows that a field has to go.
 const APPLIED: &str = "skiff.dev/applied";
+/// Start of the reason for a port that a Service holds.
+pub(crate) const BALANCER: &str = "the LoadBalancer";
 /// A Gateway's status has room for 16 addresses.
 const MAX_NODES: usize = 12;
 
@@ -137,6 +139,22 @@ impl Reach {
             reach.warnings.push(Problem::new("PortUnavailable", message));
         }
         reach
+    }
+}
+
+/// Names the holder of a port that the kernel refuses at a node's `addresses`. The agent reserves
+/// the ports of LoadBalancer Services with sockets that `ss` does not show.
+pub(crate) fn explain_in_use(objects: &Objects, addresses: &[IpAddr], port: &Port) -> String {
+    let is_here =
+        |entry: &Value| entry["ip"].text().parse().is_ok_and(|ip| addresses.contains(&ip));
+    let is_same = |own: &Value| own["port"] == port.number && own["protocol"] == transport(port);
+    let balancer = objects.list(Kind::Service, "").find(|(_, service)| {
+        service.status()["loadBalancer"]["ingress"].list().iter().any(is_here)
+            && service.value()["spec"]["ports"].list().iter().any(is_same)
+    });
+    match balancer {
+        Some((service, _)) => format!("{BALANCER} {service} has it"),
+        None => "another program listens on it".to_owned(),
     }
 }
 

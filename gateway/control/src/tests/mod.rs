@@ -13,7 +13,7 @@ use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::Model;
 use crate::objects::Objects;
-use crate::publish::address::Reach;
+use crate::publish::address::{Reach, explain_in_use};
 use crate::publish::{View, Write, ready_pods};
 
 #[derive(Default)]
@@ -220,6 +220,23 @@ fn each_family_has_its_sockets_and_its_slice() {
         _ => None,
     });
     assert_eq!(Vec::from_iter(families), ["IPv4", "IPv6"]);
+}
+
+#[test]
+fn a_busy_port_names_the_load_balancer_that_has_it() {
+    let (mut cluster, node) = (Cluster::new(), [[192, 0, 2, 1].into()]);
+    let (_, placements) = cluster.model.plan_table(&cluster.objects, &node, &[].into());
+    for (ip, port, holder) in [
+        ("192.0.2.9", 80, "another program"),
+        ("192.0.2.1", 81, "another program"),
+        ("192.0.2.1", 80, "LoadBalancer Service b/lb"),
+    ] {
+        let service = json!({"spec": {"ports": [{"port": port, "protocol": "TCP"}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": ip}]}}});
+        cluster.put(Kind::Service, "b/lb", &service.to_string());
+        let said = explain_in_use(&cluster.objects, &node, &placements[0].port);
+        assert!(said.contains(holder), "{said}");
+    }
 }
 
 #[test]

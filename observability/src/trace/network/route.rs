@@ -181,7 +181,10 @@ pub(super) fn warnings(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
             && !is_superseded(scope, route, event)
     });
     let step = |event: &Object| {
-        let message = format!("Reported ({}): {}", event.reason, event.message);
+        // A port can become free without a change that a trace sees.
+        let time = event.last_timestamp.filter(|_| event.reason == "PortUnavailable");
+        let time = time.map(|time| format!(" at {time}")).unwrap_or_default();
+        let message = format!("Reported{time} ({}): {}", event.reason, event.message);
         let advice = match &*event.reason {
             "PathConflict" => "Give one of the Ingresses another host or path, or delete it.",
             "AnnotationIgnored" | "InvalidAnnotation" => "Correct or remove the annotation.",
@@ -192,8 +195,29 @@ pub(super) fn warnings(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
     events.take(MAX_WARNINGS).map(step).collect()
 }
 
+/// Whether an Ingress has the address of a node whose port an event reports as unavailable.
+/// The nodes that still lack the port get another event.
+fn has_got_port(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
+    let place =
+        event.message.split_once(" is not available").and_then(|it| it.0.split_once(" of "));
+    let Some((_, nodes)) = place else {
+        return false;
+    };
+    let is_served = |own: &Value| {
+        items(&route.status.load_balancer["ingress"]).any(|entry| entry["ip"] == own["address"])
+    };
+    nodes.split(", ").any(|name| match scope.cluster.find(Kind::Node, "", name) {
+        Some(node) => items(&node.status.addresses).any(is_served),
+        // The user may not read Nodes. The gateway writes the status before its events.
+        None => route.marks.modified.revision > event.marks.modified.revision,
+    })
+}
+
 /// Whether the objects that an event names tell more. An event outlives its cause by an hour.
 fn is_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
+    if event.reason == "PortUnavailable" {
+        return has_got_port(scope, route, event);
+    }
     let words = Vec::from_iter(event.message.split([' ', ';', ':', ',']));
     words.windows(2).any(|pair| {
         let kind = Kind::named(pair[0]).filter(|kind| scope.cluster.may_read(*kind));

@@ -185,3 +185,22 @@ fn a_node_port_needs_a_rule_for_more_than_pods() {
         assert_eq!(state == State::Warning, warns, "{kind} {peer}");
     }
 }
+
+#[test]
+fn a_busy_port_is_reported_until_the_ingress_has_the_address_of_its_node() {
+    let mut cluster = shop(Cluster::default());
+    let event = json!({"involvedObject": {"uid": "i"}, "type": "Warning", "reason": "PortUnavailable",
+        "message": "port 80 of b, a is not available: the LoadBalancer Service n/s has it"});
+    put(&mut cluster, Kind::Event, "i.1", [4, 4], event);
+    for (address, revision, is_reported) in [("192.0.2.9", 5, true), ("192.0.2.1", 6, false)] {
+        let node = json!({"status": {"addresses": [{"address": address}]}}).to_string();
+        let mark = crate::cluster::Mark { revision, ..Default::default() };
+        let version = crate::cluster::Version {
+            json: node.as_bytes(),
+            created: mark.clone(),
+            modified: mark,
+        };
+        cluster.put(&crate::cluster::Key::new(Kind::Node, "", "a"), version).unwrap();
+        assert_eq!(step(&cluster, &Answers::default(), "i.1").is_some(), is_reported);
+    }
+}
