@@ -198,6 +198,10 @@ fn dns_service(config: &Config) -> Desired {
         json!({
             "metadata": {
                 "name": "kube-dns",
+                "annotations": {
+                    "kubernetes.io/description":
+                        "Each node answers DNS at this address itself, so it needs no pods or endpoints.",
+                },
                 "labels": {
                     "k8s-app": "kube-dns",
                     "kubernetes.io/cluster-service": "true",

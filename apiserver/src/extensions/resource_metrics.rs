@@ -12,7 +12,7 @@ use futures::StreamExt;
 use http::{Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde_json::{Value, json};
-use skiff_api::selector::LabelSelector;
+use skiff_api::selector::{FieldSelector, LabelSelector, SelectorError};
 use skiff_api::untyped::Place as _;
 
 use crate::error::{ApiError, internal};
@@ -49,19 +49,13 @@ pub(crate) async fn answer(
     if !matches!(info.verb, "get" | "list") || !info.subresource.is_empty() {
         return Err(ApiError::method_not_allowed());
     }
-    let selector = form_urlencoded::parse(query.as_bytes())
-        .find(|(key, _)| key == "labelSelector")
-        .map(|(_, text)| LabelSelector::parse(&text))
-        .transpose()
-        .map_err(|error| ApiError::bad_request(error.to_string()))?
-        .unwrap_or_default();
     let mut measured = match info.verb {
         "get" => Vec::from_iter(objects.get("", &info.resource, &info.namespace, &info.name)),
         _ => objects.list("", &info.resource, &info.namespace),
     };
     // A list with a field selector for one name is authorized for only that name.
     measured.retain(|object| info.name.is_empty() || object["metadata"]["name"] == info.name);
-    measured.retain(|object| selector.matches_object(object));
+    select(&mut measured, &info.resource, query)?;
     let summaries = summaries(streams, nodes_of(info, &measured)).await;
     let items: Vec<Value> = measured
         .iter()
@@ -80,6 +74,28 @@ pub(crate) async fn answer(
             .ok_or_else(|| ApiError::not_found(GROUP, &info.resource, &info.name))?
     };
     Ok(json_response(StatusCode::OK, Body::from(answer.to_string())))
+}
+
+/// Keeps the nodes or pods that the selectors of `query` select.
+fn select(objects: &mut Vec<Value>, resource: &str, query: &str) -> Result<(), ApiError> {
+    let given = |name: &str| {
+        let pair = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);
+        pair.unwrap_or_default().1
+    };
+    let invalid = |error: SelectorError| ApiError::bad_request(error.to_string());
+    let labels = LabelSelector::parse(&given("labelSelector")).map_err(invalid)?;
+    let fields = FieldSelector::parse(&given("fieldSelector")).map_err(invalid)?;
+    let kind = skiff_api::catalogue::find("", "v1", resource);
+    objects.retain(|object| {
+        labels.matches_object(object)
+            && fields.matches(|field| match field.strip_prefix("metadata.") {
+                Some(key @ ("name" | "namespace")) => {
+                    object["metadata"][key].as_str().map(Into::into)
+                }
+                _ => kind?.behaviour.selectable(object, field).map(Into::into),
+            })
+    });
+    Ok(())
 }
 
 /// The summaries of all nodes that answer in time, by node.
@@ -198,5 +214,13 @@ mod tests {
         for (uid, node) in [("u2", "n1"), ("u1", "n2"), ("u1", "")] {
             assert!(pod_metrics(&pod(uid, node), &summaries).is_none(), "{uid} on {node:?}");
         }
+    }
+
+    #[test]
+    fn pods_are_selected_by_their_fields() {
+        let pod = |name, node| json!({"metadata": {"name": name}, "spec": {"nodeName": node}});
+        let mut pods = vec![pod("a", "n1"), pod("b", "n1"), pod("c", "n2")];
+        select(&mut pods, "pods", "fieldSelector=spec.nodeName%3Dn1,metadata.name!%3Da").unwrap();
+        assert_eq!(pods, [pod("b", "n1")]);
     }
 }

@@ -46,7 +46,7 @@ struct TopFlags {
     /// Show only those with these labels
     #[arg(short = 'l', long, default_value = "", hide_default_value = true)]
     selector: Selector,
-    /// Pods: selects only by metadata.name=NAME
+    /// Show only those with these fields, such as spec.nodeName=node-1
     #[arg(long, default_value = "", hide_default_value = true)]
     field_selector: Selector,
     /// Pods: in all namespaces
