@@ -28,9 +28,10 @@ use skiff_yaml::{Content, Node, Scalar};
 use super::Cli;
 
 /// Adds the entries of the file in `--config` or `SKIFF_CONFIG`, for commands
-/// with that flag.
+/// with that flag. Joins the lists of repeated flags.
 pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     let skiff = Cli::command();
+    let arguments = join_lists(arguments, &skiff);
     let name = subcommand(&arguments).and_then(|place| arguments[place].to_str());
     let command = name.and_then(|name| skiff.find_subcommand(name));
     let Some(command) = command.filter(|command| flag(command, "config")) else {
@@ -46,6 +47,33 @@ pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     let extra = arguments_of(&text, command, |variable| std::env::var_os(variable).is_some())
         .with_context(|| format!("the config file {}", path.display()))?;
     Ok(insert(arguments, extra))
+}
+
+/// Puts the earlier lists of a repeated flag before its last one, which alone counts for clap.
+/// The file's list is not among them, so the command line still replaces it. An empty list
+/// starts anew, and a later item replaces one of the same name.
+fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
+    let key = |item: &str| item.split(['=', '<']).next().map(|key| key.trim().to_owned());
+    let flags = skiff.find_subcommand("up").into_iter().flat_map(Command::get_arguments);
+    let lists = flags.filter(|flag| {
+        matches!(flag.get_action(), clap::ArgAction::Set)
+            && flag.get_value_names().into_iter().flatten().any(|name| name.ends_with(",…"))
+    });
+    for flag in lists.filter_map(|flag| Some(format!("--{}=", flag.get_long()?))) {
+        let (mut all, mut is_value) = (String::new(), false);
+        for argument in arguments.iter_mut().take_while(|argument| *argument != "--") {
+            let text = argument.to_str().unwrap_or("-");
+            let prefix = if is_value { "" } else { &flag };
+            is_value = text == flag.trim_end_matches('=');
+            if let Some(list) = text.strip_prefix(prefix).filter(|list| !list.starts_with('-')) {
+                let stays = |old: &&str| list.split(',').all(|new| key(new) != key(old));
+                let kept = all.split_terminator(',').filter(|old| !list.is_empty() && stays(old));
+                all = Vec::from_iter(kept.chain([list])).join(",");
+                *argument = format!("{prefix}{all}").into();
+            }
+        }
+    }
+    arguments
 }
 
 /// The value of one flag in a file.

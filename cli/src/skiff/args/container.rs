@@ -25,7 +25,7 @@ pub(crate) fn flags() -> [Arg; 3] {
         ),
         Arg::new(SYSCTLS)
             .long(SYSCTLS)
-            .value_name("NAMES")
+            .value_name("NAME,…")
             .env("SKIFF_ALLOWED_UNSAFE_SYSCTLS")
             .value_delimiter(',')
             .value_parser(sysctl_pattern)
@@ -72,5 +72,20 @@ mod tests {
                 "{flags} {text}"
             );
         }
+    }
+
+    #[test]
+    fn repeated_lists_add_up_and_replace_that_of_the_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "allowed-unsafe-sysctls: [kernel.sem]").unwrap();
+        let line = format!(
+            "skiff up --config {} --{SYSCTLS}=net.a,net.b --kube-reserved cpu=1,memory=1 \
+         --{SYSCTLS} net.c --kube-reserved=cpu=2",
+            file.path().display()
+        );
+        let line = config_file::expand(line.split(' ').map(Into::into).collect()).unwrap();
+        assert_eq!(line.last().unwrap(), "--kube-reserved=memory=1,cpu=2");
+        let found = options(&Cli::command().try_get_matches_from(line).unwrap());
+        assert_eq!(found.allowed_unsafe_sysctls, ["net.a", "net.b", "net.c"]);
     }
 }
