@@ -130,17 +130,28 @@ fn a_reset_brings_back_machines_objects_and_volumes() {
     serves(&url, "second");
     lab.kubectl_line("create configmap later").ok();
 
+    step("a warning of the host's disk");
+    let on_host =
+        format!("---{SHOP}").replace("emptyDir: {medium: Memory}", "hostPath: {path: /a}");
+    let said = lab.kubectl_with(&words("create --dry-run=server -n kube-public -f -"), &on_host);
+    assert!(said.stderr.contains("hostPath \"/a\" is on the real disk"), "{said:?}");
+
     step("machines join and leave");
     assert!(order(&lab, "remove master-1").refused().contains("needs a master"));
     assert!(order(&lab, "remove node-2").refused().contains("--force"));
     assert!(order(&lab, "up --nodes 1").refused().contains("lab remove"));
-    for line in ["up --nodes 3", "remove node-1", "add master --count 2", "remove master-1"] {
+    for line in
+        ["up --nodes 3 --master-nodes", "remove node-1", "add master --count 2", "remove master-1"]
+    {
         order(&lab, line).ok();
     }
     assert_eq!(names(&lab), "master-2 master-3 node-2 node-3");
     lab.wait("the nodes", LIMIT, &words("get nodes -o name"), |it| {
-        it == "node/node-2\nnode/node-3"
+        it == "node/master-2\nnode/master-3\nnode/node-2\nnode/node-3"
     });
+    let role = "node-role.kubernetes.io/control-plane";
+    let taints = format!("get nodes -l {role} -o jsonpath={{..taints[*].key}}");
+    lab.wait("the masters' taints", LIMIT, &words(&taints), |it| it == [role; 2].join(" "));
     order(&lab, "partition node-2").ok();
 
     step("the reset");

@@ -29,7 +29,8 @@ mod reinvocation;
 pub(crate) mod review;
 pub(crate) mod webhook;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use serde_json::Value;
 use skiff_api::catalogue::{FieldError, Resource};
@@ -249,6 +250,8 @@ pub struct Chain {
     pub(crate) quota_locks: plugins::resource_quota::QuotaLocks,
     /// Validating plug-ins that the configuration turns on.
     optional: Vec<&'static dyn Plugin>,
+    /// The last plug-in, set only in labs.
+    of_lab: OnceLock<&'static dyn Plugin>,
     mode: Mode,
     policies: cel_policy::Policies,
     webhooks: webhook::Webhooks,
@@ -269,6 +272,7 @@ impl Chain {
             policy_cache,
             quota_locks: Default::default(),
             optional: Vec::new(),
+            of_lab: OnceLock::new(),
             mode: Mode::Cluster,
             policies,
             webhooks,
@@ -282,6 +286,10 @@ impl Chain {
             self.optional.push(&plugins::external_ips::DenyServiceExternalIps);
         }
         self
+    }
+
+    pub(crate) fn add_lab_plugin(&self) {
+        self.of_lab.get_or_init(|| &plugins::lab_host_paths::LabHostPaths);
     }
 
     /// Lets every plug-in and webhook edit the object. Returns whether a webhook has
@@ -339,7 +347,7 @@ impl Chain {
     }
 
     fn plugins(&self) -> impl Iterator<Item = &&'static dyn Plugin> {
-        let all = self.optional.iter().chain(PLUGINS);
+        let all = self.optional.iter().chain(PLUGINS).chain(self.of_lab.get());
         all.filter(|plugin| self.mode == Mode::Cluster || !plugin.needs_controllers())
     }
 

@@ -44,6 +44,11 @@ impl ApiServer {
             .get_or_init(|| SlowMotion::new(registry.clone(), scheduling.clone(), current_pass));
     }
 
+    /// Warns clients that `hostPath` is the disk of the computer that runs all nodes. For labs.
+    pub fn warn_of_host_paths(&self) {
+        self.service.0.registry.admission.add_lab_plugin();
+    }
+
     /// Updates the endpoints of `default/kubernetes` after a change of masters.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
         let client = self.unreviewed_client(UserInfo::loopback());

@@ -26,7 +26,9 @@ const API_PORTS: Range<u16> = 20_000..28_000;
 const NODE_LEASE_SECONDS: &str = "8";
 
 /// Files in the lab's directory that belong to its state, beside `lab.json` and the machines' data.
-pub(crate) const SETTINGS: [&str; 1] = ["without"];
+pub(crate) const SETTINGS: [&str; 2] = ["without", MASTER_NODES];
+/// File that exists if the masters are also nodes.
+const MASTER_NODES: &str = "master-nodes";
 /// File that exists while the machines' data is partly replaced, and names the state.
 pub(crate) const RESETTING: &str = "resetting";
 /// Directory of the saved states.
@@ -227,6 +229,9 @@ impl Lab {
         let what = format!("start {}", machine.name);
         let mut command = doing(&what, process::command(&machine.namespace, &self.program))?;
         let data_dir = self.plan.data_dir(machine);
+        // No agent may see its pods before a reset has made them pending.
+        let waits = machine.role == Role::Master && self.plan.dir.join(RESETTING).exists();
+        let has_agent = self.is_node(machine) && !waits;
         match machine.role {
             Role::Hollow => {
                 command.args(["lab", "hollow", "--dir"]).arg(&self.plan.dir);
@@ -234,8 +239,11 @@ impl Lab {
                 return doing(what, started).map(drop);
             }
             Role::Master => {
-                command.args(["server", "--api-port", &API_PORT.to_string()]);
-                command.args(["--master-name", &machine.name]);
+                match has_agent {
+                    true => command.arg("up"),
+                    false => command.args(["server", "--master-name", &machine.name]),
+                };
+                command.args(["--api-port", &API_PORT.to_string()]);
                 command.args(self.plan.cluster_cidr.map(|cidr| format!("--cluster-cidr={cidr}")));
                 command.args(self.plan.service_cidr.map(|cidr| format!("--service-cidr={cidr}")));
                 command.env("SKIFF_WITHOUT", self.without()?);
@@ -245,9 +253,11 @@ impl Lab {
             }
             Role::Node => {
                 command.args(["agent", "--server", &self.join_url()]);
-                command.args(["--node-name", &machine.name]);
-                command.arg("--docker-socket").arg(self.plan.docker_socket(machine));
             }
+        }
+        if has_agent {
+            command.args(["--node-name", &machine.name]);
+            command.arg("--docker-socket").arg(self.plan.docker_socket(machine));
         }
         doing(format!("make {}", data_dir.display()), fs::create_dir_all(&data_dir))?;
         command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
@@ -256,6 +266,24 @@ impl Lab {
         // As a variable, because every user can see arguments.
         command.env_remove("SKIFF_TOKEN").envs(token.map(|token| ("SKIFF_TOKEN", token)));
         doing(what, process::start(command, &self.log(machine), &self.pid_file(machine))).map(drop)
+    }
+
+    /// Whether a machine runs containers: a node, or a master that is also one.
+    pub fn is_node(&self, machine: &Machine) -> bool {
+        machine.role == Role::Node
+            || (machine.role == Role::Master && self.plan.dir.join(MASTER_NODES).exists())
+    }
+
+    /// The machines that run containers.
+    pub fn nodes(&self) -> impl Iterator<Item = &Machine> {
+        self.plan.machines.iter().filter(|machine| self.is_node(machine))
+    }
+
+    /// Makes the masters nodes as well. Stops those that run without being one.
+    pub fn ensure_master_nodes(&self) -> Result<(), LabError> {
+        self.plan.masters().filter(|it| !self.is_node(it)).try_for_each(|it| self.stop(it))?;
+        let written = skiff_files::ensure(&self.plan.dir.join(MASTER_NODES), b"", Access::Public);
+        doing(format!("write the lab's file `{MASTER_NODES}`"), written)
     }
 
     /// The masters' `--without`.

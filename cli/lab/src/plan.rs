@@ -28,7 +28,7 @@ const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Runs `skiff server`.
+    /// Runs `skiff server`, or `skiff up` if it is also a node.
     Master,
     /// Runs `skiff agent`.
     Node,

@@ -40,7 +40,7 @@ impl Lab {
         self.kill(machine)?;
         // The other nodes of its Docker would take seconds to build Skiff's images again.
         let docker = |node| self.plan.docker_socket(node);
-        let is_shared = self.plan.nodes().any(|it| it != machine && docker(it) == docker(machine));
+        let is_shared = self.nodes().any(|it| it != machine && docker(it) == docker(machine));
         self.clean(machine, is_shared)?;
         doing(format!("disconnect {}", machine.name), switch::remove_machine(&self.plan, machine))?;
         remove(&self.plan.data_dir(machine), data_dir::purge)?;
@@ -96,7 +96,7 @@ impl Lab {
     /// Does `work` for several nodes at a time.
     pub(crate) fn on_nodes<T: Send>(&self, work: impl Fn(&Machine) -> T + Sync) -> Vec<T> {
         let mut results = Vec::new();
-        for nodes in Vec::from_iter(self.plan.nodes()).chunks(AT_ONCE) {
+        for nodes in Vec::from_iter(self.nodes()).chunks(AT_ONCE) {
             std::thread::scope(|scope| {
                 for thread in Vec::from_iter(nodes.iter().map(|node| scope.spawn(|| work(node)))) {
                     results
@@ -110,7 +110,7 @@ impl Lab {
     /// Removes a machine's containers and mounts with its own `skiff down`.
     pub(crate) fn clean(&self, machine: &Machine, keep_images: bool) -> Result<(), LabError> {
         let traces = [netns::path(&machine.namespace), self.plan.data_dir(machine)];
-        if machine.role != Role::Node || !traces.iter().any(|path| path.exists()) {
+        if !self.is_node(machine) || !traces.iter().any(|path| path.exists()) {
             return Ok(());
         }
         let what = format!("clean up after {}", machine.name);

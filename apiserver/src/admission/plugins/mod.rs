@@ -8,6 +8,7 @@ pub(crate) mod endpoint_topology;
 pub(crate) mod external_ips;
 pub(crate) mod gateway_restriction;
 pub(crate) mod ingress_class;
+pub(crate) mod lab_host_paths;
 pub(crate) mod limit_ranger;
 pub(crate) mod namespace_lifecycle;
 pub(crate) mod node_restriction;

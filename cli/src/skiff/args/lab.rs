@@ -25,6 +25,15 @@ pub(crate) fn api_port_flag() -> Arg {
         .help("Port of the lab's API on 127.0.0.1 [default: as before; a free one for a new lab]")
 }
 
+/// The name of the flag `lab up --master-nodes`.
+pub(crate) const MASTER_NODES: &str = "master-nodes";
+
+pub(crate) fn master_nodes_flag() -> Arg {
+    let flag = Arg::new(MASTER_NODES).long(MASTER_NODES).env("SKIFF_MASTER_NODES");
+    flag.action(clap::ArgAction::SetTrue)
+        .help("Make the masters Nodes with the control-plane taint; the lab keeps this")
+}
+
 /// Commands for a lab that exists.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MoreCommand {

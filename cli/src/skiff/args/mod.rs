@@ -512,6 +512,7 @@ pub struct LabArgs {
 pub enum LabCommand {
     /// Start a cluster of machines, each a network namespace
     #[command(arg = without::flag(), arg = lab::outside_flag(), arg = lab::api_port_flag())]
+    #[command(arg = lab::master_nodes_flag())]
     Up {
         /// Number of masters; an existing lab only grows
         #[arg(long, default_value_t = 1)]

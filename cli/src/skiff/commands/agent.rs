@@ -105,10 +105,6 @@ pub(crate) async fn run(
         cluster_settings::follow(followed, &copy, learnt, cancel).await;
         Ok(())
     });
-    if skiff_lab::is_machine() {
-        let follow = skiff_agent::slow_motion::follow(client.clone());
-        supervisor.spawn_cancellable("slow motion", follow.map(|_| Ok(())));
-    }
     let cluster = node::Cluster { client, ca_pem: joined.server_ca_pem.clone(), info };
     let renewal = async move { Err(joined.renewal.keep_valid().await.into()) };
     supervisor.spawn_cancellable("certificate renewal", renewal);

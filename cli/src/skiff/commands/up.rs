@@ -16,7 +16,7 @@ use crate::skiff::master::control_plane::ControlPlane;
 use crate::skiff::master::ranges::Ranges;
 use crate::skiff::master::recovery_hint::NeedsRepair;
 use crate::skiff::node::cluster_identity::NodeCluster;
-use crate::skiff::node::{self, name, ready};
+use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight::{self, overlaps};
 use crate::skiff::supervise::{Next, Supervisor};
 
@@ -83,7 +83,13 @@ async fn serve(
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, master, &mut supervisor).await?;
-    match control_plane.ready(&args.common, &mut supervisor).await {
+    let admin = control_plane.api.client(UserInfo::loopback());
+    let mut serving = control_plane.ready(&args.common, &mut supervisor).await;
+    if skiff_lab::is_machine() && matches!(serving, Ok(Some(()))) {
+        serving =
+            supervisor.wait_until(control_plane_role::ensure_node(admin.clone(), &name)).await;
+    }
+    match serving {
         Ok(Some(())) => {}
         ended => return ended.and(control_plane.stop(supervisor).await).map(|()| Next::Exit),
     }
@@ -105,7 +111,6 @@ async fn serve(
         node::start(machine, &data_dir.path, &args.common, &node, cluster, &mut supervisor);
 
     terminal::waits_for("the node to become Ready and the cluster DNS to answer");
-    let admin = control_plane.api.client(UserInfo::loopback());
     let names = [name];
     let all_ready = async {
         tokio::try_join!(ready::nodes(admin, &names), async {

@@ -315,6 +315,7 @@ impl Startup<'_> {
         supervisor.spawn_cancellable("master", watch);
         if skiff_lab::is_machine() {
             api.allow_slow_motion(skiff_controllers::current_pass);
+            api.warn_of_host_paths();
         }
         Ok(api)
     }

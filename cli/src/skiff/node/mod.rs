@@ -1,6 +1,7 @@
 //! Starts a node: the agent for pods, and the proxy for services.
 
 pub(crate) mod cluster_identity;
+pub(crate) mod control_plane_role;
 pub(crate) mod master_health;
 pub(crate) mod name;
 pub(crate) mod ready;
@@ -9,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use futures::FutureExt;
 use kube::Client;
 use skiff_agent::NamespaceLock;
 use skiff_agent::config::ContainerOptions;
@@ -90,6 +92,10 @@ pub(super) fn start(
         agent_port: node.agent_port,
         data_dir: data_dir.to_owned(),
     };
+    if skiff_lab::is_machine() {
+        let follow = skiff_agent::slow_motion::follow(cluster.client.clone());
+        supervisor.spawn_cancellable("slow motion", follow.map(|_| Ok(())));
+    }
     let (ready_tx, ready_rx) = watch::channel(false);
     let (client, cancel) = (cluster.client.clone(), supervisor.cancel.clone());
     supervisor.spawn("node agent", skiff_agent::run_with(lock, agent, options, client, cancel));

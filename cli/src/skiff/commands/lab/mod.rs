@@ -35,7 +35,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches, Subcommand};
 use skiff_lab::{Lab, Machine, Role};
 
-use crate::skiff::args::lab::{API_PORT, MoreCommand, OUTSIDE};
+use crate::skiff::args::lab::{API_PORT, MASTER_NODES, MoreCommand, OUTSIDE};
 use crate::skiff::args::{DownArgs, LabArgs, LabCommand, Machines};
 use crate::skiff::{preflight, wait_for};
 use faults::End;
@@ -73,7 +73,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         crate::skiff::args::without::choose(&lab, matches)?;
         let outside = flags.get_one::<bool>(OUTSIDE).copied();
         let api_port = flags.get_one::<u16>(API_PORT).copied();
-        wait_for("warn", up::run(lab, ranges, outside, api_port))?;
+        wait_for("warn", up::run(lab, ranges, outside, api_port, flags.get_flag(MASTER_NODES)))?;
         return Ok(ExitCode::SUCCESS);
     }
     if matches!(args.command, LabCommand::Down) && !args.dir.join("lab.json").exists() {

@@ -12,7 +12,7 @@ use anyhow::Context;
 use futures::future::join_all;
 use skiff_agent::runtime::docker::Docker;
 use skiff_agent::runtime::{Container, Runtime, RuntimeError, labels};
-use skiff_lab::{Lab, Machine, Role};
+use skiff_lab::{Lab, Machine};
 
 const FROZEN: &str = "frozen";
 
@@ -36,7 +36,7 @@ pub(super) fn lock(dir: &Path, program: &Path) -> anyhow::Result<File> {
 pub(super) async fn cut(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     machines.iter().try_for_each(|machine| lab.set_power(machine, false))?;
     machines.iter().try_for_each(|machine| lab.kill(machine))?;
-    for node in machines.iter().filter(|machine| machine.role == Role::Node) {
+    for node in machines.iter().filter(|machine| lab.is_node(machine)) {
         // Docker finishes the starts that the agent has asked for, hence the repetition.
         while on_containers(lab, node, async |docker, it| docker.kill(&it.id, "SIGKILL").await)
             .await?
@@ -75,14 +75,14 @@ async fn thaw(lab: &Lab) -> anyhow::Result<()> {
 
 /// Only volumes need paused containers, but a shared volume has writers on every node.
 async fn set_paused(lab: &Lab, paused: bool) -> anyhow::Result<()> {
-    if lab.plan.nodes().all(|node| volumes(lab, node).is_empty()) {
+    if lab.nodes().all(|node| volumes(lab, node).is_empty()) {
         return Ok(());
     }
     let change = async |docker: &Docker, it: &Container| match it.label(labels::CONTAINER) {
         labels::SANDBOX => Ok(()),
         _ => docker.set_paused(&it.id, paused).await,
     };
-    let results = join_all(lab.plan.nodes().map(|node| on_containers(lab, node, &change))).await;
+    let results = join_all(lab.nodes().map(|node| on_containers(lab, node, &change))).await;
     results.into_iter().try_for_each(|result| result.map(drop))
 }
 

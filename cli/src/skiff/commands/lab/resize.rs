@@ -64,14 +64,23 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
     for machine in machines {
         let client = need_api(&lab).await?;
         eprintln!("skiff: removing {} from the lab in {}", machine.name, lab.plan.dir.display());
-        match machine.role {
-            Role::Master => leave_group(&lab, machine).await?,
-            Role::Node | Role::Hollow => leave_cluster(&lab, &client, machine, force).await?,
+        if !force {
+            drain(&lab, &client, machine).await?;
+        }
+        // The containers end before their pods are deleted, so that none runs beside its successor.
+        if machine.role == Role::Master {
+            leave_group(&lab, machine).await?;
+        } else {
+            power::cut(&lab, std::slice::from_ref(machine)).await?;
+            delete_nodes(&client, machine).await?;
         }
         lab.remove_machine(machine)?;
         println!("skiff: {} is removed", machine.name);
         if machine.role == Role::Master {
             follow_masters(&lab).await?;
+            if lab.is_node(machine) {
+                delete_nodes(&need_api(&lab).await?, machine).await?;
+            }
         }
     }
     if machines.iter().any(|machine| machine.role == Role::Master) {
@@ -145,21 +154,11 @@ async fn follow_masters(lab: &Lab) -> anyhow::Result<()> {
     need_api(lab).await.map(drop)
 }
 
-/// Drains a machine if it works, and deletes its Nodes and their pods.
-async fn leave_cluster(
-    lab: &Lab,
-    client: &Client,
-    machine: &Machine,
-    force: bool,
-) -> anyhow::Result<()> {
-    let (api, name, all) = (Api::<Node>::all(client.clone()), &machine.name, ListParams::default());
-    let mut nodes = api.list(&all).await?;
-    nodes.retain(
-        |it| if machine.role == Role::Hollow { is_hollow(it) } else { it.name_any() == *name },
-    );
-    let works =
-        machine.role == Role::Node && lab.pid(machine).is_some() && nodes.iter().any(is_ready);
-    if works && !force {
+/// Drains a machine that works as a node.
+async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<()> {
+    let (api, name) = (Api::<Node>::all(client.clone()), &machine.name);
+    let runs_pods = lab.is_node(machine) && lab.pid(machine).is_some();
+    if runs_pods && api.get_opt(name).await?.as_ref().is_some_and(is_ready) {
         let runs = slow::mode(lab).await.paused.is_empty();
         ensure!(
             runs,
@@ -174,8 +173,16 @@ async fn leave_cluster(
         // It may have got one while other machines were drained.
         need_no_volumes(lab, machine).with_context(|| format!("{name} stays cordoned"))?;
     }
-    // The containers end before their pods are deleted, so that none runs beside its successor.
-    power::cut(lab, std::slice::from_ref(machine)).await?;
+    Ok(())
+}
+
+/// Deletes a machine's Nodes and their pods.
+async fn delete_nodes(client: &Client, machine: &Machine) -> anyhow::Result<()> {
+    let (api, name, all) = (Api::<Node>::all(client.clone()), &machine.name, ListParams::default());
+    let mut nodes = api.list(&all).await?;
+    nodes.retain(
+        |it| if machine.role == Role::Hollow { is_hollow(it) } else { it.name_any() == *name },
+    );
     let at_once = DeleteParams::default().grace_period(0);
     let names = std::collections::BTreeSet::from_iter(nodes.iter().map(Node::name_any));
     for name in &names {

@@ -72,12 +72,17 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     advance_revisions(lab).context("cannot prepare the saved stores")?;
     lab.ensure_network()?;
     lab.heal()?;
-    let client = up::start_masters(lab, &lab.plan.machines).await?;
+    let mut client = up::start_masters(lab, &lab.plan.machines).await?;
     let mut missing = renew_pods(lab, &client).await.context("cannot list the pods")?;
     states.finish_reset()?;
     let restarted = Timestamp::now();
+    if lab.plan.masters().any(|master| lab.is_node(master)) {
+        // So far they have run without their agents.
+        lab.plan.masters().try_for_each(|master| lab.stop(master))?;
+        client = up::start_masters(lab, &lab.plan.machines).await?;
+    }
     up::start_nodes(lab, &client, &lab.plan.machines).await?;
-    let mut silent = BTreeSet::from_iter(lab.plan.nodes().map(|node| node.name.clone()));
+    let mut silent = BTreeSet::from_iter(lab.nodes().map(|node| node.name.clone()));
     let back = async {
         wait_for_heartbeats(client.clone(), &mut silent, restarted).await;
         wait_for_pods(client, &mut missing).await;

@@ -51,7 +51,10 @@ pub(super) async fn run(lab: &Lab, json: bool) -> anyhow::Result<()> {
                 pid,
                 leader: member.is_some_and(|member| member.leader),
                 ready: match machine.role {
-                    Role::Master => serving.contains(&machine.name),
+                    Role::Master => {
+                        serving.contains(&machine.name)
+                            && (!lab.is_node(machine) || node_ready(&machine.name))
+                    }
                     Role::Node => pid.is_some() && node_ready(&machine.name),
                     Role::Hollow => pid.is_some() && hollow == lab.plan.hollow as usize,
                 },

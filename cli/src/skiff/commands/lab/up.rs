@@ -35,11 +35,18 @@ pub(super) async fn run(
     ranges: RangeArgs,
     outside: Option<bool>,
     api_port: Option<u16>,
+    master_nodes: bool,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     choose_ranges(&mut lab, ranges)?;
     outside.map_or(Ok(()), |is_wanted| lab.set_outside(is_wanted))?;
     need_docker(&lab)?;
+    if master_nodes {
+        for master in lab.plan.masters() {
+            preflight::need_docker(&lab.plan.docker_socket(master), &lab.plan.dir)?;
+        }
+        lab.ensure_master_nodes()?;
+    }
     api_port.into_iter().for_each(crate::published::warn_if_hidden);
     front::ensure_port(&mut lab, api_port)?;
     start(&lab, &lab.plan.machines).await?;
@@ -72,7 +79,7 @@ fn next_step(lab: &Lab) -> String {
 }
 
 pub(super) fn need_docker(lab: &Lab) -> anyhow::Result<()> {
-    let sockets: BTreeSet<_> = lab.plan.nodes().map(|node| lab.plan.docker_socket(node)).collect();
+    let sockets: BTreeSet<_> = lab.nodes().map(|node| lab.plan.docker_socket(node)).collect();
     sockets.iter().try_for_each(|socket| preflight::need_docker(socket, &lab.plan.dir))
 }
 
@@ -180,7 +187,8 @@ pub(super) async fn start_nodes(
     machines: &[Machine],
 ) -> anyhow::Result<()> {
     let with = |role| machines.iter().filter(move |machine| machine.role == role);
-    let returns = with(Role::Node).count() > 0 && with(Role::Node).all(|it| lab.has_joined(it));
+    let returns =
+        machines.iter().any(|it| lab.is_node(it)) && with(Role::Node).all(|it| lab.has_joined(it));
     let all = async {
         // A webhook whose pods wait for these nodes may keep the token's Secret out.
         let token = join_token(lab, client, Purpose::Node);
@@ -201,14 +209,15 @@ pub(super) async fn start_nodes(
             // New nodes wait for the user's program: for a pod CIDR, or to lose their taint.
             return Ok(());
         }
-        let names = Vec::from_iter(with(Role::Node).map(|node| node.name.clone()));
+        let nodes = machines.iter().filter(|machine| lab.is_node(machine));
+        let names = Vec::from_iter(nodes.map(|node| node.name.clone()));
         let hollow = with(Role::Hollow).next().map_or(0, |_| lab.plan.hollow);
         let hollow = hollow::ready(client.clone(), hollow);
         tokio::try_join!(ready::nodes(client.clone(), &names), hollow).map(drop)
     };
     timeout(START_TIMEOUT, all).await.with_context(|| {
         let logs = lab.plan.dir.display();
-        format!("not all nodes became ready; their logs are in {logs}/node-*.log and hollow.log")
+        format!("not all nodes became ready; their logs are in {logs}/*.log")
     })?
 }
 

@@ -1,0 +1,76 @@
+//! Warns in a lab that a volume is on the user's real disk.
+//!
+//! Courses assume disposable machines, and let pods write to paths such as `/etc/foo`.
+
+use std::path::Path;
+
+use serde_json::Value;
+use skiff_api::pod_security::template;
+use skiff_api::untyped::items;
+
+use crate::admission::{Attributes, Plugin};
+use crate::error::ApiError;
+use crate::request::user::CONTROLLER_MANAGER;
+
+/// Trees that each node of a lab has for itself, as it has the directory `/var/log`.
+const OF_NODE: [&str; 3] = ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
+
+pub(crate) struct LabHostPaths;
+
+impl Plugin for LabHostPaths {
+    fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+        if !request.is_write() || request.user.name == CONTROLLER_MANAGER {
+            return Ok(());
+        }
+        let paths = |object| host_paths(&request.info.api_group, &request.info.resource, object);
+        let known = request.old.map(paths).unwrap_or_default();
+        for (source, path) in paths(object).into_iter().filter(|one| !known.contains(one)) {
+            request.recorder.warn(format!(
+                "{source} {path:?} is on the real disk of the computer that runs this lab: all \
+                 nodes share it, and changes outlast the lab; for scratch data use a path below \
+                 /tmp, an emptyDir, or a claim of the default StorageClass"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The host's paths in a pod, workload or PersistentVolume, each after the name of its field.
+fn host_paths<'a>(group: &str, resource: &str, object: &'a Value) -> Vec<(&'static str, &'a str)> {
+    let volumes = match template(group, resource, object) {
+        Some(pod) => items(&pod["spec"]["volumes"]),
+        None if (group, resource) == ("", "persistentvolumes") => {
+            std::slice::from_ref(&object["spec"])
+        }
+        None => &[],
+    };
+    let paths = volumes.iter().filter_map(|volume| {
+        ["hostPath", "local"].into_iter().find_map(|it| Some((it, volume[it]["path"].as_str()?)))
+    });
+    let is_of_node = |path: &Path| {
+        path == Path::new("/var/log") || OF_NODE.iter().any(|own| path.starts_with(own))
+    };
+    paths.filter(|(_, path)| !is_of_node(Path::new(path))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn paths_of_the_host_are_found_and_those_of_a_node_are_not() {
+        let volumes = ["/etc/foo", "/var/log/", "/var/lib/kubelet/plugins"]
+            .map(|path| json!({"hostPath": {"path": path}}));
+        let pod = json!({"spec": {"volumes": volumes}});
+        for (group, resource, object) in [
+            ("apps", "deployments", json!({"spec": {"template": pod}})),
+            ("", "persistentvolumes", json!({"spec": volumes[0]})),
+            ("", "pods", pod),
+        ] {
+            assert_eq!(host_paths(group, resource, &object), [("hostPath", "/etc/foo")]);
+            assert_eq!(host_paths("example.com", resource, &object), []);
+        }
+    }
+}
