@@ -14,7 +14,9 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, ttyname};
 use serde_json::{Value, json};
-use skiff_tests::{Kubectl, Lab, Namespace, Output, Shared, eventually, run, scaled, step};
+use skiff_tests::{
+    Kubectl, Lab, Namespace, Output, Shared, eventually, run, scaled, skiffctl, step, words,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -200,6 +202,30 @@ fn port_forward_outlasts_a_reset_connection() {
 #[test]
 fn exec_attach_and_logs() {
     each_client(talk);
+}
+
+#[test]
+fn skiffctl_shows_the_output_from_before_it_attached() {
+    let lab = LAB.get();
+    let flags = "-iq --image=skiff-example/busybox --image-pull-policy=Never -- sh -c";
+    let line = format!("run early --rm --restart=Never {flags}");
+    let mut command = skiffctl(&lab.kubeconfig(), &words(&line));
+    command.arg("echo one; echo note >&2; printf 'two '; cat; exit 3");
+    let said = run(command, Some("three\n"));
+    assert_eq!((said.code, said.stdout.trim()), (3, "one\ntwo three"), "{said:?}");
+    assert!(said.stderr.starts_with("note\n"), "{said:?}");
+}
+
+#[test]
+fn skiffctl_proxy_carries_streams_without_its_filter() {
+    each_client(|side| {
+        let mut command = skiffctl(&side.lab.kubeconfig(), &words("proxy -p 0 --disable-filter"));
+        let mut proxy = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let line = Lines::of(proxy.0.stdout.take().unwrap()).until("127.0.0.1:");
+        let address = line.rsplit(' ').next().unwrap();
+        let exec = format!("--server=http://{address} exec -i web -c httpd -- cat");
+        assert_eq!(side.kubectl_with(&exec, Some("hello")).ok(), "hello");
+    });
 }
 
 #[test]

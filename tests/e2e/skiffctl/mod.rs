@@ -5,6 +5,7 @@ mod connections;
 mod lines;
 mod world;
 
+use serde_json::Value;
 use skiff_tests::{InUse, Master, Output, Shared, eventually, run, skiffctl};
 
 const OBJECTS: &str = r#"
@@ -98,15 +99,33 @@ fn reading_prints_the_same_as_kubectl() {
     let mut differences = String::new();
     for line in SAME.lines() {
         let (theirs, ours) = (master.kubectl(line), ctl(&master, line, None));
-        // Newer versions of `kubectl` word this line of a projected volume differently.
+        // Older versions of `kubectl` word this line of a projected volume differently.
         let printed = theirs
             .stdout
-            .replace("Optional:                false", "ConfigMapOptional:       <nil>");
+            .replace("ConfigMapOptional:       <nil>", "Optional:                false");
         if (ours.code, &ours.stdout) != (theirs.code, &printed) {
             differences += &format!("{line}\nkubectl: {theirs:?}\nskiffctl: {ours:?}\n\n");
         }
     }
     assert!(differences.is_empty(), "{differences}");
+}
+
+/// The expected objects are recorded, because each version of `kubectl` prints other fields.
+#[test]
+fn generated_objects_have_the_fields_of_kubectl() {
+    let master = master();
+    ctl(&master, "create deployment plain --image=busybox:1 --replicas=0", None).ok();
+    ctl(&master, "create service clusterip plain --tcp=80", None).ok();
+    let cron = "create cronjob plain --image=busybox:1 --schedule=@yearly -o jsonpath={..uid}";
+    let rows = include_str!("generators.txt").replace("UID", &ctl(&master, cron, None).ok());
+    for row in Vec::from_iter(rows.lines().skip(1)).chunks(2) {
+        let (flags, command) = row[0].split_at(row[0].find(" -- ").unwrap_or(row[0].len()));
+        let text = ctl(&master, &format!("{flags} --dry-run=client -o json{command}"), None).ok();
+        let objects = serde_json::Deserializer::from_str(&text).into_iter::<Value>();
+        let expected: Value = serde_json::from_str(row[1]).unwrap();
+        assert_eq!(Value::from_iter(objects.map(Result::unwrap)), expected, "{}", row[0]);
+    }
+    ctl(&master, "delete deployment,service,cronjob plain", None).ok();
 }
 
 #[test]

@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::{Place as _, items};
 
-use crate::skiffctl::args::{FileArgs, WriteArgs};
+use crate::skiffctl::args::{DryRun, FileArgs, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
@@ -32,7 +32,7 @@ pub(crate) struct ExposeArgs {
     /// The service's name [default: the object's]
     #[arg(long)]
     name: Option<String>,
-    /// ClusterIP, NodePort or LoadBalancer
+    /// ClusterIP, NodePort, LoadBalancer or ExternalName
     #[arg(long = "type", value_name = "TYPE")]
     service_type: Option<String>,
     /// Labels of the pods [default: the object's selector]
@@ -47,6 +47,9 @@ pub(crate) struct ExposeArgs {
     /// An address outside of the cluster that leads to the service
     #[arg(long)]
     external_ip: Option<String>,
+    /// With --type=ExternalName: the host that the service stands for
+    #[arg(long, value_name = "HOST", requires = "service_type")]
+    external_name: Option<String>,
     /// Address for the load balancer
     #[arg(long)]
     load_balancer_ip: Option<String>,
@@ -56,6 +59,12 @@ pub(crate) struct ExposeArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExposeArgs) -> anyhow::Result<()> {
+    let is_alias = args.service_type.as_deref() == Some("ExternalName");
+    if is_alias && args.external_name.is_none() && args.write.dry_run != DryRun::Client {
+        bail!(
+            "a service of type ExternalName stands for a host; name it with --external-name=HOST"
+        );
+    }
     let report = Report::new(&args.write)?;
     let services = session.kinds().await?.find("services")?;
     let select = SelectArgs::of_files(&args.files);
@@ -84,7 +93,10 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
         }
     };
     let ports = plan_ports(args, object);
-    if ports.is_empty() && args.cluster_ip.as_deref() != Some("None") {
+    if ports.is_empty()
+        && args.cluster_ip.as_deref() != Some("None")
+        && args.external_name.is_none()
+    {
         bail!("couldn't find port via --port flag or introspection");
     }
     let mut service = json!({
@@ -106,8 +118,11 @@ fn plan_service(args: &ExposeArgs, object: &Value, name: &str) -> anyhow::Result
     if let Some(address) = &args.external_ip {
         service.put(&["spec", "externalIPs"], json!([address]));
     }
-    let optional =
-        [("loadBalancerIP", &args.load_balancer_ip), ("sessionAffinity", &args.session_affinity)];
+    let optional = [
+        ("externalName", &args.external_name),
+        ("loadBalancerIP", &args.load_balancer_ip),
+        ("sessionAffinity", &args.session_affinity),
+    ];
     for (field, value) in optional {
         if let Some(value) = value {
             service.put(&["spec", field], value.clone());

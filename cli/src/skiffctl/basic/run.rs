@@ -12,6 +12,7 @@ use skiff_api::untyped::Place as _;
 use super::expose::key_values;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::shared::backlog::Backlog;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::target::Found;
@@ -118,7 +119,10 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     }
     let mut made = vec![Found { kind, namespace: namespace.clone(), object: created.clone() }];
     if args.expose {
-        let service = plan_service(&args, &created);
+        let mut service = plan_service(&args, &created);
+        if let Some(namespace) = session.global.given_namespace() {
+            service.put(&["metadata", "namespace"], namespace);
+        }
         let services = session.kind_of(&service, true).await?;
         let service =
             write::create(session, &args.write, "run", &services, namespace, service).await?;
@@ -155,7 +159,8 @@ async fn follow(
     let pod = started(session, kind, name, limit).await?;
     let container = streams::container(&pod, None, args.quiet)?;
     let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
-    attach::attach_or_log(session, name, &container, stdin, tty, quiet).await?;
+    let backlog = &mut Backlog::new(session, name, &container);
+    attach::attach_or_log(session, backlog, &pod, &container, stdin, tty, quiet).await?;
     if args.restart == "Always" || args.leave_stdin_open {
         if !args.rm && !args.quiet {
             eprintln!(
@@ -168,6 +173,8 @@ async fn follow(
         |pod: Option<&Value>| pod.map_or(Some(None), |pod| exit_code(pod, &container).map(Some));
     let code = wait::watch(session, kind, &session.namespace, name, false, ended).await?;
     let code = code.flatten().with_context(|| format!("pod {name} was deleted before its end"))?;
+    // With a terminal, the end of the input detaches. The exit code counts even without a log.
+    let _ = backlog.catch_up().await;
     if code != 0 {
         eprintln!("pod {}/{name} terminated (Error)", session.namespace);
     }
@@ -176,9 +183,7 @@ async fn follow(
 
 /// The code of a container that has ended, or whose pod has failed without it.
 fn exit_code(pod: &Value, container: &str) -> Option<i64> {
-    let statuses = skiff_api::untyped::items(&pod["status"]["containerStatuses"]);
-    let own = statuses.iter().find(|status| status["name"] == container);
-    let code = own.and_then(|status| status["state"]["terminated"]["exitCode"].as_i64());
+    let code = attach::state_of(pod, container)["terminated"]["exitCode"].as_i64();
     if pod["status"]["phase"] == "Failed" {
         return code.filter(|code| *code != 0).or(Some(1));
     }
@@ -280,7 +285,7 @@ fn plan_pod(args: &RunArgs) -> anyhow::Result<Value> {
     }
     Ok(json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": metadata,
-        "spec": {"containers": [container], "restartPolicy": args.restart}
+        "spec": {"containers": [container], "dnsPolicy": "ClusterFirst", "restartPolicy": args.restart}
     }))
 }
 

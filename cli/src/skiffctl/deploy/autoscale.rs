@@ -68,9 +68,8 @@ fn plan(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow::Result<Va
     let percent =
         args.cpu_percent.filter(|percent| *percent > 0).map(|percent| format!("{percent}%"));
     let cpu = args.cpu.clone().or(percent);
-    let default = (cpu.is_none() && args.memory.is_none()).then(|| "80%".to_owned());
     for (resource, unit, base, wanted) in
-        [("cpu", "m", "cores", cpu.or(default)), ("memory", "Mi", "bytes", args.memory.clone())]
+        [("cpu", "m", "cores", cpu), ("memory", "Mi", "bytes", args.memory.clone())]
     {
         let Some(wanted) = wanted else { continue };
         let target = match wanted.strip_suffix('%').map(str::parse::<i64>) {

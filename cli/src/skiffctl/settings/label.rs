@@ -160,7 +160,8 @@ fn change(
             (None, Some(_)) => {
                 after.remove(key);
             }
-            (None, None) => eprintln!("{} {key:?} not found.", field.trim_end_matches('s')),
+            (None, None) if field == "labels" => eprintln!("label {key:?} not found."),
+            (None, None) => {}
         }
     }
     let done = match () {

@@ -1,6 +1,7 @@
 //! Words failures like `kubectl`, in one line that names file and object.
 
 use kube::core::Status;
+use serde::de::IgnoredAny;
 
 /// The work during which an error happened, such as `error when creating
 /// "web.yaml"`.
@@ -50,7 +51,7 @@ pub(crate) fn explain(error: &anyhow::Error) -> String {
 /// The same without the prefix `error: `.
 pub(crate) fn message(error: &anyhow::Error) -> String {
     let mut text = match status(error) {
-        Some(status) => of_server(status, error.downcast_ref()),
+        Some(status) => shorten_values(&of_server(status, error.downcast_ref())),
         None => format!("{error:#}"),
     };
     if let Some(advice) = error.downcast_ref::<Advice>() {
@@ -61,6 +62,24 @@ pub(crate) fn message(error: &anyhow::Error) -> String {
         text = format!("{text}; {fix}");
     }
     super::output::escape_controls(&text.replace('\n', " ")).into_owned()
+}
+
+/// Shortens the long values that the server quotes. For a patch that is the whole object.
+fn shorten_values(message: &str) -> String {
+    const START: &str = "Invalid value: ";
+    const MAX_BYTES: usize = 300;
+    let (mut short, mut rest) = (String::new(), message);
+    while let Some((before, after)) = rest.split_once(START) {
+        let mut values = serde_json::Deserializer::from_str(after).into_iter::<IgnoredAny>();
+        let length = values.next().and_then(Result::ok).map_or(0, |_| values.byte_offset());
+        short.extend([before, START]);
+        rest = after;
+        if length > MAX_BYTES {
+            short += &format!("{after:.40}…{}", &after[length - 1..length]);
+            rest = &after[length..];
+        }
+    }
+    short + rest
 }
 
 fn of_server(status: &Status, during: Option<&During>) -> String {
@@ -178,5 +197,13 @@ mod tests {
         }
         let coded = anyhow::Error::from(WithCode { code: 3, message: "three".into() });
         assert_eq!(code(&coded.context("outer")), 3);
+    }
+
+    #[test]
+    fn only_long_quoted_values_are_shortened() {
+        let long = serde_json::json!("é\": ".repeat(500));
+        let tail = ": no number; b: Invalid value: \"x\": bad; c: Invalid value: core.Type{";
+        let short = shorten_values(&format!("patch: Invalid value: {long}{tail}"));
+        assert!(short.len() < 200 && short.ends_with(&format!("…\"{tail}")), "{short}");
     }
 }

@@ -5,6 +5,7 @@
 //! `write` sends changes, `output` prints results, and `errors` words failures.
 //! `origin` adds the line of the file to them.
 
+pub(crate) mod backlog;
 pub(crate) mod connect;
 pub(crate) mod discover;
 pub(crate) mod duration;
@@ -15,6 +16,7 @@ pub(crate) mod manifest;
 pub(crate) mod origin;
 pub(crate) mod output;
 pub(crate) mod overwrite;
+pub(crate) mod pod_port;
 pub(crate) mod process;
 pub(crate) mod recreate;
 pub(crate) mod request;

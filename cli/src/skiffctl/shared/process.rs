@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
+use super::backlog::Backlog;
 use super::connect::Session;
 use super::discover::encode;
 
@@ -72,6 +73,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
     /// Forwards the streams until the process ends. Returns its status.
     pub(crate) async fn run(
         self,
+        stdin: impl AsyncRead + Unpin,
+        sizes: impl Stream<Item = TerminalSize>,
+        stdout: impl AsyncWrite + Unpin,
+        stderr: impl AsyncWrite + Unpin,
+    ) -> anyhow::Result<Value> {
+        self.run_after(None, stdin, sizes, stdout, stderr).await
+    }
+
+    /// The same, with the `backlog` before the first bytes of each stream.
+    pub(crate) async fn run_after(
+        self,
+        mut backlog: Option<&mut Backlog<'_>>,
         mut stdin: impl AsyncRead + Unpin,
         sizes: impl Stream<Item = TerminalSize>,
         mut stdout: impl AsyncWrite + Unpin,
@@ -102,6 +115,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Process<S> {
         let receiving = async {
             while let Some(Ok(message)) = messages.next().await {
                 let Message::Binary(bytes) = message else { continue };
+                if let (Some(backlog), [channel @ (STDOUT | STDERR), _, ..]) =
+                    (&mut backlog, &bytes[..])
+                {
+                    // A user who may not read logs can still attach.
+                    let _ = backlog.print(*channel == STDERR, Some(&bytes[1..])).await;
+                }
                 match bytes.split_first() {
                     Some((_, [])) => {}
                     Some((&STDOUT, data)) => show(&mut stdout, data).await?,
@@ -124,7 +143,7 @@ fn frame(channel: u8, data: &[u8]) -> Message {
 }
 
 /// Writes at once: a prompt has no line break.
-async fn show(to: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> std::io::Result<()> {
+pub(super) async fn show(to: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> std::io::Result<()> {
     to.write_all(data).await?;
     to.flush().await
 }

@@ -14,6 +14,7 @@ use skiff_api::untyped::items;
 use tokio::io::{stderr, stdin, stdout};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::backlog::Backlog;
 use super::connect::Session;
 use super::process::Process;
 
@@ -73,12 +74,16 @@ pub(crate) fn params(container: &str, stdin: bool, tty: bool) -> AttachParams {
 }
 
 /// Forwards the streams until the process ends. Returns its exit code.
-pub(crate) async fn connect(process: Process, tty: bool) -> anyhow::Result<ExitCode> {
+pub(crate) async fn connect(
+    process: Process,
+    tty: bool,
+    backlog: Option<&mut Backlog<'_>>,
+) -> anyhow::Result<ExitCode> {
     let _raw = if tty { Some(RawTerminal::enter()?) } else { None };
     let mut resized = signal(SignalKind::window_change())?;
     let changes = stream::iter([()]).chain(stream::poll_fn(|context| resized.poll_recv(context)));
     let sizes = changes.filter_map(|()| future::ready(terminal_size().filter(|_| tty)));
-    exit_code(&process.run(stdin(), sizes, stdout(), stderr()).await?)
+    exit_code(&process.run_after(backlog, stdin(), sizes, stdout(), stderr()).await?)
 }
 
 /// Exit code of a command from the status that ends its connection.

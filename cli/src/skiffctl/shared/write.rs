@@ -5,6 +5,7 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Outline;
 use skiff_api::patch::three_way;
+use skiff_api::shape::{Full, Shape, Struct, canonicalize};
 use skiff_api::untyped::Place as _;
 
 use super::connect::Session;
@@ -95,7 +96,8 @@ pub(crate) fn unset(mapping: &mut Value, field: &str) {
     }
 }
 
-/// Creates an object, unless the command only shows it.
+/// Creates a generated object, unless the command only shows it. Then it gets the empty fields
+/// that kubectl prints, such as `resources: {}`, which courses tell students to fill.
 pub(crate) async fn create(
     session: &Session,
     write: &WriteArgs,
@@ -105,7 +107,12 @@ pub(crate) async fn create(
     object: Value,
 ) -> anyhow::Result<Value> {
     if write.dry_run == DryRun::Client {
-        return Ok(object);
+        let mut canonical = object.clone();
+        // A template may have placeholders where the type wants a quantity.
+        return match shape_of(kind).filter(|shape| canonicalize(&mut canonical, shape).is_ok()) {
+            Some(shape) => Ok(serde_json::to_value(Full(&canonical, Shape::Struct(shape)))?),
+            None => Ok(object),
+        };
     }
     let path = kind.path(Some(namespace)) + &query(write, verb);
     session.call(Method::POST, &path, Some(&object)).await
@@ -195,7 +202,11 @@ pub(crate) fn merge(
     after: &Value,
     live: &Value,
 ) -> (Value, &'static str) {
-    let shape = Outline::find(&kind.group, &kind.version, &kind.plural).and_then(Outline::shape);
+    let shape = shape_of(kind);
     let content_type = if shape.is_some() { STRATEGIC } else { MERGE };
     (three_way(before, after, live, shape), content_type)
+}
+
+fn shape_of(kind: &Kind) -> Option<&'static Struct> {
+    Outline::find(&kind.group, &kind.version, &kind.plural).and_then(Outline::shape)
 }

@@ -1,13 +1,14 @@
 //! `attach`: connects to the main process of a container.
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use serde_json::Value;
+use skiff_api::untyped::{items, text};
 
+use crate::skiffctl::shared::backlog::Backlog;
 use crate::skiffctl::shared::connect::Session;
-use crate::skiffctl::shared::discover::encode;
 use crate::skiffctl::shared::process::Process;
 use crate::skiffctl::shared::target::{self, Purpose};
 use crate::skiffctl::shared::{errors, streams};
@@ -39,22 +40,13 @@ pub(crate) async fn run(session: &Session, args: AttachArgs) -> anyhow::Result<E
     if args.tty && !has_tty {
         eprintln!("Unable to use a TTY - container {container} did not allocate one");
     }
-    attach(
-        session,
-        &session.namespace,
-        name,
-        &container,
-        args.stdin,
-        args.tty && has_tty,
-        args.quiet,
-    )
-    .await
+    attach(session, None, name, &container, args.stdin, args.tty && has_tty, args.quiet).await
 }
 
 /// Attaches to a running container.
-pub(crate) async fn attach(
+async fn attach(
     session: &Session,
-    namespace: &str,
+    backlog: Option<&mut Backlog<'_>>,
     pod: &str,
     container: &str,
     stdin: bool,
@@ -64,32 +56,41 @@ pub(crate) async fn attach(
     // Without input, a raw terminal would swallow Ctrl-C.
     let tty = streams::terminal(tty && stdin);
     let params = streams::params(container, stdin, tty);
-    let process = Process::open(session, namespace, pod, &[], &params).await?;
+    let process = Process::open(session, &session.namespace, pod, &[], &params).await?;
     if stdin && !quiet {
         eprintln!("If you don't see a command prompt, try pressing enter.");
     }
-    streams::connect(process, tty).await
+    streams::connect(process, tty, backlog).await
 }
 
-/// Attaches to a container that was just started for this command. It may have
-/// ended already; then its log is complete.
+/// Attaches to a container that was just started for this command, and shows its output from
+/// the beginning. It may have ended already; then its log is complete.
 pub(crate) async fn attach_or_log(
     session: &Session,
-    pod: &str,
+    backlog: &mut Backlog<'_>,
+    pod: &Value,
     container: &str,
     stdin: bool,
     tty: bool,
     quiet: bool,
 ) -> anyhow::Result<ExitCode> {
-    let namespace = &session.namespace;
-    let attached = attach(session, namespace, pod, container, stdin, tty, quiet).await;
-    match attached {
-        Err(error) if errors::status(&error).is_some() => {}
-        attached => return attached,
+    if state_of(pod, container)["terminated"].is_object() {
+        return backlog.print_all().await.map(|()| ExitCode::SUCCESS);
     }
-    let pods = session.kinds().await?.find("pods")?;
-    let path = format!("{}/log?container={}", pods.object_path(namespace, pod), encode(container));
-    let log = session.raw(http::Request::get(path).body(Vec::new())?).await?;
-    std::io::stdout().write_all(&log)?;
-    Ok(ExitCode::SUCCESS)
+    // A user who may not read logs can still attach.
+    let _ = backlog.catch_up().await;
+    let name = text(&pod["metadata"]["name"]);
+    let attached = attach(session, Some(backlog), name, container, stdin, tty, quiet).await;
+    let logged = backlog.catch_up().await;
+    match attached {
+        Err(error) if errors::status(&error).is_some() => logged.map(|()| ExitCode::SUCCESS),
+        attached => attached,
+    }
+}
+
+/// The state of an ordinary or ephemeral container; null before it has one.
+pub(crate) fn state_of<'a>(pod: &'a Value, container: &str) -> &'a Value {
+    let lists = ["containerStatuses", "ephemeralContainerStatuses"];
+    let mut all = lists.iter().flat_map(|list| items(&pod["status"][*list]));
+    all.find(|status| status["name"] == container).map_or(&Value::Null, |status| &status["state"])
 }

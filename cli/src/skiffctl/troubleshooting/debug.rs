@@ -13,6 +13,7 @@ use skiff_api::untyped::{Place as _, text};
 use super::attach;
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::basic::run;
+use crate::skiffctl::shared::backlog::Backlog;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::target::Found;
@@ -115,11 +116,8 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
         return Ok(ExitCode::SUCCESS);
     }
     let started = |pod: Option<&Value>| {
-        let lists = ["containerStatuses", "ephemeralContainerStatuses"];
-        let status = &pod?["status"];
-        let mut all = lists.iter().filter_map(|list| status[*list].as_array()).flatten();
-        let state = &all.find(|status| status["name"] == *container)?["state"];
-        (state["running"].is_object() || state["terminated"].is_object()).then_some(())
+        let state = attach::state_of(pod?, &container);
+        pod.filter(|_| state["running"].is_object() || state["terminated"].is_object()).cloned()
     };
     // An ephemeral container also runs in a pod that is stuck in its init containers.
     if pod != name {
@@ -127,9 +125,11 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
     }
     let waited = wait::watch(session, pods, &session.namespace, &pod, false, started);
     let waited = tokio::time::timeout(START, waited).await;
-    waited.with_context(|| format!("timed out waiting for the container {container}; `skiffctl describe pod {pod}` tells why"))??;
+    let object = waited.with_context(|| format!("timed out waiting for the container {container}; `skiffctl describe pod {pod}` tells why"))??;
     let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
-    attach::attach_or_log(session, &pod, &container, stdin, tty, quiet).await
+    let object = object.with_context(|| format!("pod {pod} was deleted"))?;
+    let backlog = &mut Backlog::new(session, &pod, &container);
+    attach::attach_or_log(session, backlog, &object, &container, stdin, tty, quiet).await
 }
 
 async fn create(

@@ -44,5 +44,5 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
     let params = streams::params(&container, args.stdin, tty);
     let command: Vec<&str> = args.command.iter().map(String::as_str).collect();
     let process = Process::open(session, &session.namespace, name, &command, &params).await?;
-    streams::connect(process, tty).await
+    streams::connect(process, tty, None).await
 }

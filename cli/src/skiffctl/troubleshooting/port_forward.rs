@@ -1,18 +1,15 @@
 //! `port-forward`: listens on local ports and forwards each connection to a pod.
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use clap::Args;
 use futures::FutureExt;
 use serde_json::Value;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::target::{self, Purpose};
-use crate::skiffctl::shared::{duration, streams};
-
-/// Buffer for each direction of a connection, in bytes.
-const BUFFER: usize = 32 * 1024;
+use crate::skiffctl::shared::{duration, pod_port, streams};
 
 /// `port-forward`.
 #[derive(Debug, Args)]
@@ -70,7 +67,7 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
                 eprintln!("Handling connection for {}", listener.local_addr()?.port());
                 let (api, name) = (api.clone(), name.to_owned());
                 let forwarding = async move {
-                    if let Err(error) = forward(&api, &name, remote, stream).await {
+                    if let Err(error) = pod_port::forward(&api, &name, remote, stream).await {
                         eprintln!("error: forwarding to port {remote} of pod {name}: {error:#}");
                     }
                 };
@@ -86,29 +83,6 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
         Ok(()) = gone => bail!("lost connection to pod {name}: it was deleted"),
     };
     served.map(drop)
-}
-
-pub(crate) async fn forward(
-    api: &kube::Api<k8s_openapi::api::core::v1::Pod>,
-    pod: &str,
-    port: u16,
-    stream: TcpStream,
-) -> anyhow::Result<()> {
-    let mut forwarder = api.portforward(pod, &[port]).await?;
-    let remote = forwarder.take_stream(port).context("the server opened no stream")?;
-    let failed = forwarder.take_error(port).context("the server opened no stream for errors")?;
-    let tunnel = skiff_client::tunnel(stream, remote, BUFFER);
-    tokio::pin!(tunnel, failed);
-    tokio::select! {
-        () = &mut tunnel => Ok(()),
-        error = failed => match error {
-            Some(error) => Err(anyhow!(error)),
-            None => {
-                tunnel.await;
-                Ok(())
-            }
-        },
-    }
 }
 
 /// Binds a port on every address. For `localhost` one of both families is enough.

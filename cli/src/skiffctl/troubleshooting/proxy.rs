@@ -19,14 +19,8 @@ use tokio::net::TcpListener;
 use crate::skiffctl::shared::connect::Session;
 
 /// Headers that concern one connection only.
-const HOP_BY_HOP: [header::HeaderName; 6] = [
-    header::CONNECTION,
-    header::TRANSFER_ENCODING,
-    header::TE,
-    header::TRAILER,
-    header::UPGRADE,
-    header::HOST,
-];
+const HOP_BY_HOP: [header::HeaderName; 5] =
+    [header::CONNECTION, header::TRANSFER_ENCODING, header::TE, header::TRAILER, header::HOST];
 
 /// `proxy`.
 #[derive(Debug, Args)]
@@ -37,7 +31,7 @@ pub(crate) struct ProxyArgs {
     /// The address to listen on
     #[arg(long, default_value = "127.0.0.1")]
     address: String,
-    /// Accept requests to any host and path
+    /// Accept requests to any host and path, and streams such as exec
     #[arg(long)]
     disable_filter: bool,
 }
@@ -67,6 +61,7 @@ pub(crate) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()
             // An error here means that the client went away.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
+                .with_upgrades()
                 .await;
         };
         tokio::spawn(serving.boxed());
@@ -77,7 +72,7 @@ async fn answer(client: &Client, filters: bool, request: Request<Incoming>) -> A
     if filters && let Err(why) = allow(request.uri().path(), request.headers()) {
         return refuse(StatusCode::FORBIDDEN, &why.to_string());
     }
-    match forward(client, request).await {
+    match forward(client, !filters, request).await {
         Ok(response) => response,
         Err(error) => refuse(StatusCode::BAD_GATEWAY, &format!("{error:#}")),
     }
@@ -111,18 +106,42 @@ fn allow(path: &str, headers: &HeaderMap) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn forward(client: &Client, request: Request<Incoming>) -> anyhow::Result<Answer> {
+/// Removes the headers of one connection, except those of an upgrade if it `upgrades`.
+fn strip(headers: &mut HeaderMap, upgrades: bool) {
+    let protocol = headers.remove(header::UPGRADE).filter(|_| upgrades);
+    HOP_BY_HOP.iter().for_each(|name| drop(headers.remove(name)));
+    if let Some(protocol) = protocol {
+        headers.insert(header::UPGRADE, protocol);
+        headers.insert(header::CONNECTION, header::HeaderValue::from_static("Upgrade"));
+    }
+}
+
+/// The filter allows no `upgrades`, since any web page may open a WebSocket to localhost.
+async fn forward(
+    client: &Client,
+    upgrades: bool,
+    mut request: Request<Incoming>,
+) -> anyhow::Result<Answer> {
+    let near = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
     // The client adds the server's address.
     parts.uri = parts.uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
-    HOP_BY_HOP.iter().for_each(|name| drop(parts.headers.remove(name)));
+    strip(&mut parts.headers, upgrades);
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.remove(header::ACCEPT_ENCODING);
     parts.version = http::Version::default();
     let body = body.collect().await?.to_bytes().to_vec();
-    let response = client.send(Request::from_parts(parts, body.into())).await?;
+    let mut response = client.send(Request::from_parts(parts, body.into())).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let mut far = TokioIo::new(hyper::upgrade::on(&mut response).await?);
+        // A failure closes both connections, which tells their owners.
+        tokio::spawn(async move {
+            let mut near = TokioIo::new(near.await.ok()?);
+            tokio::io::copy_bidirectional(&mut near, &mut far).await.ok()
+        });
+    }
     let (mut parts, body) = response.into_parts();
-    HOP_BY_HOP.iter().for_each(|name| drop(parts.headers.remove(name)));
+    strip(&mut parts.headers, upgrades);
     parts.version = http::Version::default();
     let frames = body.into_data_stream().map_ok(Frame::data);
     let frames: futures::stream::BoxStream<'static, _> = Box::pin(frames);

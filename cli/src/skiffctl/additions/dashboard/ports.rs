@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::skiffctl::shared::{streams, target};
+use crate::skiffctl::shared::{pod_port, streams, target};
 use crate::skiffctl::troubleshooting::port_forward;
 
 /// The open ports, by namespace, Service and its port. They close with the program.
@@ -34,8 +34,8 @@ impl Ports {
         let backend = Rc::new(Backend { session, service, port });
         // The page can show a reason; a browser's failed connection cannot.
         let (pod, remote) = backend.pick(0).await?;
-        let probe = streams::pods(&backend.session, &key.0)?.portforward(&pod, &[remote]).await;
-        probe.with_context(|| format!("cannot use pods/portforward of {pod}"))?.abort();
+        let probe = pod_port::open(&streams::pods(&backend.session, &key.0)?, &pod, remote).await;
+        probe.with_context(|| format!("cannot use pods/portforward of {pod}"))?;
         let mut open = self.0.lock().await;
         if let Some(address) = open.get(&key) {
             return Ok(*address);
@@ -70,7 +70,7 @@ impl Backend {
     async fn forward(&self, turn: usize, stream: TcpStream) -> anyhow::Result<()> {
         let (pod, port) = self.pick(turn).await?;
         let pods = streams::pods(&self.session, &self.session.namespace)?;
-        port_forward::forward(&pods, &pod, port, stream).await
+        pod_port::forward(&pods, &pod, port, stream).await
     }
 
     /// Picks a ready pod and its port. Each connection picks anew, to follow rollouts.

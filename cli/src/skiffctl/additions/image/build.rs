@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
 use super::context::pack;
-use super::{Failures, load_one, nodes};
+use super::{Failures, is_latest, load_one, nodes, warn_if_latest};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::encode;
 use crate::skiffctl::shared::output;
@@ -91,9 +91,9 @@ pub(super) async fn run(
         }
         eprintln!("note: nodes may lack the image or keep an earlier build: {error:#}");
     }
+    args.tag.iter().for_each(|tag| warn_if_latest(tag));
     let tag = &args.tag[0];
-    let latest = !tag.rsplit('/').next().unwrap_or(tag).contains(':') || tag.ends_with(":latest");
-    let policy = if latest { " --image-pull-policy=IfNotPresent" } else { "" };
+    let policy = if is_latest(tag) { " --image-pull-policy=IfNotPresent" } else { "" };
     eprintln!("Run it with `skiffctl run {} --image={tag}{policy}`", name_of(tag));
     Ok(())
 }

@@ -11,7 +11,7 @@ mod build;
 mod context;
 mod logins;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
@@ -25,7 +25,7 @@ use serde_json::Value;
 use skiff_api::conditions;
 use skiff_api::untyped::{items, text};
 
-use crate::skiffctl::shared::connect::Session;
+use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::encode;
 use crate::skiffctl::shared::manifest::read_bytes;
 use crate::skiffctl::shared::output::columns;
@@ -126,6 +126,7 @@ impl Failures {
 
 async fn load(session: &Session, nodes: &[String], files: &[PathBuf]) -> anyhow::Result<()> {
     let mut failures = Failures::default();
+    let mut names = BTreeSet::new();
     for file in files {
         let tar = read_bytes(file).map(Bytes::from);
         let tar = tar.with_context(|| format!("cannot read {}", file.display()))?;
@@ -136,6 +137,7 @@ async fn load(session: &Session, nodes: &[String], files: &[PathBuf]) -> anyhow:
             match load_one(session, node, tar.clone()).await {
                 Ok(loaded) => {
                     loaded.iter().for_each(|image| println!("{image} loaded on node/{node}"));
+                    names.extend(loaded);
                 }
                 Err(error) => {
                     failures
@@ -144,7 +146,22 @@ async fn load(session: &Session, nodes: &[String], files: &[PathBuf]) -> anyhow:
             }
         }
     }
+    names.iter().for_each(|name| warn_if_latest(name));
     failures.result()
+}
+
+/// Whether pods pull an image of this name at every start by default.
+fn is_latest(image: &str) -> bool {
+    !image.rsplit('/').next().unwrap_or(image).contains(':') || image.ends_with(":latest")
+}
+
+fn warn_if_latest(image: &str) {
+    if is_latest(image) {
+        warn(&format!(
+            "pods ask a registry for {image} although the node has it, because the tag latest \
+             implies imagePullPolicy: Always; use another tag, or set imagePullPolicy: IfNotPresent"
+        ));
+    }
 }
 
 /// Sends a tar file to a node. The response begins at once; its last line has
@@ -295,5 +312,11 @@ mod tests {
         assert_eq!(outcome(r#"{"loaded":["a:1"]}"#).unwrap(), ["a:1"]);
         assert_eq!(outcome(r#"{"error":"no space"}"#).unwrap_err().to_string(), "no space");
         assert!(outcome("").is_err());
+    }
+
+    #[test]
+    fn a_missing_tag_is_latest() {
+        assert!(["web", "web:latest", "host:5000/web"].into_iter().all(is_latest));
+        assert!(!["web:1", "host:5000/latest:1", "sha256:ab"].into_iter().any(is_latest));
     }
 }

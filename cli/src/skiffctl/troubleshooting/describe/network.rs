@@ -176,5 +176,9 @@ async fn backend(backend: &Value, related: &Related<'_>) -> String {
 /// The addresses or host names of the load balancer of a Service or an Ingress.
 fn balancer_addresses(object: &Value) -> Vec<String> {
     let entries = items(&object["status"]["loadBalancer"]["ingress"]).iter();
-    entries.map(|entry| text_or(&entry["ip"], &text(&entry["hostname"]))).collect()
+    let shown = entries.map(|entry| {
+        let mode = entry["ipMode"].as_str().map(|mode| format!(" ({mode})"));
+        text_or(&entry["ip"], &text(&entry["hostname"])) + &mode.unwrap_or_default()
+    });
+    shown.collect()
 }

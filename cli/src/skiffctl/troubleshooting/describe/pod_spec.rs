@@ -342,10 +342,10 @@ pub(super) fn source(page: &mut Page, volume: &Value) {
         for source in items(&projected["sources"]) {
             if let Some(secret) = source.get("secret") {
                 put!(page, 2, "SecretName:\t{}", text(&secret["name"]));
-                put!(page, 2, "SecretOptionalName:\t{}", text_or(&secret["optional"], "<nil>"));
+                put!(page, 2, "Optional:\t{}", secret["optional"] == true);
             } else if let Some(map) = source.get("configMap") {
                 put!(page, 2, "ConfigMapName:\t{}", text(&map["name"]));
-                put!(page, 2, "ConfigMapOptional:\t{}", text_or(&map["optional"], "<nil>"));
+                put!(page, 2, "Optional:\t{}", map["optional"] == true);
             } else if source.get("downwardAPI").is_some() {
                 put!(page, 2, "DownwardAPI:\ttrue");
             } else if let Some(token) = source.get("serviceAccountToken") {

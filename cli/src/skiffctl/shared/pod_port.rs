@@ -1,0 +1,130 @@
+//! One connection to a pod's port, over the numbered channels of a WebSocket.
+//!
+//! kube's forwarder is not used, because it drops the pod's answer once the client has ended its
+//! request. Skiff's agent takes that end as a signal; with any other server it ends both ways.
+
+use std::{pin::pin, time::Duration};
+
+use anyhow::{Context, bail};
+use futures::future::{FutureExt, maybe_done};
+use futures::{SinkExt, StreamExt};
+use k8s_openapi::api::core::v1::Pod;
+use kube::client::Connection;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::{sync::Notify, time::timeout};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+
+use super::discover::encode;
+
+const DATA: u8 = 0;
+const ERROR: u8 = 1;
+const CLOSE: u8 = 255;
+
+/// Size of a message to the pod, in bytes.
+const CHUNK_SIZE: usize = 32 * 1024;
+/// Time for which a client may go on sending after the pod has closed.
+const LINGER: Duration = Duration::from_secs(5);
+/// Time without data after the end of a request, after which the client counts as gone.
+const SILENCE: Duration = Duration::from_secs(600);
+
+pub(crate) async fn open(pods: &kube::Api<Pod>, pod: &str, port: u16) -> kube::Result<Connection> {
+    let (url, pod) = (pods.resource_url(), encode(pod));
+    let request = http::Request::get(format!("{url}/{pod}/portforward?ports={port}"))
+        .header("x-stream-protocol-version", "half-close");
+    let request = request.body(Vec::new()).map_err(kube::Error::HttpError)?;
+    pods.clone().into_client().connect(request).await
+}
+
+/// Copies bytes between a client and a pod until both have closed.
+pub(crate) async fn forward(
+    pods: &kube::Api<Pod>,
+    pod: &str,
+    port: u16,
+    client: tokio::net::TcpStream,
+) -> anyhow::Result<()> {
+    client.set_nodelay(true)?;
+    copy(open(pods, pod, port).await?.into_stream(), client).await
+}
+
+async fn copy(
+    socket: WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
+    client: impl AsyncRead + AsyncWrite,
+) -> anyhow::Result<()> {
+    let (mut to_pod, mut from_pod) = socket.split();
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    // The server may offer the close signal, and then repeats the port on both channels.
+    let mut end = Message::Close(None);
+    loop {
+        match from_pod.next().await.context("the server opened no stream")??.into_data()[..] {
+            [CLOSE] => end = Message::binary(vec![CLOSE, DATA]),
+            [ERROR, ..] => break,
+            _ => {}
+        }
+    }
+    let there = async {
+        let mut piece = vec![DATA; CHUNK_SIZE];
+        // Reads on after the pod has closed: unread data would reset the client's connection.
+        while let Ok(length @ 1..) = from_client.read(&mut piece[1..]).await {
+            let _ = to_pod.send(Message::binary(piece[..=length].to_vec())).await;
+        }
+        let _ = to_pod.send(end).await;
+    };
+    let mut there = pin!(maybe_done(there));
+    let heard = Notify::new();
+    let back = async {
+        while let Some(message) = from_pod.next().await {
+            heard.notify_one();
+            let bytes = match message? {
+                Message::Binary(bytes) => bytes,
+                Message::Close(_) => break,
+                _ => continue,
+            };
+            match &bytes[..] {
+                [DATA, data @ ..] if to_client.write_all(data).await.is_err() => break,
+                [ERROR, why @ ..] if !why.is_empty() => bail!("{}", String::from_utf8_lossy(why)),
+                _ => {}
+            }
+        }
+        Ok(())
+    };
+    let silence = async { while timeout(SILENCE, heard.notified()).await.is_ok() {} };
+    let result = tokio::select! {
+        result = back => result,
+        () = there.as_mut().then(|()| silence) => Ok(()),
+    };
+    // Fails if the client has gone.
+    let _ = to_client.shutdown().await;
+    let _ = timeout(LINGER, there).await;
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_tungstenite::tungstenite::protocol::Role;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_end_of_a_request_is_a_signal_if_the_server_offers_it() {
+        for is_offered in [true, false] {
+            let (ours, theirs) = tokio::io::duplex(999);
+            let (mut client, far) = tokio::io::duplex(999);
+            let mut agent = WebSocketStream::from_raw_socket(theirs, Role::Server, None).await;
+            let socket = WebSocketStream::from_raw_socket(ours, Role::Client, None).await;
+            tokio::spawn(copy(socket, far));
+            for opening in &[&b"\xff"[..], b"\0P\0", b"\x01P\0"][usize::from(!is_offered)..] {
+                agent.send(Message::binary(*opening)).await.unwrap();
+            }
+            client.write_all(b"ping").await.unwrap();
+            client.shutdown().await.unwrap();
+            assert_eq!(agent.next().await.unwrap().unwrap().into_data(), "\0ping");
+            agent.send(Message::binary("\0pong")).await.unwrap();
+            assert_eq!(agent.next().await.unwrap().unwrap().is_close(), !is_offered);
+            drop(agent);
+            let mut answer = String::new();
+            client.read_to_string(&mut answer).await.unwrap();
+            assert_eq!(answer, "pong");
+        }
+    }
+}
