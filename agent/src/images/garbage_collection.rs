@@ -1,5 +1,6 @@
 //! Image garbage collection: when the runtime's disk is nearly full, removes unused
-//! images that Skiff pulled, the least recently used first.
+//! images that Skiff pulled, the least recently used first. A loaded image stays while it has
+//! its tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -181,7 +182,7 @@ impl Images {
         let images = runtime.images().await?;
         let unused_since = earlier(now, signed(self.marks.least_age));
         let mut removed = 0;
-        for name in plan(&self.records.all(), &images, in_use, bytes, unused_since) {
+        for name in plan(&self.records.collectable(), &images, in_use, bytes, unused_since) {
             match runtime.remove_image(&name).await {
                 Ok(()) => {
                     info!(image = name, "removed to make room");

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use access::{Access, PullSecret};
 use peers::{Alone, Peers};
-use pull_records::PullRecords;
+use pull_records::{Origin, PullRecords};
 
 pub use credentials::pull_secrets;
 pub use name::{normalized, reference};
@@ -329,7 +329,7 @@ impl Images {
             match pull.await {
                 Ok(image) => {
                     self.note(name, &image, known_id, access);
-                    self.records.note_origin(&image.id, true);
+                    self.records.note_origin(&image.id, Origin::Registry);
                     return Ok(Obtained { image, fallback: None });
                 }
                 Err(error) => why.push(error.to_string()),
@@ -337,15 +337,17 @@ impl Images {
         }
         why.dedup();
         let (pod, error) = (Access::of(secrets), why.join("; "));
-        // Another node's copy may be older than the user's own image, or than the registry's.
-        let kept = own.or(known.filter(|image| self.records.is_from_registry(image)));
+        // Another node's copy may be older than a built, loaded or pulled image.
+        let kept = own.or(known.filter(|image| self.records.is_original(image)));
         // The user may have built one while the registry was asked.
         let now = self.runtime.image(name).await.map(|now| now.map(|image| image.id));
         if now.is_ok_and(|now| now.as_ref() == before.as_ref().map(|image| &image.id))
             && let Some((image, node, access)) = self.fetch(name, &pod, kept, &mut why).await
         {
             self.note(name, &image, known_id, access);
-            self.records.note_origin(&image.id, kept.is_some());
+            if kept.is_none() {
+                self.records.note_origin(&image.id, Origin::Node);
+            }
             let fallback = Some(Fallback { error, node, is_kept: kept.is_some() });
             return Ok(Obtained { image, fallback });
         }
@@ -457,7 +459,10 @@ impl Images {
         let is_new_digest = name.contains('@')
             && self.records.get(name).is_none_or(|one| one.id != image.id)
             && self.records.all().values().any(|one| one.id == image.id);
-        if before == Some(&image.id) && !is_new_digest {
+        // In a lab, another node may have pulled it with other secrets.
+        let is_neighbours = self.records.get(name).is_none_or(|one| one.id != image.id)
+            && self.records.is_restricted_by_neighbour(name, &image.id);
+        if before == Some(&image.id) && !is_new_digest && !is_neighbours {
             self.records.opened(&image.id, &access);
             self.records.used(name, Timestamp::now());
             self.records.failed(name);
@@ -474,7 +479,8 @@ impl Images {
 
     /// Loads a tar of `docker save`. Returns the names of its images.
     pub async fn load(&self, tar: Tar) -> Result<Vec<String>, RuntimeError> {
-        let before = self.runtime.images().await?;
+        // One damaged image can fail the list, and a load may be its repair.
+        let before = self.runtime.images().await.unwrap_or_default();
         let names = self.runtime.load_stream(tar).await?;
         for name in &names {
             self.end_pull(name);
@@ -483,7 +489,7 @@ impl Images {
             let known = before.iter().find(|image| image.tags.iter().any(is_named));
             if let Some(image) = self.runtime.image(name).await? {
                 self.note(name, &image, known.map(|image| &image.id), Access::Everybody);
-                self.records.note_origin(&image.id, false);
+                self.records.note_origin(&image.id, Origin::Loaded);
             }
         }
         Ok(names)

@@ -10,6 +10,8 @@
 //! A pull with a secret is recorded before it starts: otherwise an agent that dies
 //! during the pull would leave a private image open to all pods. Until the pull ends, a
 //! second record names the user's own image of that name, which stays available.
+//!
+//! The nodes of a lab share one Docker, so each also obeys the records of the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -25,6 +27,8 @@ use skiff_sort::CollectByInsert;
 use super::access::Access;
 use crate::runtime::Image;
 use crate::runtime::image_name::canonical;
+
+const FILE: &str = "agent/images.json";
 
 /// Ends the key of a record for a user's own image. No image has such a name.
 const PRELOADED: &str = " (preloaded)";
@@ -60,6 +64,29 @@ struct Saved {
     record: PullRecord,
     #[serde(skip_serializing_if = "Option::is_none")]
     from_registry: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    loaded: Option<bool>,
+}
+
+/// The source of an image. Of several, the last in this order counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Origin {
+    Node,
+    /// Records of version 0.1.4 do not tell these apart.
+    NodeOrLoaded,
+    Registry,
+    Loaded,
+}
+
+impl Saved {
+    fn origin(&self) -> Option<Origin> {
+        Some(match (self.from_registry?, self.loaded) {
+            (true, _) => Origin::Registry,
+            (false, Some(true)) => Origin::Loaded,
+            (false, Some(false)) => Origin::Node,
+            (false, None) => Origin::NodeOrLoaded,
+        })
+    }
 }
 
 /// Records by canonical name.
@@ -67,8 +94,10 @@ struct Saved {
 pub struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
-    /// Whether a registry has provided the image, by its id. Locked after `images`.
-    origins: Mutex<HashMap<String, bool>>,
+    /// By image id. Locked after `images`.
+    origins: Mutex<HashMap<String, Origin>>,
+    /// The directory of the lab that this node belongs to.
+    lab: Option<PathBuf>,
     /// Whether the last write of the file failed.
     unsaved: AtomicBool,
     damage: Option<Damage>,
@@ -89,7 +118,7 @@ impl PullRecords {
     /// Opens the records in this data directory. An unreadable file is left as it is, and
     /// no pod may use an image before it is pulled or loaded again.
     pub fn open(data_dir: &Path) -> Self {
-        let file = data_dir.join("agent").join("images.json");
+        let file = data_dir.join(FILE);
         let images = match read(&file) {
             Ok(images) => images,
             Err(error) => {
@@ -103,7 +132,7 @@ impl PullRecords {
                 return Self { damage, ..Self::default() };
             }
         };
-        let origin = |saved: &Saved| Some((saved.record.id.clone(), saved.from_registry?));
+        let origin = |saved: &Saved| Some((saved.record.id.clone(), saved.origin()?));
         let origins = Mutex::new(images.values().filter_map(origin).collect());
         // Early versions stored names as pods spell them.
         let images = images.into_iter().map(|(name, saved)| (canonical(&name), saved.record));
@@ -111,24 +140,35 @@ impl PullRecords {
             file: Some(file),
             images: Mutex::new(images.collect_by_insert()),
             origins,
+            lab: data_dir.parent().filter(|dir| dir.join("lab.json").exists()).map(Path::to_owned),
             ..Self::default()
         }
     }
 
-    /// Notes the origin of an image that has a record. A copy of a registry's image stays one.
-    pub(super) fn note_origin(&self, id: &str, is_registry: bool) {
+    /// Notes the origin of an image that has a record.
+    pub(super) fn note_origin(&self, id: &str, origin: Origin) {
         self.change(|images| {
             let mut origins = self.origins.lock();
-            let origin = is_registry || origins.get(id) == Some(&true);
+            let origin = origins.get(id).map_or(origin, |known| origin.max(*known));
             images.values().any(|record| record.id == id)
                 && origins.insert(id.to_owned(), origin) != Some(origin)
         });
     }
 
-    /// Whether a registry has provided the image. Records of earlier releases do not tell; then
-    /// a digest is the sign, although the containerd image store gives every image one.
-    pub(super) fn is_from_registry(&self, image: &Image) -> bool {
-        self.origins.lock().get(&image.id).copied().unwrap_or(!image.digests.is_empty())
+    /// Whether the image came from a registry or was loaded. The earliest records do not tell;
+    /// then a digest is the sign, although the containerd image store gives every image one.
+    pub(super) fn is_original(&self, image: &Image) -> bool {
+        let origin = self.origins.lock().get(&image.id).copied();
+        origin.map_or(!image.digests.is_empty(), |origin| origin >= Origin::Registry)
+    }
+
+    /// The records without those of a loaded image's tags, since it may have no other copy.
+    pub(super) fn collectable(&self) -> BTreeMap<String, PullRecord> {
+        let (mut all, origins) = (self.all(), self.origins.lock());
+        all.retain(|name, PullRecord { id, .. }| {
+            name == id || !matches!(origins.get(id), Some(Origin::Loaded | Origin::NodeOrLoaded))
+        });
+        all
     }
 
     /// The error, if the file is unreadable.
@@ -231,14 +271,24 @@ impl PullRecords {
         if let Some(verified) = self.verify(&image.id, &Access::of([])) {
             return verified;
         }
+        let neighbours = match self.of_neighbours() {
+            Ok(records) => records,
+            Err(error) => {
+                tracing::error!(%error, "local images are withheld; restore or remove that file");
+                return Access::of([]);
+            }
+        };
         let images = self.images.lock();
-        let names: Vec<String> = image.tags.iter().map(|tag| canonical(tag)).collect();
-        if !names.iter().all(|name| images.get(name).is_some_and(|known| known.is(image))) {
+        let records = || images.iter().chain(neighbours.iter().map(|(name, it)| (name, it)));
+        let named = |name: &String| {
+            let name = canonical(name);
+            records().filter(move |(known, _)| **known == name).map(|(_, record)| record)
+        };
+        if !image.tags.iter().all(|tag| named(tag).any(|known| known.is(image))) {
             return Access::Everybody;
         }
-        let by_id = images.values().filter(|known| known.id == image.id).map(|known| &known.access);
-        let digests = image.digests.iter().map(|digest| canonical(digest));
-        let begun = names.iter().cloned().chain(digests).filter_map(|name| images.get(&name));
+        let by_id = records().filter(|(_, it)| it.id == image.id).map(|(_, it)| &it.access);
+        let begun = image.tags.iter().chain(&image.digests).flat_map(named);
         let begun = begun.filter(|known| known.id != image.id);
         let all = by_id.chain(begun.filter_map(|known| known.pulling.as_ref()));
         let access = all.cloned().reduce(|mut all, one| {
@@ -246,6 +296,27 @@ impl PullRecords {
             all
         });
         access.unwrap_or_default()
+    }
+
+    /// Whether another node of a lab has pulled this image under this name with a secret.
+    pub(super) fn is_restricted_by_neighbour(&self, name: &str, id: &str) -> bool {
+        self.of_neighbours().unwrap_or_default().iter().any(|(known, record)| {
+            *known == canonical(name) && record.id == id && record.access != Access::Everybody
+        })
+    }
+
+    /// The records of the other nodes of a lab.
+    fn of_neighbours(&self) -> io::Result<Vec<(String, PullRecord)>> {
+        let mut records = Vec::new();
+        for machine in self.lab.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
+            let file = machine?.path().join(FILE);
+            if Some(&file) != self.file.as_ref() {
+                let named = |error| io::Error::other(format!("{}: {error}", file.display()));
+                let saved = read(&file).map_err(named)?.into_iter();
+                records.extend(saved.map(|(name, saved)| (canonical(&name), saved.record)));
+            }
+        }
+        Ok(records)
     }
 
     /// Records the use of an image. Kept only in memory: after a restart, an older time
@@ -296,8 +367,11 @@ impl PullRecords {
         let mut origins = self.origins.lock();
         origins.retain(|id, _| images.values().any(|record| record.id == *id));
         let saved = |(name, record): (&String, &PullRecord)| {
-            let from_registry = origins.get(&record.id).copied();
-            (name.clone(), Saved { record: record.clone(), from_registry })
+            let origin = origins.get(&record.id).copied();
+            let from_registry = origin.map(|it| it == Origin::Registry);
+            let is_certain = |it: &Origin| *it != Origin::NodeOrLoaded;
+            let loaded = origin.filter(is_certain).map(|it| it == Origin::Loaded);
+            (name.clone(), Saved { record: record.clone(), from_registry, loaded })
         };
         images.iter().map(saved).collect_by_insert()
     }
@@ -348,6 +422,21 @@ mod tests {
             PullRecords::open(dir.path()).all()["docker.io/library/a:1"].access,
             Access::Everybody
         );
+    }
+
+    #[test]
+    fn the_nodes_of_a_lab_obey_each_others_records() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |node: &str| PullRecords::open(&dir.path().join(node));
+        let alone = open("two");
+        std::fs::write(dir.path().join("lab.json"), "").unwrap();
+        let (one, two) = (open("one"), open("two"));
+        one.brought("a:1", "sha256:a", bearers("x"), Timestamp::UNIX_EPOCH);
+        assert_eq!(alone.access(&image("sha256:a", &["a:1"])), Access::Everybody);
+        assert_eq!(two.access(&image("sha256:a", &["a:1"])), bearers("x"));
+        two.brought("b:1", "sha256:a", bearers("y"), Timestamp::UNIX_EPOCH);
+        assert_eq!(one.access(&image("sha256:a", &["a:1", "b:1"])), bearers("x,y"));
+        assert_eq!(one.access(&image("sha256:c", &["mine:1"])), Access::Everybody);
     }
 
     #[test]

@@ -244,23 +244,39 @@ async fn a_pull_outlasts_its_caller() {
 }
 
 #[tokio::test]
-async fn another_nodes_image_never_replaces_that_of_a_registry() {
-    for is_registry in [true, false] {
+async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
+    for (origin, is_kept, collected) in [
+        (Origin::Node, false, 1),
+        (Origin::NodeOrLoaded, false, 0),
+        (Origin::Registry, true, 1),
+        (Origin::Loaded, true, 0),
+    ] {
         let (dir, fake) = (tempfile::tempdir().unwrap(), Arc::new(FakeRuntime::new()));
         fake.add_image("a:1");
         let id = fake.image("a:1").await.unwrap().unwrap().id;
         let records = PullRecords::open(dir.path());
         records.brought("a:1", &id, Access::Everybody, Timestamp::now());
-        records.note_origin(&id, is_registry);
+        records.note_origin(&id, origin);
         // The origin outlasts the agent.
         let others = Arc::new(Others(vec![("n", Does::Send)]));
         let images = Images::new(fake.clone()).with(others, PullRecords::open(dir.path()));
         let fallback =
             images.obtain("a:1", Policy::Always, &[], &|_| {}).await.unwrap().fallback.unwrap();
         assert_eq!(fallback.error, "manifest for a:1 not found");
-        assert_eq!(fallback.is_kept, is_registry);
-        assert_eq!(fake.calls().iter().any(|call| call.starts_with("load")), !is_registry);
+        assert_eq!(fallback.is_kept, is_kept);
+        assert_eq!(fake.calls().iter().any(|call| call.starts_with("load")), !is_kept);
+        assert_eq!(images.remove_unused(Timestamp::MAX).await.unwrap(), collected, "{origin:?}");
     }
+}
+
+#[tokio::test]
+async fn a_loaded_image_is_collected_only_without_its_tag() {
+    let images = Images::new(Arc::new(FakeRuntime::new()));
+    images.load(archive("a:1")).await.unwrap();
+    assert_eq!(images.remove_unused(Timestamp::MAX).await.unwrap(), 0);
+    let loaded = images.now("a:1").await.unwrap().unwrap().id;
+    images.records.brought("a:1", "sha256:newer", Access::Everybody, Timestamp::now());
+    assert!(images.records.collectable().contains_key(&loaded));
 }
 
 #[tokio::test(start_paused = true)]
@@ -287,4 +303,19 @@ async fn a_removal_ends_the_first_pull_of_its_name() {
     let (pulled, ()) = tokio::join!(images.pull("a:1", &[], &|_| {}), remove);
     pulled.unwrap_err();
     assert!(!images.is_pulling("a:1") && images.now("a:1").await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_second_node_of_a_lab_records_its_own_login() {
+    let (fake, lab) = (Arc::new(FakeRuntime::new()), tempfile::tempdir().unwrap());
+    std::fs::write(lab.path().join("lab.json"), "").unwrap();
+    fake.add_remote_image("a:1");
+    let mut secrets = Vec::new();
+    for node in ["one", "two"] {
+        let records = PullRecords::open(&lab.path().join(node));
+        let images = Images::new(fake.clone()).with(Arc::new(Alone), records);
+        let pulled = images.pull("a:1", &[secret(node)], &|_| {}).await.unwrap();
+        secrets.push(secret(node));
+        assert_eq!(images.access(&pulled.image), Access::of(&secrets));
+    }
 }
