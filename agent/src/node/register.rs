@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{GetParams, Patch, PatchParams, PostParams};
 use kube::core::Status;
 use serde_json::{Value, json};
 use skiff_api::pod::PREFERRED_POD_CIDRS;
@@ -72,10 +72,12 @@ impl NodeAgent {
     pub(super) async fn try_register(&self) -> kube::Result<Node> {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let name = &self.config.node_name;
-        let hardware = features::labels(&self.config.hardware_root);
+        let known = self.read_with_managers().await?;
+        let mut hardware = features::labels(&self.config.hardware_root);
+        hardware.retain(|label, _| !known.as_ref().is_some_and(|it| is_set_by_others(it, label)));
         let mut labels = json!(self.labels(&hardware));
         let mut annotations = self.annotations(&hardware);
-        if let Some(known) = nodes.get_opt(name).await? {
+        if let Some(known) = known {
             for gone in outdated(&known, &hardware) {
                 // Labels from the configuration take precedence.
                 labels.as_object_mut().map(|labels| labels.entry(gone).or_insert(Value::Null));
@@ -106,6 +108,18 @@ impl NodeAgent {
         let created = nodes.create(&PostParams::default(), &node).await?;
         info!(node = name, "registered");
         Ok(created)
+    }
+
+    /// Reads the Node with its managed fields, which [`Api`] leaves out.
+    async fn read_with_managers(&self) -> kube::Result<Option<Node>> {
+        let nodes = kube::core::Request::new("/api/v1/nodes");
+        let request = nodes.get(&self.config.node_name, &GetParams::default());
+        let node: Value =
+            match self.client.request(request.map_err(kube::Error::BuildRequest)?).await {
+                Err(kube::Error::Api(status)) if status.code == 404 => return Ok(None),
+                answer => answer?,
+            };
+        skiff_codec::decode(&node).map(Some).map_err(|error| kube::Error::Service(error.into()))
     }
 
     /// Waits until the Node has another podCIDR than the one that the agent uses.
@@ -199,7 +213,23 @@ fn outdated(known: &Node, hardware: &Labels) -> Vec<String> {
     let annotations = known.metadata.annotations.as_ref();
     let written = annotations.and_then(|all| all.get(HARDWARE_LABELS)).map(String::as_str);
     let labels = written.unwrap_or_default().split(',').filter(|name| features::is_own(name));
-    labels.filter(|name| !hardware.contains_key(*name)).map(str::to_owned).collect()
+    let gone =
+        labels.filter(|name| !hardware.contains_key(*name) && !is_set_by_others(known, name));
+    gone.map(str::to_owned).collect()
+}
+
+/// Whether a user or a program, such as Node Feature Discovery, manages this label.
+fn is_set_by_others(node: &Node, label: &str) -> bool {
+    node.metadata.managed_fields.iter().flatten().any(|entry| {
+        let manages = |map: &str, key: &str| {
+            let fields = entry.fields_v1.as_ref();
+            fields.is_some_and(|it| it.0["f:metadata"][map].get(format!("f:{key}")).is_some())
+        };
+        // Agents of earlier releases have other names, but only an agent writes this annotation.
+        let is_agent = entry.manager.as_deref() == Some("kubelet")
+            || manages("f:annotations", LOCAL_VOLUMES_DIR);
+        manages("f:labels", label) && !is_agent
+    })
 }
 
 /// Whether the configuration makes an invalid Node, so that no attempt can succeed. Only
@@ -333,5 +363,14 @@ mod tests {
         assert_eq!(labels[name("AESNI")], "said", "the user's by now");
         let labels = register("avx", &[]).await;
         assert_eq!(labels[name("AESNI")], "said", "the user's labels are left alone");
+
+        for (manager, expected) in [("nfd-master", "theirs"), ("kubelet", "true")] {
+            let mut node = api.get("/api/v1/nodes/n1").unwrap();
+            node["metadata"]["labels"][name("AVX")] = json!("theirs");
+            let fields = json!({"f:metadata": {"f:labels": {format!("f:{}", name("AVX")): {}}}});
+            node["metadata"]["managedFields"] = json!([{"manager": manager, "fieldsV1": fields}]);
+            api.put("/api/v1/nodes/n1", node);
+            assert_eq!(register("avx", &[]).await[name("AVX")], expected, "{manager}");
+        }
     }
 }
