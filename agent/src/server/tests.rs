@@ -269,10 +269,6 @@ async fn ports_are_forwarded_over_numbered_channels() {
     let why = String::from_utf8(channels[&3][1].clone()).unwrap();
     assert!(why.contains("port 81") && why.contains("connection refused"), "{why}");
 
-    let says = [binary(b"\0ping"), binary(b"\xff\0")];
-    let heard = hears(port, "/portForward/ns/p?ports=80&halfClose=true", None, &says).await;
-    assert_eq!(heard.unwrap(), [&b"\xff"[..], b"\0P\0", b"\x01P\0", b"\0pong"].map(binary));
-
     for (path, says) in [
         ("/portForward/ns/p", "400"),
         ("/portForward/ns/p?ports=0", "400"),

@@ -14,7 +14,7 @@ use skiff_websocket::{Socket, Upgrade, is_websocket, tokens};
 /// Maximum size of a WebSocket message, as in Kubernetes. Some programs send a whole
 /// file as one message.
 const MESSAGE_BYTES: usize = 32 << 20;
-const STREAM_VERSION: &str = "x-stream-protocol-version";
+pub(super) const STREAM_VERSION: &str = "x-stream-protocol-version";
 
 /// An upgrade requested by a client.
 pub(super) enum Asked {

@@ -9,8 +9,9 @@
 //! The server connects to each port of the pod once, at the start. The WebSocket closes
 //! when all connections have ended or the client disconnects.
 //!
-//! Kubernetes' protocol cannot end one direction. skiffctl asks for that with `halfClose=true`.
-//! The server then begins with an empty message on channel 255, and takes exec's close signal.
+//! Kubernetes' protocol cannot end one direction. skiffctl asks for that with the header
+//! `X-Stream-Protocol-Version: half-close`. The server then begins with an empty message on
+//! channel 255, and takes exec's close signal.
 
 use std::sync::Arc;
 

@@ -66,18 +66,18 @@ pub(super) async fn serve(
     if let Err(error) = node.container(&namespace, &pod, labels::SANDBOX, false).await {
         return error.into_response();
     }
+    let version = request.headers().get(upgrade::STREAM_VERSION);
+    let half_close = version.is_some_and(|it| it == "half-close");
     let asked = match upgrade::asked(request, &WEBSOCKET, &SPDY) {
         Ok(asked) => asked,
         Err(refusal) => return *refusal,
     };
     let target = Arc::new(Target { namespace, pod });
     let (web_node, web_target) = (Arc::clone(&node), Arc::clone(&target));
-    let query = query.unwrap_or_default();
-    let half_close = query.split('&').any(|pair| pair == "halfClose=true");
     // Only numbered channels need the ports in advance.
     let ports = match &asked {
         upgrade::Asked::WebSocket(_, protocol) if *protocol != TUNNEL => {
-            match channels::ports(&query) {
+            match channels::ports(&query.unwrap_or_default()) {
                 Ok(ports) => ports,
                 Err(why) => return (StatusCode::BAD_REQUEST, why.to_string()).into_response(),
             }
