@@ -214,7 +214,7 @@ const WAITING: [(&str, Level, &str); 9] = [
     ),
     ("ErrImageNeverPull", Level::Error, "load the image: `skiffctl image load FILE`"),
     ("InvalidImageName", Level::Error, "correct the image's name"),
-    ("CrashLoopBackOff", Level::Error, "skiffctl logs --previous"),
+    ("CrashLoopBackOff", Level::Error, "skiffctl logs --previous, or skiffctl describe pod"),
     ("CreateContainerConfigError", Level::Error, "create the ConfigMap or Secret that it names"),
     ("CreateContainerError", Level::Error, "skiffctl describe pod"),
     ("RunContainerError", Level::Error, "skiffctl describe pod"),
