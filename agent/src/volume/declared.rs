@@ -4,7 +4,7 @@
 //! there. Below a claim's mount point, that volume would take the pod's files and be deleted with
 //! the container. So the container gets one more mount, like a `subPath` of the claim.
 //!
-//! Left out: a `VOLUME` that reaches the claim only through a symbolic link in the image.
+//! A `VOLUME` that reaches the claim only through a link in the image is found after the start.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -39,7 +39,7 @@ pub(crate) fn clean(path: &str) -> PathBuf {
 }
 
 /// Whether a volume is a claim. An `nfs` volume counts as one.
-pub(crate) fn is_claim(volume: &Volume) -> bool {
+fn is_claim(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.nfs.is_some()
 }
 
@@ -59,6 +59,33 @@ pub(crate) fn claim_at<'a>(
         .flatten()
         .any(|one| one.name == mount.name && is_claim(one))
         .then_some(mount)
+}
+
+/// Whether a volume's files are meant to outlast the container, and are not the agent's own.
+pub(crate) fn is_storage(volume: &Volume) -> bool {
+    is_claim(volume) || volume.host_path.is_some() || volume.csi.is_some()
+}
+
+/// The volume of the innermost mount at or above `path`, following the links in the file system
+/// `root` of a running container.
+pub(crate) async fn volume_at(
+    container: &Container,
+    root: Option<&Path>,
+    path: &str,
+) -> Option<String> {
+    let (mounts, path) = (container.volume_mounts.clone()?, path.to_owned());
+    let find = move |root: Option<&Path>| {
+        let real = |path: &str| {
+            let path = image::normal(Path::new(path));
+            root.and_then(|root| image::resolve(&path, &|step| root.join(step).read_link()).ok())
+                .unwrap_or(path)
+        };
+        let mut names: BTreeMap<_, _> =
+            mounts.into_iter().map(|one| (real(&one.mount_path), one.name)).collect();
+        real(&path).ancestors().find_map(|dir| names.remove(dir))
+    };
+    let Some(root) = root else { return find(None) };
+    may_hang(root, ANSWER, move |root| Ok(find(Some(root)))).await.ok()?
 }
 
 impl MountTable {
@@ -109,8 +136,18 @@ impl Directory {
     /// Whether it has yet to get its first files.
     pub(crate) async fn needs_files(&self) -> io::Result<bool> {
         let sub = self.sub.clone();
-        Ok(!self.outer.read_only
-            && may_hang(self.root(), ANSWER, move |root| first_copy::is_due(root, &sub)).await?)
+        may_hang(self.root(), ANSWER, move |root| first_copy::is_due(root, &sub)).await
+    }
+
+    /// Whether it is known to have got its first files from `source`.
+    pub(crate) async fn is_from(&self, source: &Path) -> bool {
+        let (sub, source) = (self.sub.clone(), source.to_owned());
+        let check = move |root: &Path| first_copy::is_from(root, &sub, &source);
+        may_hang(self.root(), ANSWER, check).await.unwrap_or(false)
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.outer.read_only
     }
 
     /// Gives it the files and the owner of `source`, which must stay until this ends or is dropped.
@@ -131,12 +168,7 @@ impl Directory {
         let [source, target] = [place, target].map(|path| path.to_string_lossy().into_owned());
         let mount = Mount { source, target, ..self.outer };
         let bind = move |place: &Path| subpath::bind(self.root(), &self.sub, place, false);
-        match may_hang(place, ANSWER, bind).await {
-            Err(error) if error.kind() == ErrorKind::NotFound && mount.read_only => {
-                Err(io::Error::other("the claim is read-only and lacks that directory; create it"))
-            }
-            bound => bound.map(|()| mount),
-        }
+        may_hang(place, ANSWER, bind).await.map(|()| mount)
     }
 
     fn root(&self) -> &Path {
@@ -175,6 +207,12 @@ mod tests {
         ] {
             let found = table.follow(&clean(path)).await.unwrap();
             assert_eq!(found.map(|found| found.sub), sub.map(PathBuf::from), "{path}");
+        }
+        // The same directory as a container's root.
+        for (path, volume) in [("/absolute/x", Some("v")), ("/db/e/x", Some("e")), ("/near", None)]
+        {
+            let found = volume_at(&spec(&pod).containers[0], Some(dir.path()), path).await;
+            assert_eq!(found.as_deref(), volume, "{path}");
         }
     }
 }

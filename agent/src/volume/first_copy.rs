@@ -5,12 +5,13 @@
 //! running container has on it.
 //!
 //! The file `.skiff-lock-NAME` exists meanwhile. Its lock makes other pods wait, on any node. It has
-//! a length once the copy has begun, so the next start repeats a copy that a crash interrupted.
+//! a length while files are moved in, so the next start completes a move that a crash interrupted.
 //!
 //! Pods may change the claim at any time, so all paths start at open directories.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
@@ -18,7 +19,8 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{
-    CWD, Mode, OFlags, RenameFlags, XattrFlags, fgetxattr, fsetxattr, renameat_with, syncfs,
+    Access, CWD, Mode, OFlags, RenameFlags, XattrFlags, access, fgetxattr, fsetxattr,
+    renameat_with, syncfs,
 };
 use skiff_files::remove_tree;
 
@@ -27,7 +29,7 @@ use super::ownership::{give_to_group, tolerate_refusal};
 use super::subpath::{open_beneath, path_of};
 use crate::error::tolerate;
 
-/// Extended attribute that tells an emptied directory from a bare mount point.
+/// Extended attribute that tells an emptied directory from a new one. It names the source.
 const FILLED: &str = "user.skiff.filled";
 /// Root, and the user that an NFS server turns root into.
 const ROOTS: [u32; 2] = [0, 65534];
@@ -46,6 +48,13 @@ pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
     Ok(is_new(&dir)? || beside(&dir, "lock").symlink_metadata().is_ok())
 }
 
+/// Whether `root`/`sub` is marked as a copy of `source`.
+pub(super) fn is_from(root: &Path, sub: &Path, source: &Path) -> io::Result<bool> {
+    let (dir, mut mark) = (open_beneath(root, sub, false)?, [0; libc::PATH_MAX as usize]);
+    let length = rustix::fs::getxattr(path_of(&dir), FILLED, &mut mark)?;
+    Ok(mark[..length] == *source.as_os_str().as_bytes())
+}
+
 /// Copies `source` to `root`/`sub` if that is due. `is_intact` confirms that the source has stayed.
 pub(super) fn ensure(
     root: &Path,
@@ -59,9 +68,8 @@ pub(super) fn ensure(
     let dir = path_of(&parent).join(name);
     let (lock_path, staging) = (beside(&dir, "lock"), beside(&dir, "copy"));
     let lock = lock(&lock_path)?;
+    remove_tree(&staging)?;
     if lock.metadata()?.len() > 0 || is_new(&dir)? {
-        lock.set_len(1)?;
-        remove_tree(&staging)?;
         // The volume's root shows whether its driver applies `fsGroup`.
         let of_volume = root.metadata()?;
         let group = fs_group.filter(|group| *group == i64::from(of_volume.gid()));
@@ -72,7 +80,9 @@ pub(super) fn ensure(
             // A directory that cannot have its owner is as open as the volume, like a `subPath`.
             let copied = staged.metadata()?;
             let has_owner = copied.uid() == source.metadata()?.uid();
-            move_in(&staged, &ensure_dir(&dir)?, if has_owner { &copied } else { &of_volume })
+            lock.set_len(1)?;
+            lock.sync_all()?;
+            move_in(&staged, &dir, source, if has_owner { &copied } else { &of_volume })
         });
         filled.and(remove_tree(&staging))?;
         // An NFS client may still see the file after its removal.
@@ -93,8 +103,10 @@ fn stage(source: &Path, staging: &Path, group: Option<i64>) -> io::Result<File> 
     Ok(staged)
 }
 
-/// Moves the files, and gives `dir` the owner and mode of `model`.
-fn move_in(staged: &File, dir: &File, model: &fs::Metadata) -> io::Result<()> {
+/// Moves the files, and gives a missing or bare `dir` the owner and mode of `model`.
+fn move_in(staged: &File, dir: &Path, source: &Path, model: &fs::Metadata) -> io::Result<()> {
+    let keeps_owner = dir.symlink_metadata().is_ok_and(|found| !is_bare(&found));
+    let dir = &ensure_dir(dir)?;
     for entry in fs::read_dir(path_of(staged))?.collect::<io::Result<Vec<_>>>()? {
         let (from, to) = (entry.path(), path_of(dir).join(entry.file_name()));
         // NFS lacks the flag.
@@ -104,24 +116,35 @@ fn move_in(staged: &File, dir: &File, model: &fs::Metadata) -> io::Result<()> {
             fs::rename(from, to)?;
         }
     }
-    tolerate_refusal(fsetxattr(dir, FILLED, b"1", XattrFlags::empty()).map_err(Into::into))?;
-    tolerate_refusal(fchown(dir, Some(model.uid()), Some(model.gid())))?;
-    tolerate_refusal(dir.set_permissions(model.permissions()))?;
+    let mark = source.as_os_str().as_bytes();
+    tolerate_refusal(fsetxattr(dir, FILLED, mark, XattrFlags::empty()).map_err(Into::into))?;
+    if !keeps_owner {
+        tolerate_refusal(fchown(dir, Some(model.uid()), Some(model.gid())))?;
+        tolerate_refusal(dir.set_permissions(model.permissions()))?;
+    }
     tolerate_refusal(dir.sync_all())
 }
 
-/// Whether `dir` is missing, or is only the mount point that runc made for an anonymous volume.
+/// Whether `dir` is missing, or is empty and was never filled.
 fn is_new(dir: &Path) -> io::Result<bool> {
     let dir = match open(dir, OFlags::DIRECTORY) {
         Ok(dir) => dir,
         Err(error) => return Ok(error.kind() == ErrorKind::NotFound),
     };
-    let found = dir.metadata()?;
-    Ok(ROOTS.contains(&found.uid())
-        // `fsGroup` adds the group's right to write.
-        && matches!(found.mode() & 0o777, 0o755 | 0o775)
-        && fgetxattr(&dir, FILLED, &mut [0; 1]).is_err()
-        && fs::read_dir(path_of(&dir))?.next().is_none())
+    // An NFS server may refuse root, and a copy that cannot succeed would block the container.
+    let is_denied =
+        |name| access(path_of(&dir).join(name), Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS);
+    let is_unfilled = match fgetxattr(&dir, FILLED, &mut [0; 0]) {
+        Ok(_) => false,
+        Err(rustix::io::Errno::NODATA) if !is_denied(".") && !is_denied("..") => true,
+        Err(_) => is_bare(&dir.metadata()?),
+    };
+    Ok(is_unfilled && fs::read_dir(path_of(&dir))?.next().is_none())
+}
+
+/// Whether owner and mode are those of a mount point that runc made. `fsGroup` makes that 775.
+fn is_bare(dir: &fs::Metadata) -> bool {
+    ROOTS.contains(&dir.uid()) && matches!(dir.mode() & 0o777, 0o755 | 0o775)
 }
 
 /// Creates and locks the file. Unlike `flock`, this kind of lock also holds between an NFS server
@@ -239,12 +262,14 @@ mod tests {
         let has_attributes =
             rustix::fs::setxattr(claim.at(""), FILLED, b"1", XattrFlags::empty()).is_ok();
         assert_eq!(claim.is_due(), !has_attributes, "deleted files stay deleted");
+        let is_from = |source| is_from(&claim.at(""), Path::new("data"), source).unwrap_or(false);
+        assert_eq!([claim.0[0].path(), Path::new("/other")].map(is_from), [has_attributes, false]);
     }
 
     #[test]
     fn an_interrupted_copy_is_completed_and_overwrites_nothing() {
         let Some(claim) = Fixture::new(999) else { return };
-        claim.copy(&|| false).unwrap_err();
+        fs::write(claim.at(".skiff-lock-data"), "1").unwrap();
         for (dir, file) in [("data", "a"), (".skiff-copy-data", "b")] {
             fs::create_dir(claim.at(dir)).unwrap();
             fs::write(claim.at(dir).join(file), "other").unwrap();
@@ -257,8 +282,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_bare_mount_point_is_filled_and_stays_in_place() {
-        for (owner, expected) in [(0, (999, 7, 0o2775, 2)), (5, (5, 5, 0o755, 0))] {
+    fn a_failed_copy_adds_nothing_to_files_that_are_restored_later() {
+        let Some(claim) = Fixture::new(999) else { return };
+        claim.copy(&|| false).unwrap_err();
+        fs::create_dir_all(claim.at("data/rows")).unwrap();
+        claim.copy(&|| true).unwrap();
+        assert_eq!((claim.count("data"), claim.count("")), (1, 1));
+    }
+
+    #[test]
+    fn an_empty_directory_is_filled_in_place_and_keeps_a_chosen_owner() {
+        for (owner, expected) in [(0, (999, 7, 0o2775, 2)), (5, (5, 5, 0o755, 2))] {
             let Some(claim) = Fixture::new(999) else { return };
             chown(claim.at(""), None, Some(7)).unwrap();
             let dir = ensure_dir(&claim.at("data")).unwrap();

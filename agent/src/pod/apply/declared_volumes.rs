@@ -6,12 +6,11 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use skiff_api::pod::{container_named, uid};
 
-use super::super::container::name_of;
 use super::super::context::Context;
 use super::{Start, containers_of, create};
 use crate::events::Severity;
-use crate::runtime::{ContainerSpec, Mount, RuntimeError, labels};
-use crate::volume::declared::{MountTable, claim_at, clean, is_claim};
+use crate::runtime::{Container, ContainerSpec, Mount, State, labels};
+use crate::volume::declared::{MountTable, claim_at, clean, is_storage, volume_at};
 
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
 
@@ -33,20 +32,45 @@ pub(super) async fn mounts(
     paths.dedup();
     let fs_group =
         skiff_api::pod::spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
+    let warn = |message: String| {
+        ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, NOT_ON_CLAIM, message);
+    };
     for (index, path) in paths.iter().enumerate() {
         let failed = || format!("cannot keep the image's VOLUME {path:?} on its claim");
-        let Some(directory) = table.follow(path).await.with_context(failed)? else {
-            let message = format!(
+        let old = old_volumes(ctx, pod, wanted, path).await?;
+        let mut directory = table.follow(path).await.with_context(failed)?;
+        match &directory {
+            None => warn(format!(
                 "a symbolic link leads the image's VOLUME {path:?} off its claim, so files there \
                  are deleted with the container; replace the link by a directory"
-            );
-            ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, NOT_ON_CLAIM, message);
-            continue;
-        };
-        if directory.needs_files().await.with_context(failed)? {
-            let source = first_files(ctx, pod, start, spec, path).await?;
-            directory.fill(source, fs_group).await.with_context(failed)?;
+            )),
+            Some(new) if new.needs_files().await.with_context(failed)? => {
+                // Docker's volume stays if the claim cannot take files, or if they are still in use.
+                if new.is_read_only() || old.first().is_some_and(|(owner, _)| owner.is_running()) {
+                    directory = None;
+                } else {
+                    let source = match old.first() {
+                        Some((_, dir)) => dir.clone(),
+                        None => image_files(ctx, start, spec, path).await?,
+                    };
+                    new.fill(source, fs_group).await.with_context(failed)?;
+                }
+            }
+            Some(_) => {}
         }
+        for (_, dir) in old.iter().filter(|(owner, _)| owner.label(labels::CONTAINER) == start.name)
+        {
+            if let Some(directory) = &directory
+                && directory.is_from(dir).await
+            {
+                continue;
+            }
+            warn(format!(
+                "the claim may lack the previous container's files in {path:?}; copy them from \
+                 {dir:?} on the node before the container restarts again or the pod is deleted"
+            ));
+        }
+        let Some(directory) = directory else { continue };
         let place = format!("subpaths/{}/{}/declared-{index}", directory.volume, start.name);
         let place = ctx.config.pod_dir(uid(pod)).join(place);
         mounts.push(directory.bind(&place, path).await.with_context(failed)?);
@@ -54,54 +78,119 @@ pub(super) async fn mounts(
     Ok(mounts)
 }
 
-/// Warns of adopted containers that have an anonymous volume below a claim. They keep running.
+/// Calls [`warn_of_hidden`] for adopted containers. They keep running.
 pub(super) async fn warn_of_adopted(ctx: &Context, pod: &Pod) {
-    if !skiff_api::pod::spec(pod).volumes.iter().flatten().any(is_claim) {
-        return;
-    }
-    for found in containers_of(ctx, pod).await.unwrap_or_default() {
-        let name = found.label(labels::CONTAINER);
-        let Some(wanted) = container_named(pod, name).filter(|_| found.is_running()) else {
-            continue;
-        };
-        for (path, _) in ctx.runtime.anonymous_volumes(&found.id).await.unwrap_or_default() {
-            if claim_at(pod, &wanted, &clean(&path)).is_some() {
-                let message = format!(
-                    "the files in {path:?} are in a volume of Docker, not on the claim; back them \
-                     up, and restore them in a new pod"
-                );
-                ctx.recorder.pod(pod, Some(name), Severity::Warning, NOT_ON_CLAIM, message);
-            }
+    if storage(pod).next().is_some() {
+        let all = containers_of(ctx, pod).await.unwrap_or_default();
+        for found in all.iter().filter(|found| found.is_running()) {
+            warn_of_hidden(ctx, pod, found).await;
         }
     }
 }
 
-/// The anonymous volume whose files a new directory at `path` gets.
-async fn first_files(
+/// Warns of a container's anonymous volumes that hide a part of the pod's storage.
+pub(super) async fn warn_of_hidden(ctx: &Context, pod: &Pod, found: &Container) {
+    let name = found.label(labels::CONTAINER);
+    let Some(wanted) = storage(pod).next().and_then(|_| container_named(pod, name)) else { return };
+    let root = match found.state {
+        State::Running { pid, .. } => Some(PathBuf::from(format!("/proc/{pid}/root"))),
+        _ => None,
+    };
+    for (path, dir) in ctx.runtime.anonymous_volumes(&found.id).await.unwrap_or_default() {
+        if let Some(volume) = volume_at(&wanted, root.as_deref(), &path).await
+            && storage(pod).any(|one| *one == volume)
+        {
+            let message = format!(
+                "the image's VOLUME {path:?} is not on the volume {volume:?} but in {dir:?} on the \
+                 node, which is deleted with the container; back up its files, and add a \
+                 volumeMount with a subPath at exactly {path:?}"
+            );
+            ctx.recorder.pod(pod, Some(name), Severity::Warning, NOT_ON_CLAIM, message);
+        }
+    }
+}
+
+fn storage(pod: &Pod) -> impl Iterator<Item = &String> {
+    let volumes = skiff_api::pod::spec(pod).volumes.iter().flatten();
+    volumes.filter(|one| is_storage(one)).map(|one| &one.name)
+}
+
+/// The containers that mount the same directory at `path` as `wanted`, the main ones first.
+fn sharers<'a>(pod: &'a Pod, wanted: &Spec, path: &Path) -> Vec<&'a str> {
+    let place = |container: &Spec| {
+        let mount = claim_at(pod, container, path)?.clone();
+        let is_read_only = mount.read_only == Some(true);
+        Some((
+            mount.name,
+            clean(&mount.mount_path),
+            mount.sub_path,
+            mount.sub_path_expr,
+            is_read_only,
+        ))
+    };
+    let spec = skiff_api::pod::spec(pod);
+    let all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    all.filter(|one| place(one) == place(wanted)).map(|one| one.name.as_str()).collect()
+}
+
+/// The anonymous volumes at `path` of the last attempts of [`sharers`], as an older agent left them.
+async fn old_volumes(
     ctx: &Context,
     pod: &Pod,
+    wanted: &Spec,
+    path: &Path,
+) -> Result<Vec<(Container, PathBuf)>> {
+    let (all, mut old) = (containers_of(ctx, pod).await?, Vec::new());
+    for name in sharers(pod, wanted, path) {
+        let last = all
+            .iter()
+            .filter(|one| one.label(labels::CONTAINER) == name && one.state != State::Created)
+            .max_by_key(|one| one.label(labels::ATTEMPT).parse::<u32>().ok());
+        if let Some(last) = last {
+            old.extend(anonymous_at(ctx, &last.id, path).await?.map(|dir| (last.clone(), dir)));
+        }
+    }
+    Ok(old)
+}
+
+/// A new anonymous volume with the image's files at `path`.
+async fn image_files(
+    ctx: &Context,
     start: &Start,
     spec: &ContainerSpec,
     path: &Path,
 ) -> Result<PathBuf> {
-    // A container of an older agent has its data in one. Of nested volumes, a copy would get a part.
-    if let Some(attempt) = start.attempt.checked_sub(1) {
-        let previous = name_of(&ctx.owner(pod), &start.name, attempt);
-        let mut volumes = match ctx.runtime.anonymous_volumes(&previous).await {
-            Err(RuntimeError::NotFound(_)) => Vec::new(),
-            volumes => volumes?,
-        };
-        volumes.retain(|(target, _)| clean(target).starts_with(path));
-        if let [(target, dir)] = volumes.as_slice()
-            && clean(target) == path
-        {
-            return Ok(dir.clone());
-        }
-    }
     // Docker copies the image's files at the creation. This container never starts: the real one
     // has the same name and replaces it, as after an interrupted start.
     let id = create(ctx, spec, &start.shared).await?;
-    let mut volumes = ctx.runtime.anonymous_volumes(&id).await?.into_iter();
-    let found = volumes.find(|(target, _)| clean(target) == path);
-    Ok(found.with_context(|| format!("Docker has made no volume for {path:?}"))?.1)
+    anonymous_at(ctx, &id, path)
+        .await?
+        .with_context(|| format!("Docker has made no volume for {path:?}"))
+}
+
+async fn anonymous_at(ctx: &Context, id: &str, path: &Path) -> Result<Option<PathBuf>> {
+    let mut volumes = ctx.runtime.anonymous_volumes(id).await?.into_iter();
+    Ok(volumes.find(|(target, _)| clean(target) == path).map(|(_, dir)| dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn main_containers_with_the_same_directory_come_first() {
+        let container = |name: &str, sub: &str| {
+            let mount = json!({"name": "v", "mountPath": "/db", "subPath": sub});
+            json!({"name": name, "volumeMounts": [mount]})
+        };
+        let pod = crate::pod::testing::pod(json!({
+            "initContainers": [container("init", "a")],
+            "containers": [{"name": "none"}, container("other", "b"), container("db", "a")],
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "v"}}],
+        }));
+        let init = container_named(&pod, "init").unwrap();
+        assert_eq!(sharers(&pod, &init, Path::new("/db/data")), ["db", "init"]);
+    }
 }

@@ -64,7 +64,9 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     match started {
         Ok(()) => {
             say(Severity::Normal, "Started", "Container started".to_owned());
-            found.map_err(|error| Failed::new("RunContainerError", error))
+            let found = found.map_err(|error| Failed::new("RunContainerError", error))?;
+            Box::pin(declared_volumes::warn_of_hidden(ctx, pod, &found)).await;
+            Ok(found)
         }
         Err(error) => {
             say(Severity::Warning, "Failed", format!("Error: {error}"));

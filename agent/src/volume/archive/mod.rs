@@ -30,7 +30,10 @@ pub(super) fn copy(from: &File, to: &File, judge: unpack::Judge) -> io::Result<(
         let mut send = |piece: bytes::Bytes| writer.write_all(&piece);
         let mut packer = Packer::new(&mut send);
         packer.add_tree(from)?;
-        packer.finish().map(drop)
+        match packer.finish()?.summary(500) {
+            Some(files) => Err(io::Error::other(format!("files changed during the copy: {files}"))),
+            None => Ok(()),
+        }
     };
     std::thread::scope(|scope| {
         let packing = std::thread::Builder::new().spawn_scoped(scope, pack)?;
