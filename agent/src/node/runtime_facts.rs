@@ -55,11 +55,13 @@ impl Facts {
             let limit = if is_missing { IMAGES_TIMEOUT } else { PERIOD };
             let question = async move {
                 let version = runtime.version().await?;
-                let images = timeout(limit, runtime.images()).await;
-                if let Ok(Err(error)) = &images {
+                let images = timeout(limit, runtime.images()).await.unwrap_or_else(|_| {
+                    Err(RuntimeError::Unavailable(format!("no answer within {limit:?}")))
+                });
+                if let Err(error) = &images {
                     tracing::warn!(%error, "the node's list of images is not updated; try `docker images`");
                 }
-                Ok((version, images.ok().and_then(Result::ok)))
+                Ok((version, images.ok()))
             };
             self.question = Some(question.boxed());
         }

@@ -243,8 +243,13 @@ fn same(known: &PodStatus, computed: &PodStatus) -> bool {
         PodStatus { conditions: Some(conditions), ..status.clone() }
     };
     // Others set `DisruptionTarget` too, so it counts only if the agent has one to report.
-    let is_known =
-        |new: &PodCondition| known.conditions.iter().flatten().any(|old| old.type_ == new.type_);
+    let is_known = |new: &PodCondition| {
+        known
+            .conditions
+            .iter()
+            .flatten()
+            .any(|old| old.type_ == new.type_ && old.status == new.status)
+    };
     equal(&ours(known), &ours(computed)) && computed.conditions.iter().flatten().all(is_known)
 }
 
@@ -345,5 +350,8 @@ mod tests {
             typed(json!({"conditions": [{"type": "DisruptionTarget", "status": "True"}]}));
         assert!(!same(&PodStatus::default(), &evicted));
         assert!(same(&evicted, &PodStatus::default()), "the condition of another client");
+        let spared =
+            typed(json!({"conditions": [{"type": "DisruptionTarget", "status": "False"}]}));
+        assert!(!same(&spared, &evicted));
     }
 }

@@ -572,9 +572,14 @@ mod tests {
     #[test]
     fn a_pods_cpu_time_survives_restarts() {
         let mut pod = pod_cpu::PodCpu::default();
-        for (name, started, nanos, total) in
-            [("a", 1, 50, 50), ("b", 1, 5, 55), ("a", 1, 40, 55), ("a", 9, 2, 57), ("a", 9, 3, 58)]
-        {
+        for (name, started, nanos, total) in [
+            ("a", 1, 50, 50),
+            ("b", 1, 5, 55),
+            ("a", 1, 40, 55),
+            ("a", 9, 2, 57),
+            ("a", 1, 50, 57),
+            ("a", 9, 3, 58),
+        ] {
             pod.add(&container(name, started, 10, nanos));
             assert_eq!(pod.total_nanos, total);
         }

@@ -21,6 +21,9 @@ impl PodCpu {
     /// Takes in a reading. Those of concurrent requests may come out of order.
     pub(super) fn add(&mut self, one: &ContainerUse) {
         let (started, counted) = self.last.entry(one.name.clone()).or_default();
+        if one.started < *started {
+            return;
+        }
         if *started != one.started {
             (*started, *counted) = (one.started, 0);
         }
