@@ -60,6 +60,7 @@ pub mod slow_motion;
 mod teardown;
 mod time;
 mod tls;
+mod tree_size;
 pub mod usage;
 pub mod volume;
 

@@ -16,7 +16,8 @@ use crate::config::Config;
 use crate::node::Kind;
 use crate::pod::disk_limits::is_on_disk;
 use crate::runtime::{Container, Result, Runtime, RuntimeError, State, labels};
-use crate::usage::{Meter, Tree};
+use crate::tree_size::Tree;
+use crate::usage::Meter;
 use crate::volume::{blocking, volume_path};
 
 /// Memory in bytes, or number of processes, of running containers by pod UID.

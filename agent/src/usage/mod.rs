@@ -10,7 +10,6 @@
 mod cadvisor;
 mod network;
 mod pod_cpu;
-mod tree;
 mod volumes;
 
 use std::collections::{BTreeMap, HashMap};
@@ -27,8 +26,6 @@ use skiff_api::untyped::Place as _;
 use skiff_clock::elapsed;
 use skiff_metrics::Family;
 use tokio::sync::Mutex;
-
-pub(crate) use tree::Tree;
 
 use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, State, Stats, labels, processes};

@@ -16,7 +16,8 @@ use skiff_api::volume::claim_name;
 use skiff_metrics::Family;
 use tokio::time::timeout;
 
-use super::{Meter, Tree};
+use super::Meter;
+use crate::tree_size::Tree;
 use crate::volume::driver::Usage;
 use crate::volume::{mounts, volume_path};
 

@@ -9,7 +9,7 @@ use super::archive::{self, Entry};
 use super::errors::from_docker;
 use crate::blocking;
 use crate::runtime::{DiskUse, Result, RuntimeError};
-use crate::usage::Tree;
+use crate::tree_size::Tree;
 
 /// Bytes of a file that are read, since images may contain anything.
 const FILE_BYTES: usize = 1 << 20;
@@ -52,17 +52,11 @@ pub(super) async fn disk_use(client: bollard::Docker, id: &str) -> Result<DiskUs
     // blocks, but `overlay2` adds up the lengths of files, with the holes of sparse ones.
     let upper = found.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
     let blocks = blocking::spawn(move || Some(Tree::of(Path::new(&upper?)).ok()?.bytes));
+    let blocks = blocks.await.ok().flatten();
     let lengths = found.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
     Ok(DiskUse {
         // The lower figure, so that no pod is evicted for the way of counting.
-        layer_bytes: blocks
-            .await
-            .ok()
-            .flatten()
-            .into_iter()
-            .chain(lengths)
-            .min()
-            .unwrap_or_default(),
+        layer_bytes: blocks.into_iter().chain(lengths).min().unwrap_or_default(),
         log_bytes: log_bytes.await.ok().and_then(std::io::Result::ok).unwrap_or_default(),
     })
 }
