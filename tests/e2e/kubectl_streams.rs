@@ -166,12 +166,12 @@ fn port_forward_to_pods_and_services() {
 }
 
 #[test]
-fn port_forward_outlasts_a_reset_connection() {
+fn port_forward_outlasts_a_reset_and_answers_after_the_end_of_a_request() {
     let server = "import socket, struct\n\
         s = socket.create_server(('', 80)); print('listening', flush=True)\n\
         while c := s.accept()[0]:\n \
             if c.recv(1) == b'r': c.setsockopt(1, socket.SO_LINGER, struct.pack('ii', 1, 0))\n \
-            else: c.send(b'fine')\n \
+            else: c.send(c.makefile('rb').read())\n \
             c.close()";
     each_client(|side| {
         let container = json!({"name": "c", "image": "skiff-example/python:latest",
@@ -185,15 +185,18 @@ fn port_forward_outlasts_a_reset_connection() {
         });
         side.kubectl("wait --for=condition=Ready pod/resets --timeout=60s").ok();
         let words = ["port-forward", "pod/resets", ":80"];
-        let mut command = side.client.command(&side.lab.kubeconfig(), &words);
-        let mut forward = Running(command.stdout(Stdio::piped()).spawn().unwrap());
-        let said = Lines::of(forward.0.stdout.take().unwrap());
-        let line = said.until("-> 80");
-        for (request, expected) in [(b"r", ""), (b"g", "fine"), (b"r", ""), (b"g", "fine")] {
-            let mut socket = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
-            socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
-            socket.write_all(request).unwrap();
-            assert_eq!(std::io::read_to_string(socket).unwrap(), expected);
+        let file = side.lab.kubeconfig();
+        for mut command in [side.client.command(&file, &words), skiffctl(&file, &words)] {
+            let mut forward = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+            let said = Lines::of(forward.0.stdout.take().unwrap());
+            let line = said.until("-> 80");
+            for (request, expected) in [("r", ""), (" fine", "fine")].repeat(2) {
+                let mut socket = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
+                socket.set_read_timeout(Some(scaled(LIMIT))).unwrap();
+                socket.write_all(request.as_bytes()).unwrap();
+                socket.shutdown(std::net::Shutdown::Write).unwrap();
+                assert_eq!(std::io::read_to_string(socket).unwrap(), expected);
+            }
         }
         side.kubectl("delete pod resets").ok();
     });

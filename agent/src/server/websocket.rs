@@ -68,18 +68,21 @@ impl Framing {
 
     /// Decodes a message; `None` if it has neither channel nor data. Old clients open
     /// the channels with an empty message.
-    pub(super) fn read(self, bytes: Bytes) -> Result<Option<(u8, Bytes)>, &'static str> {
+    pub(super) fn read(self, bytes: Bytes) -> Result<Option<(u8, Bytes)>, base64::DecodeError> {
         let Some(&first) = bytes.first() else { return Ok(None) };
         let payload = bytes.slice(1..);
         match self {
             Self::Binary => Ok(Some((first, payload))),
             Self::Base64 => {
-                let payload = BASE64_STANDARD.decode(payload).or(Err("a message is not base64"))?;
+                let payload = BASE64_STANDARD.decode(payload)?;
                 Ok(Some((first.wrapping_sub(b'0'), payload.into())))
             }
         }
     }
 }
+
+/// The reason in the close frame after a message that [`Framing::read`] refuses.
+pub(super) const NOT_BASE64: &str = "a message is not base64";
 
 /// A protocol version of exec and attach.
 #[derive(Debug, Clone, Copy)]
@@ -117,7 +120,7 @@ impl Channels {
         let (channel, payload) = match self.framing.read(message) {
             Ok(Some(read)) => read,
             Ok(None) => return Meaning::Ignore,
-            Err(why) => return Meaning::Broken(why),
+            Err(_) => return Meaning::Broken(NOT_BASE64),
         };
         match channel {
             STDIN => Meaning::Pass(Incoming::Stdin(payload)),

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 use super::Target;
 use super::copy::{Client, copy};
-use crate::server::websocket::{CLOSE, Framing};
+use crate::server::websocket::{CLOSE, Framing, NOT_BASE64};
 use crate::server::{backend::Backend, byte_queue, exec::QUEUE, upgrade::InvalidQuery};
 
 /// Each port needs two channels, whose numbers must fit into seven bits.
@@ -74,7 +74,7 @@ pub(super) async fn serve(
     }
     drop(frames_tx);
     let incoming = sink::unfold(inward, move |mut inward, message| async move {
-        let (channel, bytes) = match framing.read(message)? {
+        let (channel, bytes) = match framing.read(message).or(Err(NOT_BASE64))? {
             Some((CLOSE, named)) if half_close && named.len() == 1 => (named[0], None),
             Some((channel, bytes)) if channel % 2 == 0 => (channel, Some(bytes)),
             // Clients send no data on error channels.
