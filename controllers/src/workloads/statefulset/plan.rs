@@ -117,7 +117,7 @@ impl View<'_> {
         let has_no_partition = self.spec.update_strategy.as_ref().is_some_and(|strategy| {
             strategy.type_.as_deref() == Some("RollingUpdate") && strategy.rolling_update.is_none()
         });
-        let mut above = self.pods.range(ordinal + 1..self.ordinals().end).map(|(_, pod)| pod);
+        let mut above = self.pods.range(ordinal..self.ordinals().end).map(|(_, pod)| pod);
         has_no_partition
             && above.next().is_some_and(|pod| revision_of(pod) == self.current)
             && above.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
@@ -129,8 +129,7 @@ impl View<'_> {
         // A pod of the current revision may only be slow, so it waits for its turn.
         let has_turn = || {
             let mut above = self.pods.range(ordinal + 1..self.ordinals().end);
-            !self.spares(ordinal)
-                && above.all(|(_, pod)| !self.is_outdated(pod) || has_never_run(pod))
+            above.all(|(_, pod)| !self.is_outdated(pod) && self.is_available(pod))
         };
         self.is_ordered()
             && self.is_outdated(pod)

@@ -185,6 +185,7 @@ fn an_ordered_set_replaces_an_outdated_pod_that_has_never_run() {
         ("wrong from the start", usual(), vec![stuck(0, "old")], "-0"),
         ("lost during the mistake", usual(), vec![stuck(0, "typo"), ready(1, "old")], "-0"),
         ("not corrected", usual(), vec![ready(0, "old"), stuck(1, "new")], ""),
+        ("both start anew", usual(), vec![stuck(0, "old"), stuck(1, "new")], ""),
         ("not its turn", usual(), vec![stuck(0, "old"), ready(1, "old")], ""),
         ("an init container runs", usual(), vec![ready(0, "new"), initializing], ""),
         ("below the partition", rolling(1, None), vec![stuck(0, "old")], ""),
