@@ -27,8 +27,8 @@ impl Plugin for LabHostPaths {
         for (source, path) in paths(object).into_iter().filter(|one| !known.contains(one)) {
             request.recorder.warn(format!(
                 "{source} {path:?} is on the real disk of the computer that runs this lab: all \
-                 nodes share it, and changes outlast the lab; for scratch data use a path below \
-                 /tmp, an emptyDir, or a claim of the default StorageClass"
+                 nodes share it, and changes outlast the lab; for scratch data use an emptyDir, \
+                 or a claim of the default StorageClass"
             ));
         }
         Ok(())

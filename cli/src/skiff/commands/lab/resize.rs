@@ -64,6 +64,10 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
     for machine in machines {
         let client = need_api(&lab).await?;
         eprintln!("skiff: removing {} from the lab in {}", machine.name, lab.plan.dir.display());
+        if machine.role == Role::Master && lab.is_node(machine) {
+            // A refusal must come before the drain.
+            dispensable_member(&lab, machine).await?;
+        }
         if !force {
             drain(&lab, &client, machine).await?;
         }
@@ -133,15 +137,23 @@ async fn leave_group(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
 }
 
 async fn ask_to_leave(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
+    let Some(id) = dispensable_member(lab, master).await? else { return Ok(()) };
+    member::remove(&lab.plan.dir, id)
+        .await
+        .with_context(|| format!("cannot remove {}", master.name))
+}
+
+/// The id of a master that is still a member. Fails if the others would have no quorum.
+async fn dispensable_member(lab: &Lab, master: &Machine) -> anyhow::Result<Option<u64>> {
     let name = &master.name;
     let members = member::group(&lab.plan.dir).await?.members;
-    let Some(member) = members.iter().find(|member| is_at(member, master)) else { return Ok(()) };
+    let Some(member) = members.iter().find(|member| is_at(member, master)) else { return Ok(None) };
     let voters = members.iter().filter(|other| other.voter && other.id != member.id).count();
     ensure!(
         serving(lab)?.iter().filter(|other| *other != name).count() > voters / 2,
         "without {name} the masters would have no quorum; first start or remove those that are down"
     );
-    member::remove(&lab.plan.dir, member.id).await.with_context(|| format!("cannot remove {name}"))
+    Ok(Some(member.id))
 }
 
 /// Tells the processes that know the masters only from the plan, and waits for a leader.

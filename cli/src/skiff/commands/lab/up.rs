@@ -41,14 +41,14 @@ pub(super) async fn run(
     choose_ranges(&mut lab, ranges)?;
     outside.map_or(Ok(()), |is_wanted| lab.set_outside(is_wanted))?;
     need_docker(&lab)?;
+    api_port.into_iter().for_each(crate::published::warn_if_hidden);
+    front::ensure_port(&mut lab, api_port)?;
     if master_nodes {
         for master in lab.plan.masters() {
             preflight::need_docker(&lab.plan.docker_socket(master), &lab.plan.dir)?;
         }
         lab.ensure_master_nodes()?;
     }
-    api_port.into_iter().for_each(crate::published::warn_if_hidden);
-    front::ensure_port(&mut lab, api_port)?;
     start(&lab, &lab.plan.machines).await?;
     println!(
         "skiff: lab ready in {:.2}s, {} nodes, kubeconfig {}",
