@@ -208,8 +208,8 @@ fn has_got_port(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     };
     nodes.split(", ").any(|name| match scope.cluster.find(Kind::Node, "", name) {
         Some(node) => items(&node.status.addresses).any(is_served),
-        // The user may not read Nodes. The gateway writes the status before its events.
-        None => route.marks.modified.revision > event.marks.modified.revision,
+        // The user may not read Nodes.
+        None => false,
     })
 }
 
