@@ -179,7 +179,7 @@ mod tests {
         let pki = skiff_apiserver::open_pki(&config).unwrap();
         let renew = || pki.ensure_admin_kubeconfig((own, 7443).into()).unwrap();
         let path = renew();
-        let parts = |it: Kubeconfig| (it.server, it.ca_pem, it.identity.key_pem);
+        let parts = |it: Kubeconfig| (it.server, it.ca_pem, it.identity.certificate_pem);
         let expected = parts(read_file(&path).unwrap());
         let mut file = kubeconfig::read(&path).unwrap();
 

@@ -2,7 +2,8 @@
 //!
 //! An attachment carries only later output, so the rest comes from the log. The log is read
 //! before attaching, and again when a stream's first bytes arrive or the attachment ends. The
-//! second read closes the gap, and brings an unfinished line, which the log holds back.
+//! second read closes the gap, and brings an unfinished line, which the log holds back. Neither
+//! source has positions, so equal lines at the moment of attaching may appear only once.
 
 use tokio::io::{stderr, stdout};
 
