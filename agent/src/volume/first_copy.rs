@@ -35,6 +35,8 @@ const FILLED: &str = "user.skiff.filled";
 const ROOTS: [u32; 2] = [0, 65534];
 /// Pods that may take the lock first, before a start fails and is retried.
 const MAX_HOLDERS: usize = 100;
+/// Depth below a directory at which mount points are recognized.
+const MAX_DEPTH: usize = 4;
 
 /// Whether `root`/`sub` is new, or its copy is incomplete.
 pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
@@ -107,7 +109,9 @@ fn stage(source: &Path, staging: &Path, group: Option<i64>) -> io::Result<File> 
 fn move_in(staged: &File, dir: &Path, source: &Path, model: &fs::Metadata) -> io::Result<()> {
     let keeps_owner = dir.symlink_metadata().is_ok_and(|found| !is_bare(&found));
     let dir = &ensure_dir(dir)?;
-    for entry in fs::read_dir(path_of(staged))?.collect::<io::Result<Vec<_>>>()? {
+    let entries = fs::read_dir(path_of(staged))?.collect::<io::Result<Vec<_>>>()?;
+    let has_files = !entries.is_empty();
+    for entry in entries {
         let (from, to) = (entry.path(), path_of(dir).join(entry.file_name()));
         // NFS lacks the flag.
         if renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).is_err()
@@ -116,8 +120,11 @@ fn move_in(staged: &File, dir: &Path, source: &Path, model: &fs::Metadata) -> io
             fs::rename(from, to)?;
         }
     }
-    let mark = source.as_os_str().as_bytes();
-    tolerate_refusal(fsetxattr(dir, FILLED, mark, XattrFlags::empty()).map_err(Into::into))?;
+    // An image that gives neither files nor an owner leaves the directory to the next one.
+    if has_files || !is_bare(model) {
+        let mark = source.as_os_str().as_bytes();
+        tolerate_refusal(fsetxattr(dir, FILLED, mark, XattrFlags::empty()).map_err(Into::into))?;
+    }
     if !keeps_owner {
         tolerate_refusal(fchown(dir, Some(model.uid()), Some(model.gid())))?;
         tolerate_refusal(dir.set_permissions(model.permissions()))?;
@@ -139,7 +146,21 @@ fn is_new(dir: &Path) -> io::Result<bool> {
         Err(rustix::io::Errno::NODATA) if !is_denied(".") && !is_denied("..") => true,
         Err(_) => is_bare(&dir.metadata()?),
     };
-    Ok(is_unfilled && fs::read_dir(path_of(&dir))?.next().is_none())
+    Ok(is_unfilled && is_vacant(&dir, MAX_DEPTH))
+}
+
+/// Whether `dir` holds at most mount points, as an init container or a `subPath` leaves them.
+fn is_vacant(dir: &File, depth: usize) -> bool {
+    let is_mount_point = |entry: io::Result<fs::DirEntry>| {
+        let file = open(&entry?.path(), OFlags::PATH)?;
+        let found = file.metadata()?;
+        io::Result::Ok(match found.is_dir() {
+            true => ROOTS.contains(&found.uid()) && depth > 0 && is_vacant(&file, depth - 1),
+            false => is_bare(&found) && found.len() == 0,
+        })
+    };
+    fs::read_dir(path_of(dir))
+        .is_ok_and(|mut all| all.all(|it| is_mount_point(it).unwrap_or(false)))
 }
 
 /// Whether owner and mode are those of a mount point that runc made. `fsGroup` makes that 775.
@@ -286,8 +307,20 @@ mod tests {
         let Some(claim) = Fixture::new(999) else { return };
         claim.copy(&|| false).unwrap_err();
         fs::create_dir_all(claim.at("data/rows")).unwrap();
+        assert!(claim.is_due(), "only a mount point");
+        fs::write(claim.at("data/rows/1"), "restored").unwrap();
         claim.copy(&|| true).unwrap();
         assert_eq!((claim.count("data"), claim.count("")), (1, 1));
+    }
+
+    #[test]
+    fn an_image_without_files_or_owner_does_not_decide() {
+        let Some(claim) = Fixture::new(0) else { return };
+        for name in ["a", "b"] {
+            fs::remove_file(claim.0[0].path().join(name)).unwrap();
+        }
+        claim.copy(&|| true).unwrap();
+        assert_eq!((claim.count("data"), claim.is_due()), (0, true));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Adds the mounts that keep an image's `VOLUME`s on the container's claims.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -13,6 +14,8 @@ use crate::runtime::{Container, ContainerSpec, Mount, State, labels};
 use crate::volume::declared::{MountTable, claim_at, clean, is_storage, volume_at};
 
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
+/// Errors of a claim that takes no files from root, such as some NFS exports.
+const REFUSALS: [ErrorKind; 2] = [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
 
 /// Prepares the directories on the claims, and returns the mounts that `spec` lacks.
 pub(super) async fn mounts(
@@ -53,7 +56,13 @@ pub(super) async fn mounts(
                         Some((_, dir)) => dir.clone(),
                         None => image_files(ctx, start, spec, path).await?,
                     };
-                    new.fill(source, fs_group).await.with_context(failed)?;
+                    match new.fill(source.clone(), fs_group).await {
+                        Err(error) if REFUSALS.contains(&error.kind()) => directory = None,
+                        filled if old.is_empty() => filled.with_context(failed)?,
+                        filled => filled.with_context(|| {
+                            format!("{}; save {source:?} before you delete the pod", failed())
+                        })?,
+                    }
                 }
             }
             Some(_) => {}
