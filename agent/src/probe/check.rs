@@ -116,15 +116,14 @@ impl Check {
     /// Runs the command. If the runtime cannot do that, the result is unknown.
     async fn exec(&self, runtime: &dyn Runtime, command: &[String]) -> Outcome {
         let in_time = self.timeout;
-        let silent = || {
-            let message =
-                format!("the container runtime does not answer within {RUNTIME_TIMEOUT:?}");
-            Outcome::Unknown(message)
-        };
         let session = match timeout(RUNTIME_TIMEOUT, begin(runtime, &self.id, command)).await {
             Ok(Ok(session)) => session,
             Ok(Err(error)) => return Outcome::Unknown(error.to_string()),
-            Err(_) => return silent(),
+            Err(_) => {
+                let message =
+                    format!("the container runtime does not answer within {RUNTIME_TIMEOUT:?}");
+                return Outcome::Unknown(message);
+            }
         };
         let id = session.id.clone();
         // Only the time of the process counts. A child may keep its output open for longer.
@@ -132,10 +131,8 @@ impl Check {
             biased;
             result = ended(runtime, session) => Some(result),
             Ok(true) = runtime.exec_outlasts(&id, in_time) => None,
-            () = sleep(in_time.saturating_add(RUNTIME_TIMEOUT)) => {
-                end(runtime, &id).await;
-                return silent();
-            }
+            // A process that never starts is a failure, as for the kubelet.
+            () = sleep(in_time.saturating_add(RUNTIME_TIMEOUT)) => None,
         };
         match result {
             Some(Ok((0, _))) => Outcome::Success(None),
