@@ -52,7 +52,7 @@ pub fn expand(arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
 /// Puts the earlier lists of a repeated flag before its last one, which alone counts for clap.
 /// The file's list is not among them, so the command line still replaces it. An empty list
 /// starts anew, and a later item replaces one of the same name.
-fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
+pub(crate) fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<OsString> {
     let key = |item: &str| item.split(['=', '<']).next().map(|key| key.trim().to_owned());
     let flags = skiff.find_subcommand("up").into_iter().flat_map(Command::get_arguments);
     let lists = flags.filter(|flag| {

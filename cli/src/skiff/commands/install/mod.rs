@@ -171,7 +171,9 @@ fn joins() -> bool {
 /// the service has to restart for them.
 fn ensure_settings(service: Service) -> anyhow::Result<bool> {
     let mut skiff = Cli::command();
-    let matches = skiff.clone().get_matches_from(std::env::args_os());
+    let arguments =
+        crate::skiff::args::config_file::join_lists(std::env::args_os().collect(), &skiff);
+    let matches = skiff.clone().get_matches_from(arguments);
     skiff.build();
     let command = skiff
         .find_subcommand("install")

@@ -49,7 +49,7 @@ pub(super) async fn open(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
         }
         name => vec![served(&client, name, args.namespace.as_deref()).await?],
     };
-    ensure!(lab.plan.size().nodes > 0, "only real nodes serve Services; run `skiff lab add node`");
+    ensure!(lab.nodes().count() > 0, "only real nodes serve Services; run `skiff lab add node`");
     warn_of_conflicts(&client, &objects).await?;
     let mut rows = open_ports(front::ensure(lab).await?, objects, args.port).await?;
     if args.url || (rows.len() == 1 && !args.name.is_empty()) {

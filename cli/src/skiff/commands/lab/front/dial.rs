@@ -21,7 +21,7 @@ use serde_json::Value;
 use skiff_api::node::{HOLLOW, is_ready};
 use skiff_api::untyped::items;
 use skiff_client::Api;
-use skiff_lab::{Lab, Machine, netns};
+use skiff_lab::{Lab, Machine, Role, netns};
 use skiff_sort::Order;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::OnceCell;
@@ -72,7 +72,7 @@ impl Dialler {
         let (found, lab) = (&self.find(target).await?, self.lab()?);
         let mut nodes = Vec::from_iter(lab.nodes());
         nodes.order_by_cached_key(|it| {
-            (lab.pid(it).is_none(), !found.ready_nodes.contains(&it.name))
+            (lab.pid(it).is_none(), !found.ready_nodes.contains(&it.name), it.role == Role::Master)
         });
         let mut attempts = FuturesUnordered::new();
         for (node, place) in nodes.into_iter().zip(0..) {
