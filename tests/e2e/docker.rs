@@ -361,13 +361,8 @@ fn suspended_docker_delays_only_new_pods() {
     lab.docker(2).pause();
     lab.apply(&[pod("late", "node-2", BUSYBOX, "Never")]);
     wait(&lab, "pod", "late", |pod| waits(pod, "ContainerCreating"));
-    // Long enough for three failures of the exec probe.
-    eventually("probes without a result", LIMIT, || {
-        let told = events(&lab, "web-node-2");
-        let unknown = told.contains("Liveness probe errored and resulted in unknown state");
-        if unknown { Ok(()) } else { Err(told) }
-    });
-    std::thread::sleep(Duration::from_secs(8));
+    // Long enough for the two time-outs of the exec probe that would restart the container.
+    std::thread::sleep(Duration::from_secs(14));
     assert!(is_ready(&get(&lab, "pod", "web-node-2").unwrap()));
     lab.docker(2).resume();
     wait(&lab, "pod", "late", is_ready);

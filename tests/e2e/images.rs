@@ -267,50 +267,51 @@ fn image_garbage_collection() {
     lab.begin(1, 1);
     lab.docker(1).give(BUSYBOX);
 
-    step("load images with Skiff, and one without");
-    let archives = tempfile::tempdir().unwrap();
-    make(lab.docker(1), "theirs:1");
-    let bring = |lab: &mut Dockers, name: &str| {
-        let docker = lab.docker(1);
-        make(docker, name);
-        let archive = archives.path().join(name);
-        let archive = archive.to_str().unwrap();
-        docker.docker(&["save", "--output", archive, name]).ok();
-        docker.docker(&["rmi", name]).ok();
-        run(skiffctl(&lab.kubeconfig(), &["image", "load", archive]), None).ok();
+    let registry = Registry::start(lab.docker(1));
+    lab.apply(&[secret("right", Registry::PASSWORD)]);
+
+    step("build one image, load one, and pull three");
+    let archive = tempfile::NamedTempFile::new().unwrap();
+    let (docker, archive) = (lab.docker(1), archive.path().to_str().unwrap());
+    make(docker, "theirs:1");
+    make(docker, "loaded:1");
+    docker.docker(&["save", "--output", archive, "loaded:1"]).ok();
+    docker.docker(&["rmi", "loaded:1"]).ok();
+    run(skiffctl(&lab.kubeconfig(), &["image", "load", archive]), None).ok();
+    let pull = |lab: &mut Dockers, name: &str| {
+        let (docker, image) = (lab.docker(1), format!("{}/{name}:1", Registry::HOST));
+        make(docker, &image);
+        registry.push(docker, &image, &image);
+        lab.apply(&[pod(name, &image, "IfNotPresent", with("right"))]);
+        wait(lab, name, runs);
     };
-    for name in ["first:1", "second:1", "third:1", "used:1"] {
-        bring(&mut lab, name);
+    for name in ["used", "first", "second"] {
+        pull(&mut lab, name);
     }
     let left = |lab: &mut Dockers| {
         let said = lab.docker(1).docker(&["images", "--format", "{{.Repository}}"]).ok();
-        let names = ["theirs", "first", "second", "third", "used", "fourth"];
-        names.into_iter().filter(|name| said.lines().any(|line| line == *name)).collect::<Vec<_>>()
+        let names = ["theirs", "loaded", "used", "first", "second", "third"];
+        Vec::from_iter(names.into_iter().filter(|name| said.lines().any(|it| it.ends_with(name))))
     };
-    assert_eq!(left(&mut lab), ["theirs", "first", "second", "third", "used"]);
+    let containers = |lab: &mut Dockers, name: &str| {
+        let filter = format!("ancestor={}/{name}:1", Registry::HOST);
+        lab.docker(1).docker(&["ps", "--all", "--quiet", "--filter", &filter]).ok()
+    };
 
-    step("use two images, and stop using one");
-    lab.apply(&[
-        pod("uses", "used:1", "Never", json!({})),
-        pod("used", "first:1", "Never", json!({})),
-    ]);
-    for name in ["uses", "used"] {
-        wait(&lab, name, runs);
-    }
-    lab.kubectl(&["delete", "pod", "used"]).ok();
-    let containers = ["ps", "--all", "--quiet", "--filter", "ancestor=first:1"];
-    eventually("its container is gone", LIMIT, || {
-        let said = lab.docker(1).docker(&containers).ok();
+    step("stop using two");
+    lab.kubectl(&["delete", "pod", "first", "second"]).ok();
+    eventually("their containers are gone", LIMIT, || {
+        let said = containers(&mut lab, "first") + &containers(&mut lab, "second");
         if said.is_empty() { Ok(()) } else { Err(said) }
     });
+    assert_eq!(left(&mut lab), ["theirs", "loaded", "used", "first", "second"]);
 
-    step("another image fills the disk: the longest unused two are deleted");
-    bring(&mut lab, "fourth:1");
-    let expected = ["theirs", "first", "used", "fourth"];
+    step("another image fills the disk: the unused ones from the registry are deleted");
+    pull(&mut lab, "third");
+    let expected = ["theirs", "loaded", "used", "third"];
     eventually("room is made", LIMIT, || {
         let left = left(&mut lab);
         if left == expected { Ok(()) } else { Err(format!("{left:?}")) }
     });
-    let used = lab.docker(1).docker(&["ps", "--quiet", "--filter", "ancestor=used:1"]).ok();
-    assert_eq!(used.lines().count(), 1);
+    assert_eq!(containers(&mut lab, "used").lines().count(), 1);
 }

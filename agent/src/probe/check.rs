@@ -247,6 +247,10 @@ mod tests {
         assert!(matches!(outcome, Outcome::Failure(_)), "{outcome:?}");
         let calls = runtime.calls();
         assert!(calls.last().unwrap().starts_with("end_exec exec-"), "{calls:?}");
+
+        runtime.slow_creates(2 * RUNTIME_TIMEOUT);
+        let outcome = Check::of(&probe, &target(&id, None)).run(&runtime).await;
+        assert!(matches!(outcome, Outcome::Unknown(_)), "a silent runtime: {outcome:?}");
     }
 
     #[tokio::test]

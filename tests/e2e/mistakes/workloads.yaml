@@ -111,7 +111,7 @@ daemon-set-without-nodes:
   remedy: nodeSelector
 stateful-set-without-service:
   source: https://github.com/devopsaitoolkit/kubernetes-troubleshooting/blob/main/docs/errors/statefulsets/statefulset-headless-service-missing.md
-  objects: &stateful
+  objects:
     - apiVersion: apps/v1
       kind: StatefulSet
       metadata: {name: app}
@@ -124,8 +124,17 @@ stateful-set-without-service:
   remedy: "clusterIP: None"
 stateful-set-keeps-broken-pod:
   source: https://github.com/kubernetes/kubernetes/issues/67250
-  objects: *stateful
-  then: [get pod app-0, "set image sts/app main=skiff-example/busybox:latest"]
+  # Without the init container, which runs, the controller would replace the pod.
+  objects:
+    - apiVersion: apps/v1
+      kind: StatefulSet
+      metadata: {name: app}
+      spec:
+        selector: {matchLabels: {app: app}}
+        template:
+          metadata: {labels: {app: app}}
+          spec: {initContainers: [{name: init, command: ["true"]}], containers: [{image: "skiff-example/absent:v1"}]}
+  then: [wait --for=condition=Initialized pod/app-0, "set image sts/app main=skiff-example/busybox:latest"]
   ask: trace sts/app
   cause: absent:v1
   remedy: delete pod/app-0
