@@ -1,0 +1,1 @@
+//! Starts, repairs and removes masters.
