@@ -19,4 +19,5 @@ mod published;
 mod reference;
 pub mod skiff;
 pub mod skiffctl;
-mod volumes;
+
+use skiff_backup::volumes;

@@ -11,7 +11,9 @@
 
 pub mod data_dir;
 pub mod output;
+pub mod progress;
 mod remove;
+pub mod room;
 pub mod tree;
 
 use std::ffi::OsString;

@@ -1,1 +1,3 @@
 //! Backs up and restores the files of volumes.
+
+pub mod volumes;

@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 use kube::api::PostParams;
@@ -16,16 +16,17 @@ use skiff_api::volume::{SELECTED_NODE, is_built_in};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::Api;
 use skiff_files::output::Output;
-use tokio::io::AsyncRead;
 
 use super::mark::{attempt, check_unused, is_running, pods_of, until_ctrl_c, with_mark};
-use super::moving::{choose, node_named};
-use super::on_disk::is_missing;
-use super::progress::{Progress, size};
+use super::on_disk::{in_backups, is_missing, living_home};
+use super::whole_backup::{self, Archive};
 use super::{bound_volume, claim_name, find, volume_name};
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::{Session, warn};
-use crate::volumes::{self, Agent, home_among, shown, unmark, update};
+use crate::volumes::{
+    self, Agent, check_room, home_among, node_named, shown, targets, unmark, update,
+};
+use skiff_files::progress::{Progress, size};
 
 /// Time for a new claim to get its volume.
 const PROVISIONING: Duration = Duration::from_secs(60);
@@ -49,7 +50,7 @@ pub(super) struct ImportArgs {
     /// Delete the files that the volume has
     #[arg(long)]
     overwrite: bool,
-    /// The node for a claim without a volume [default: the schedulable one with the largest disk]
+    /// The node for a claim without a volume [default: the open one with the most free space]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
@@ -105,7 +106,7 @@ async fn write(agent: &Agent, out: &mut dyn Write, compress: bool) -> anyhow::Re
 }
 
 pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
-    let (total, archive): (u64, Box<dyn AsyncRead + Unpin>) = if args.file == Path::new("-") {
+    let (total, mut archive): (u64, Archive) = if args.file == Path::new("-") {
         ensure!(!std::io::stdin().is_terminal(), "name a file, or redirect standard input");
         (0, Box::new(tokio::io::stdin()))
     } else {
@@ -122,18 +123,21 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
     let nodes = volumes::nodes(client).await?;
     let asked = args.node.as_deref().map(|name| node_named(&nodes, name)).transpose()?;
     if volume_name(session, &args.claim).await?.is_none() {
-        let node = asked.or_else(|| choose(&nodes, None, &[]));
-        let node = node.context("no node is ready and open to pods; name one with --node")?;
-        provision(session, claim_name(&args.claim), node.name_any()).await?;
+        let name = claim_name(&args.claim);
+        archive = whole_backup::refuse(archive, &format!("{}/{name}", session.namespace)).await?;
+        provision(session, name, asked, &nodes).await?;
     }
     let volume = find(session, &args.claim).await?;
-    let home = home_among(&volume, &nodes)?;
+    let home = living_home(client, &volume, &nodes, args.node.as_deref().unwrap_or("NODE")).await?;
     let (shown, node) = (shown(&volume), home.name_any());
     let is_as_asked = args.node.as_ref().is_none_or(|asked| *asked == node);
     ensure!(is_as_asked, "{shown} is on node {node}; move it first, or leave out --node");
     let agent = Agent::new(client, home, &volume)?;
     let transfer = Transfer::Import { attempt: attempt() };
     let work = async {
+        let overwrite = if args.overwrite { " --overwrite" } else { "" };
+        let archive = whole_backup::refuse(archive, &(in_backups(&volume) + overwrite)).await?;
+        check_room(client, home, &volume.name_any(), total).await?;
         // Pods that wait for a lost volume may stay, and start when it is back.
         if let Err(in_use) = check_unused(client, &volume).await
             && (pods_of(client, &volume).await?.iter().any(is_running)
@@ -154,7 +158,12 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
 }
 
 /// Chooses the node of a claim that waits for its first pod, and waits for its volume.
-async fn provision(session: &Session, name: &str, node: String) -> anyhow::Result<()> {
+async fn provision(
+    session: &Session,
+    name: &str,
+    asked: Option<&Node>,
+    nodes: &[Node],
+) -> anyhow::Result<()> {
     let claims =
         Api::<PersistentVolumeClaim>::namespaced(session.client()?.clone(), &session.namespace);
     let classes = Api::<StorageClass>::all(session.client()?.clone());
@@ -168,7 +177,14 @@ async fn provision(session: &Session, name: &str, node: String) -> anyhow::Resul
                 "claim {name} gets its volume from {maker}; use `skiffctl cp`"
             );
         }
-        claim.annotations_mut().entry(SELECTED_NODE.to_owned()).or_insert_with(|| node.clone());
+        let node = match asked {
+            Some(node) => node,
+            None => *targets(session.client()?, nodes, class.as_slice(), &[])
+                .await?
+                .first()
+                .context("no node is ready and open to pods and the class; name one with --node")?,
+        };
+        claim.annotations_mut().entry(SELECTED_NODE.to_owned()).or_insert_with(|| node.name_any());
         match claims.replace(name, &PostParams::default(), &claim).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             Err(error) => return Err(error.into()),

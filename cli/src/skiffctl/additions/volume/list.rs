@@ -9,10 +9,10 @@ use skiff_api::volume_transfer::{Transfer, copies};
 
 use super::moving::node_named;
 use super::on_disk::{is_missing, warn_of_orphans};
-use super::progress::size;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::columns;
 use crate::volumes::{self, Agent, claim, home_among, shown};
+use skiff_files::progress::size;
 
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {

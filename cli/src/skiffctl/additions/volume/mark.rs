@@ -4,16 +4,15 @@
 //! bound, so either it sees the mark or the command sees the pod.
 
 use anyhow::{anyhow, bail, ensure};
-use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use kube::api::ListParams;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::{Client, ResourceExt};
-use skiff_api::pod::{is_terminal, spec};
-use skiff_api::volume::{claim_name, home};
+use skiff_api::pod::spec;
+use skiff_api::volume::home;
 use skiff_api::volume_transfer::{COPIES, TRANSFER, Transfer, blocked, copies};
-use skiff_client::Api;
 
 use crate::skiffctl::shared::connect::warn;
-use crate::volumes::{claim, shown, unmark, update};
+pub(super) use crate::volumes::{attempt, is_running, pods_of};
+use crate::volumes::{shown, unmark, update};
 
 /// The error after Ctrl-C.
 #[derive(Debug, thiserror::Error)]
@@ -29,11 +28,6 @@ pub(super) async fn until_ctrl_c<T>(
         result = work => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow!(Interrupted)),
     }
-}
-
-/// A value that no earlier command has used.
-pub(super) fn attempt() -> String {
-    format!("{:x}-{:x}", jiff::Timestamp::now().as_nanosecond(), std::process::id())
 }
 
 /// Marks the volume and runs `work`, whose first step looks for pods and whose last step removes
@@ -83,29 +77,6 @@ pub(super) fn note_copy(volume: &mut PersistentVolume, node: &str, has_copy: boo
     if !listed.is_empty() {
         volume.annotations_mut().insert(COPIES.to_owned(), listed);
     }
-}
-
-/// The pods with the volume's claim that have not ended.
-pub(super) async fn pods_of(
-    client: &Client,
-    volume: &PersistentVolume,
-) -> anyhow::Result<Vec<Pod>> {
-    let Some((namespace, name)) = claim(volume) else { return Ok(Vec::new()) };
-    let mut pods =
-        Api::<Pod>::namespaced(client.clone(), namespace).list(&ListParams::default()).await?;
-    pods.retain(|pod| {
-        let mut volumes = spec(pod).volumes.iter().flatten();
-        !is_terminal(pod)
-            && volumes.any(|one| claim_name(&pod.name_any(), one).as_deref() == Some(name))
-    });
-    Ok(pods)
-}
-
-/// Whether a container of the pod runs.
-pub(super) fn is_running(pod: &Pod) -> bool {
-    let Some(status) = &pod.status else { return false };
-    let all = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    all.filter_map(|one| one.state.as_ref()).any(|state| state.running.is_some())
 }
 
 /// Refuses a volume whose pod has a node.

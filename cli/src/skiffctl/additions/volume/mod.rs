@@ -8,7 +8,7 @@ mod list;
 mod mark;
 mod moving;
 mod on_disk;
-mod progress;
+mod whole_backup;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};

@@ -4,27 +4,27 @@
 //! deletes the old data. The object always names a node with all the data, and lists every other
 //! copy. So any process may die at any step, and the same command finishes the work.
 
-use std::cmp::Reverse;
-
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::{Client, ResourceExt};
-use skiff_api::node::{is_hollow, is_ready, taints};
-use skiff_api::placement::NodeView;
 use skiff_api::pod::spec;
-use skiff_api::quantity::Quantity;
-use skiff_api::volume::{CREATED, LOCAL_VOLUMES_DIR, is_home, is_shared};
+use skiff_api::volume::{CREATED, claim_name, home, is_home, is_shared, size_limit};
 use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer, copies};
 
 use super::mark::{
     Interrupted, attempt, check_unused, note_copy, pods_of, until_ctrl_c, with_mark,
 };
-use super::on_disk::{is_missing, warn_of_orphans};
-use super::progress::{Progress, size};
+use super::on_disk::{
+    adopt_command, holders, in_backups, is_missing, living_home, warn_of_orphans,
+};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors::Failures;
-use crate::volumes::{self, Agent, home_among, relocate, shown, unmark, update};
+use crate::volumes::{
+    self, Agent, check_room, claim, home_among, node_named, relocate, shown, targets, unmark,
+    update,
+};
+use skiff_files::progress::{Progress, size};
 
 #[derive(Debug, Args)]
 pub(super) struct MoveArgs {
@@ -34,7 +34,7 @@ pub(super) struct MoveArgs {
     /// Move all volumes of this node, in every namespace
     #[arg(long, value_name = "NODE", conflicts_with = "claims")]
     from: Option<String>,
-    /// The new node [default with --from: the one with the largest disk that takes their pods]
+    /// The new node [default with --from: the one with the most free space that takes their pods]
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
     /// Use the files that the new node has already; copy and delete nothing
@@ -53,11 +53,16 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
         }
     }
     if let Some(from) = &args.from {
-        let node = node_named(&nodes, from)?;
         let all = volumes::list(client).await?;
-        warn_of_orphans(client, node, &all).await;
+        let node = match node_named(&nodes, from) {
+            Err(_) if all.iter().any(|volume| home(volume) == Some(from)) => None,
+            found => Some(found?),
+        };
+        if let Some(node) = node {
+            warn_of_orphans(client, node, &all).await;
+        }
         for volume in all {
-            if is_home(&volume, node) {
+            if node.map_or(home(&volume) == Some(from), |node| is_home(&volume, node)) {
                 moving.push(volume);
             } else if copies(&volume).contains(&from.as_str())
                 && let Err(error) = remove_copies(client, &volume, &nodes).await
@@ -72,21 +77,14 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
     }
     let target = match &args.to {
         Some(name) => node_named(&nodes, name)?,
-        None => {
-            let mut pods = Vec::new();
-            for volume in moving.iter().filter(|volume| !is_shared(volume)) {
-                pods.extend(pods_of(client, volume).await?);
-            }
-            let chosen = choose(&nodes, args.from.as_deref(), &pods);
-            chosen.context("no other node is ready and open to the pods; name one with --to")?
-        }
+        None => choose(client, &moving, &nodes, args.from.as_deref()).await?,
     };
     for volume in &moving {
         if args.adopt {
             adopt(client, volume, target).await?;
             continue;
         }
-        let moved = move_one(client, volume, target, &nodes).await;
+        let moved = move_one(client, volume, target, &nodes, args.from.is_none()).await;
         let removed = until_ctrl_c(Box::pin(remove_copies(client, volume, &nodes))).await;
         match (moved, removed) {
             (Err(error), _) | (_, Err(error)) if error.is::<Interrupted>() => return Err(error),
@@ -98,15 +96,61 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
     failures.result()
 }
 
+/// The roomiest node for the volumes of `from`. One that has other local volumes of their pods
+/// comes first, so that those stay together if the command is repeated.
+async fn choose<'a>(
+    client: &Client,
+    moving: &[PersistentVolume],
+    nodes: &'a [Node],
+    from: Option<&str>,
+) -> anyhow::Result<&'a Node> {
+    let mut pods = Vec::new();
+    for volume in moving.iter().filter(|volume| !is_shared(volume)) {
+        pods.extend(pods_of(client, volume).await?);
+    }
+    let mut open = targets(client, nodes, &Vec::from_iter(moving.iter().map(class)), &pods).await?;
+    open.retain(|node| node.metadata.name.as_deref() != from);
+    let mut siblings = volumes::list(client).await?;
+    siblings.retain(|volume| !is_shared(volume) && pods.iter().any(|pod| uses(pod, volume)));
+    let begun = open.iter().find(|node| siblings.iter().any(|volume| is_home(volume, node)));
+    begun
+        .or(open.first())
+        .copied()
+        .context("no other node is ready and open to the pods and classes; name one with --to")
+}
+
+fn class(volume: &PersistentVolume) -> &str {
+    volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default()
+}
+
+fn uses(pod: &Pod, volume: &PersistentVolume) -> bool {
+    let mut names =
+        spec(pod).volumes.iter().flatten().filter_map(|one| claim_name(&pod.name_any(), one));
+    names.any(|name| claim(volume) == pod.metadata.namespace.as_deref().zip(Some(&*name)))
+}
+
+/// `is_named` says that the user has chosen this very volume.
 async fn move_one(
     client: &Client,
     volume: &PersistentVolume,
     target: &Node,
     nodes: &[Node],
+    is_named: bool,
 ) -> anyhow::Result<()> {
     let (name, to) = (volume.name_any(), target.name_any());
     let unfinished = Transfer::of(volume);
     if unfinished == Some(Transfer::Restore) {
+        let newer = holders(client, volume, nodes).await;
+        if let Some(other) = newer.first().filter(|_| !newer.contains(&target)) {
+            let other = other.name_any();
+            ensure!(
+                is_named,
+                "node {other} has files of it that may be newer than the backup; keep them with \
+                 {}, or take the backup's with `skiffctl volume move pv/{name} --to {to}`",
+                adopt_command(volume, &other)
+            );
+            warn(&format!("the files on node {other} stay there unused, and may be newer"));
+        }
         redirect_restore(client, &name, target).await?;
         println!("{} will be restored on node/{to}", shown(volume));
         return Ok(());
@@ -118,22 +162,26 @@ async fn move_one(
         println!("{} is on node/{to}", shown(volume));
         return Ok(());
     }
-    let home = home_among(volume, nodes)?;
+    let home = living_home(client, volume, nodes, &to).await?;
     let (old, new) = (Agent::new(client, home, volume)?, Agent::new(client, target, volume)?);
     let look =
         futures::future::try_join3(old.has_files(), new.has_files(), check_unused(client, volume));
     let (has_files, is_there, ()) = until_ctrl_c(Box::pin(look)).await?;
     ensure!(
         !is_there || copies(volume).contains(&to.as_str()),
-        "node {to} has other data in volumes/{name} of its data directory; move that away \
-         first, or make it the volume with --adopt"
+        "node {to} has other data in volumes/{name} of its data directory; choose another \
+         node, or make that data the volume with --adopt"
     );
     ensure!(has_files || !is_there, only_copy(&name, &to));
     // Fails for a lost volume.
     let total = until_ctrl_c(Box::pin(old.usage())).await?;
-    let pods = pods_of(client, volume).await?;
-    if !is_shared(volume) && choose(std::slice::from_ref(target), None, &pods).is_none() {
-        warn(&format!("pods may wait: node {to} is cordoned, tainted or not among their nodes"));
+    check_room(client, target, &name, size_limit(volume).unwrap_or(total)).await?;
+    let (pods, only) = (pods_of(client, volume).await?, std::slice::from_ref(target));
+    if !is_shared(volume) && targets(client, only, &[class(volume)], &pods).await?.is_empty() {
+        warn(&format!(
+            "pods may wait: node {to} is cordoned, tainted, not among their nodes or outside the \
+             class's allowedTopologies"
+        ));
     }
     eprintln!(
         "moving {} ({}) from node/{} to node/{to}",
@@ -210,7 +258,7 @@ async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> any
 fn only_copy(name: &str, node: &str) -> String {
     format!(
         "only node {node} has files of it; keep them with `skiffctl volume move pv/{name} --to \
-         {node} --adopt`, or delete volumes/{name}* in that node's data directory"
+         {node} --adopt`"
     )
 }
 
@@ -227,9 +275,10 @@ pub(super) async fn cancel(client: &Client, volume: &PersistentVolume) -> anyhow
     let nodes = volumes::nodes(client).await?;
     if is_missing(client, volume, &nodes).await {
         warn(&format!(
-            "the files of {} are missing, so its pods wait; import them, or start empty with \
-             `skiffctl annotate pv {} {CREATED}-`",
+            "the files of {} are missing, so its pods wait; run `skiff restore BACKUP --volume \
+             {}`, import them, or start empty with `skiffctl annotate pv {} {CREATED}-`",
             shown(volume),
+            in_backups(volume),
             volume.name_any()
         ));
     } else {
@@ -274,35 +323,6 @@ async fn remove_copies(
 
 fn is_going_to(volume: &PersistentVolume, node: &str) -> bool {
     matches!(Transfer::of(volume), Some(Transfer::Move { to, .. }) if to == node)
-}
-
-/// The open node with the largest disk that all `pods` accept. Earlier moves do not change the
-/// choice, so the volumes of one pod stay together if the command is repeated.
-pub(super) fn choose<'a>(
-    nodes: &'a [Node],
-    except: Option<&str>,
-    pods: &[Pod],
-) -> Option<&'a Node> {
-    let able = nodes.iter().filter(|node| {
-        let name = node.name_any();
-        let view = NodeView { name: &name, labels: node.labels() };
-        Some(name.as_str()) != except
-            && is_ready(node)
-            && !is_hollow(node)
-            && node.annotations().contains_key(LOCAL_VOLUMES_DIR)
-            && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
-            && taints(node).iter().all(|taint| taint.effect == "PreferNoSchedule")
-            && pods.iter().all(|pod| view.suits(spec(pod)))
-    });
-    let disk = |node: &Node| -> Option<Quantity> {
-        node.status.as_ref()?.capacity.as_ref()?.get("ephemeral-storage")?.0.parse().ok()
-    };
-    able.min_by_key(|node| (Reverse(disk(node)), node.name_any()))
-}
-
-pub(super) fn node_named<'a>(nodes: &'a [Node], name: &str) -> anyhow::Result<&'a Node> {
-    let found = nodes.iter().find(|node| node.name_any() == name);
-    found.with_context(|| format!("there is no node {name:?}"))
 }
 
 /// Advice for a drained node that has volumes. `None` also for users who may not list them.

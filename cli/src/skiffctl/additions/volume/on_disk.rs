@@ -1,24 +1,64 @@
 //! Compares the volumes on a node's disk with their objects.
 
-use std::time::Duration;
-
+use anyhow::bail;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{Client, ResourceExt};
-use skiff_api::node::{is_hollow, is_ready};
-use skiff_api::volume::{LOCAL_VOLUMES_DIR, is_home, was_created};
+use skiff_api::node::is_ready;
+use skiff_api::volume::{LOCAL_VOLUMES_DIR, home, is_home, was_created};
 use skiff_api::volume_transfer::copies;
 
 use crate::skiffctl::shared::connect::warn;
-use crate::volumes::home_among;
-
-/// Time for a node to list one directory.
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::volumes::{claim, home_among, names, shown};
 
 /// Whether the volume's node confirms that it has lost the directory.
 pub(super) async fn is_missing(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> bool {
     let Ok(home) = home_among(volume, nodes) else { return false };
     was_created(volume)
         && names(client, home).await.is_some_and(|names| !names.contains(&volume.name_any()))
+}
+
+/// The ready nodes that have the volume on their disk.
+pub(super) async fn holders<'a>(
+    client: &Client,
+    volume: &PersistentVolume,
+    nodes: &'a [Node],
+) -> Vec<&'a Node> {
+    let lists = futures::future::join_all(nodes.iter().map(|node| names(client, node))).await;
+    let has_it = |list: Option<Vec<String>>| list.unwrap_or_default().contains(&volume.name_any());
+    nodes.iter().zip(lists).filter_map(|(node, list)| has_it(list).then_some(node)).collect()
+}
+
+/// The volume's node. If that is down or gone, the error names a way onto the node `to`.
+pub(super) async fn living_home<'a>(
+    client: &Client,
+    volume: &PersistentVolume,
+    nodes: &'a [Node],
+    to: &str,
+) -> anyhow::Result<&'a Node> {
+    let state = match home_among(volume, nodes) {
+        Ok(node) if is_ready(node) => return Ok(node),
+        Ok(_) => "is not ready",
+        Err(_) => "has left the cluster",
+    };
+    let fix = match holders(client, volume, nodes).await.first() {
+        Some(other) => {
+            format!("use another node's copy with {}", adopt_command(volume, &other.name_any()))
+        }
+        None => format!("run `skiff restore BACKUP --volume {} --node {to}`", in_backups(volume)),
+    };
+    let home = home(volume).unwrap_or_default();
+    bail!("node {home} {state}, and has {}; bring it back, or if it is lost {fix}", shown(volume))
+}
+
+/// The advice to make the files on `node` the volume.
+pub(super) fn adopt_command(volume: &PersistentVolume, node: &str) -> String {
+    format!("`skiffctl volume move pv/{} --to {node} --adopt`", volume.name_any())
+}
+
+/// The volume as `skiff restore --volume` names it.
+pub(super) fn in_backups(volume: &PersistentVolume) -> String {
+    let (first, second) = claim(volume).unwrap_or(("NAMESPACE", "CLAIM"));
+    format!("{first}/{second}")
 }
 
 /// Warns of the volumes on `node` that none of `all` objects names, as after a restore.
@@ -37,14 +77,4 @@ pub(super) async fn warn_of_orphans(client: &Client, node: &Node, all: &[Persist
             ));
         }
     }
-}
-
-/// `None` if the node does not answer, or is too old to tell.
-async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
-    if !is_ready(node) || is_hollow(node) {
-        return None;
-    }
-    let path = format!("/api/v1/nodes/{}/proxy/localVolumes", node.name_any());
-    let answer = client.request_text(http::Request::get(path).body(Vec::new()).ok()?);
-    serde_json::from_str(&tokio::time::timeout(TIMEOUT, answer).await.ok()?.ok()?).ok()
 }

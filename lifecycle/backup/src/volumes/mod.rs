@@ -2,6 +2,9 @@
 //! objects here, and their data in `agent`.
 
 mod agent;
+mod nodes;
+mod target;
+mod users;
 
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
@@ -11,25 +14,26 @@ use skiff_api::volume::{HOME, LOCAL_VOLUMES_DIR, home, is_home};
 use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
-pub(crate) use agent::Agent;
+pub use agent::{Agent, Exported};
+pub use nodes::{choose, names, node_named};
+pub use target::{check_room, targets};
+pub use users::{attempt, is_running, pods_of};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// The volumes whose data Skiff keeps on a node.
-pub(crate) async fn list(client: &Client) -> anyhow::Result<Vec<PersistentVolume>> {
+pub async fn list(client: &Client) -> anyhow::Result<Vec<PersistentVolume>> {
     let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
     Ok(all.into_iter().filter(|volume| home(volume).is_some()).collect())
 }
 
-pub(crate) async fn nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
+/// All nodes.
+pub async fn nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
     Ok(Api::<Node>::all(client.clone()).list(&ListParams::default()).await?)
 }
 
 /// The node that has the volume's data.
-pub(crate) fn home_among<'a>(
-    volume: &PersistentVolume,
-    nodes: &'a [Node],
-) -> anyhow::Result<&'a Node> {
+pub fn home_among<'a>(volume: &PersistentVolume, nodes: &'a [Node]) -> anyhow::Result<&'a Node> {
     nodes.iter().find(|node| is_home(volume, node)).with_context(|| {
         format!(
             "node {} of {} has left the cluster",
@@ -40,14 +44,14 @@ pub(crate) fn home_among<'a>(
 }
 
 /// Namespace and name of the volume's claim, unless that is gone.
-pub(crate) fn claim(volume: &PersistentVolume) -> Option<(&str, &str)> {
+pub fn claim(volume: &PersistentVolume) -> Option<(&str, &str)> {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let claim = volume.spec.as_ref()?.claim_ref.as_ref().filter(|_| phase != Some("Released"))?;
     Some((claim.namespace.as_deref()?, claim.name.as_deref()?))
 }
 
 /// The volume as messages name it.
-pub(crate) fn shown(volume: &PersistentVolume) -> String {
+pub fn shown(volume: &PersistentVolume) -> String {
     match claim(volume) {
         Some((namespace, name)) => format!("claim {namespace}/{name}"),
         None => format!("volume {}", volume.name_any()),
@@ -55,7 +59,7 @@ pub(crate) fn shown(volume: &PersistentVolume) -> String {
 }
 
 /// Changes a volume atomically: `change` sees the very state that it replaces.
-pub(crate) async fn update(
+pub async fn update(
     client: &Client,
     name: &str,
     change: impl Fn(&mut PersistentVolume) -> anyhow::Result<()>,
@@ -72,7 +76,7 @@ pub(crate) async fn update(
 }
 
 /// Lets pods use the volume again, if `transfer` is still the one that it waits for.
-pub(crate) fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Result<()> {
+pub fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Result<()> {
     let is_current = Transfer::of(volume).as_ref() == Some(transfer);
     ensure!(is_current, "another command has cancelled or taken over the transfer");
     volume.annotations_mut().remove(TRANSFER);
@@ -81,7 +85,7 @@ pub(crate) fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyh
 }
 
 /// Makes the object say that the data is on `node`.
-pub(crate) fn relocate(volume: &mut PersistentVolume, node: &Node) -> anyhow::Result<()> {
+pub fn relocate(volume: &mut PersistentVolume, node: &Node) -> anyhow::Result<()> {
     let name = node.name_any();
     let dir = node.annotations().get(LOCAL_VOLUMES_DIR);
     let dir = dir.with_context(|| format!("node {name} keeps no volumes"))?;

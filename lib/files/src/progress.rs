@@ -1,6 +1,6 @@
 //! Shows the progress of a transfer on standard error.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use std::time::Instant;
 const ERASE: &str = "\r\x1b[K";
 
 /// One line that changes on a terminal; elsewhere a line every five seconds.
-pub(super) struct Progress {
+pub struct Progress {
     /// The expected bytes; zero if unknown.
     total: u64,
     start: Instant,
@@ -17,11 +17,19 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(total: u64) -> Self {
+    /// Starts a transfer of `total` bytes; zero if unknown.
+    pub fn new(total: u64) -> Self {
         Self { total, start: Instant::now(), due: AtomicU64::new(400) }
     }
 
-    pub(super) fn show(&self, bytes: u64) {
+    /// Like [`Self::new`], but silent without a terminal, as under cron.
+    pub fn on_terminal(total: u64) -> Self {
+        let due = if std::io::stderr().is_terminal() { 400 } else { u64::MAX };
+        Self { total, start: Instant::now(), due: AtomicU64::new(due) }
+    }
+
+    /// Reports the bytes so far.
+    pub fn show(&self, bytes: u64) {
         let millis = self.start.elapsed().as_millis() as u64;
         if millis < self.due.load(Ordering::Relaxed) {
             return;
@@ -32,7 +40,8 @@ impl Progress {
         let (before, after, pause) =
             if std::io::stderr().is_terminal() { (ERASE, "", 400) } else { ("", "\n", 5000) };
         let rate = size(bytes * 1000 / millis);
-        eprint!("{before}  {}{}, {rate}/s{after}", size(bytes), share.unwrap_or_default());
+        let (done, share) = (size(bytes), share.unwrap_or_default());
+        let _ = write!(std::io::stderr(), "{before}  {done}{share}, {rate}/s{after}");
         self.due.store(millis + pause, Ordering::Relaxed);
     }
 }
@@ -40,13 +49,13 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         if std::io::stderr().is_terminal() {
-            eprint!("{ERASE}");
+            let _ = write!(std::io::stderr(), "{ERASE}");
         }
     }
 }
 
 /// Bytes in the units of claims, such as `1.5Gi`.
-pub(super) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     let mut units = [(40, "Ti"), (30, "Gi"), (20, "Mi"), (10, "Ki")].into_iter();
     match units.find(|&(shift, _): &(u32, &str)| bytes >> shift > 0) {
         Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1_u64 << shift) as f64),

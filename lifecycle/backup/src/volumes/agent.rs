@@ -24,15 +24,15 @@ const SILENCE: Duration = Duration::from_secs(60);
 type Progress<'a> = &'a (dyn Fn(u64) + Sync);
 
 /// The result of an export.
-pub(crate) struct Exported {
+pub struct Exported {
     /// The length of the tar.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// The files that changed meanwhile, as a list for the user.
-    pub(crate) changes: Option<String>,
+    pub changes: Option<String>,
 }
 
 /// One volume on one node.
-pub(crate) struct Agent {
+pub struct Agent {
     client: Client,
     node: String,
     volume: String,
@@ -40,41 +40,33 @@ pub(crate) struct Agent {
 
 impl Agent {
     /// Refuses a node that is not ready, for which each request would take long to fail.
-    pub(crate) fn new(
-        client: &Client,
-        node: &Node,
-        volume: &PersistentVolume,
-    ) -> anyhow::Result<Self> {
+    pub fn new(client: &Client, node: &Node, volume: &PersistentVolume) -> anyhow::Result<Self> {
         ensure!(skiff_api::node::is_ready(node), "node {} is not ready", node.name_any());
         Ok(Self { client: client.clone(), node: node.name_any(), volume: volume.name_any() })
     }
 
     /// The approximate size of the data; zero only without any file.
-    pub(crate) async fn usage(&self) -> anyhow::Result<u64> {
+    pub async fn usage(&self) -> anyhow::Result<u64> {
         self.run(Request::get(self.url("/usage", None)), &|_| {}).await
     }
 
     /// Whether there is any file. Unlike [`Self::usage`], this does not visit them all.
-    pub(crate) async fn has_files(&self) -> anyhow::Result<bool> {
+    pub async fn has_files(&self) -> anyhow::Result<bool> {
         Ok(self.run(Request::get(self.url("/hasFiles", None)), &|_| {}).await? > 0)
     }
 
     /// Lets the node copy the volume from its present one, durably. Returns the bytes.
-    pub(crate) async fn fetch(
-        &self,
-        transfer: &Transfer,
-        progress: Progress<'_>,
-    ) -> anyhow::Result<u64> {
+    pub async fn fetch(&self, transfer: &Transfer, progress: Progress<'_>) -> anyhow::Result<u64> {
         self.run(Request::put(self.url("/fetch", Some(transfer))), progress).await
     }
 
     /// Deletes the copy that a move has left on the node.
-    pub(crate) async fn remove_copy(&self) -> anyhow::Result<()> {
+    pub async fn remove_copy(&self) -> anyhow::Result<()> {
         self.run(Request::delete(self.url("/copy", None)), &|_| {}).await.map(drop)
     }
 
     /// Writes the volume as a tar. Only a failure of `out` is an [`std::io::Error`].
-    pub(crate) async fn export(
+    pub async fn export(
         &self,
         out: &mut dyn Write,
         progress: Progress<'_>,
@@ -109,7 +101,7 @@ impl Agent {
 
     /// Makes an archive the volume's content. Returns its length; `None` if the volume has data
     /// and keeps it.
-    pub(crate) async fn import(
+    pub async fn import(
         &self,
         transfer: &Transfer,
         overwrite: bool,

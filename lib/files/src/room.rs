@@ -1,0 +1,200 @@
+//! Stops a large write before a node would evict its pods for lack of room.
+//!
+//! Only the disks that a node or a store lives on have a threshold. Any other disk may be used
+//! whole, and a tmpfs as far as memory lasts.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::progress::size;
+
+/// Bytes between two looks at the disk. A smaller write is never refused.
+const STEP: u64 = 1 << 20;
+/// Largest distance from a threshold, and largest write to a disk that is below it already.
+const MARGIN: u64 = 256 << 20;
+/// Memory that a write to a tmpfs leaves: twice the default eviction threshold.
+const MEMORY: u64 = 200 << 20;
+
+/// The free bytes that this machine's disks have to keep.
+#[derive(Debug, Clone, Default)]
+pub struct Thresholds(Vec<(PathBuf, Option<u64>)>);
+
+impl Thresholds {
+    /// The default eviction threshold on the disks of a data directory, its store and Docker.
+    pub fn around(data_dir: &Path) -> Self {
+        let docker = Some(PathBuf::from("/var/lib/docker")).filter(|dir| dir.exists());
+        let dirs = [data_dir.to_owned(), data_dir.join("store")].into_iter().chain(docker);
+        Self(dirs.map(|dir| (dir, None)).collect())
+    }
+
+    /// Sets a node's own threshold for the disk of `dir`. The highest one replaces the default.
+    #[must_use]
+    pub fn with(mut self, dir: &Path, bytes: u64) -> Self {
+        self.0.push((dir.to_owned(), Some(bytes)));
+        self
+    }
+
+    /// The room for a write to `path`, which need not exist yet.
+    pub fn room(&self, path: &Path) -> io::Result<Room> {
+        let disk = Disk::of(path)?;
+        let on_disk = |dir: &Path| Disk::of(dir).is_ok_and(|other| other.is_same(&disk));
+        let found = self.0.iter().filter(|(dir, _)| on_disk(dir)).map(|(_, bytes)| *bytes).max();
+        let threshold = found.map_or(0, |own| own.unwrap_or((disk.total / 10).min(5 << 30)));
+        let beyond_memory = disk.memory().map_or(0, |spare| disk.free.saturating_sub(spare));
+        let floor = floor(disk.free, threshold).max(beyond_memory);
+        Ok(Room { disk: disk.handle, floor, unchecked: 0 })
+    }
+}
+
+/// The part of a disk that one write may use.
+#[derive(Debug)]
+pub struct Room {
+    disk: File,
+    floor: u64,
+    unchecked: u64,
+}
+
+impl Room {
+    /// The bytes that fit now.
+    pub fn left(&self) -> io::Result<u64> {
+        let disk = rustix::fs::fstatvfs(&self.disk)?;
+        let left = (disk.f_bavail * disk.f_frsize).saturating_sub(self.floor);
+        Ok(if disk.f_blocks == 0 { u64::MAX } else { left })
+    }
+
+    /// Fails with [`ErrorKind::StorageFull`] unless `bytes` more fit now.
+    pub fn check(&self, bytes: u64) -> io::Result<()> {
+        let disk = rustix::fs::fstatvfs(&self.disk)?;
+        let free = disk.f_bavail * disk.f_frsize;
+        // Some network file systems report no size.
+        if bytes < STEP || disk.f_blocks == 0 || free.saturating_sub(self.floor) >= bytes {
+            return Ok(());
+        }
+        let kept = match self.floor {
+            0 => String::new(),
+            floor => format!(", and keeps {} so that no pod is evicted", size(floor)),
+        };
+        let message = format!("no space: the disk has only {} free{kept}", size(free));
+        Err(io::Error::new(ErrorKind::StorageFull, message))
+    }
+
+    /// Counts `bytes` that are about to be written, and checks the disk once per MiB.
+    pub fn take(&mut self, bytes: u64) -> io::Result<()> {
+        self.unchecked += bytes;
+        if self.unchecked >= STEP && self.floor > 0 {
+            self.check(self.unchecked)?;
+            self.unchecked = 0;
+        }
+        Ok(())
+    }
+
+    /// Counts all that is written to `inner`, or read from it.
+    pub fn guard<T>(self, inner: T) -> Guarded<T> {
+        Guarded { inner, room: self }
+    }
+}
+
+/// A writer, or the source of a write, that fails when its [`Room`] is used up.
+#[derive(Debug)]
+pub struct Guarded<T> {
+    inner: T,
+    room: Room,
+}
+
+impl<T: Write> Write for Guarded<T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.room.take(bytes.len() as u64)?;
+        self.inner.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+impl<T: Read> Read for Guarded<T> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.room.take(count as u64).map(|()| count)
+    }
+}
+
+impl<T: Seek> Seek for Guarded<T> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.inner.seek(to)
+    }
+}
+
+/// The free bytes at which a write stops. A tight disk still takes a small one, such as the
+/// backup before its repair.
+fn floor(free: u64, threshold: u64) -> u64 {
+    match free.checked_sub(threshold) {
+        Some(spare) => threshold + (threshold / 2).min(spare / 2).min(MARGIN),
+        None => free - (free / 2).min(MARGIN),
+    }
+}
+
+struct Disk {
+    handle: File,
+    device: u64,
+    total: u64,
+    free: u64,
+}
+
+impl Disk {
+    fn of(path: &Path) -> io::Result<Self> {
+        use rustix::fs::{Mode, OFlags, fstatvfs, open};
+        let open = |dir: &Path| open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
+        let handle = std::path::absolute(path)?.ancestors().find_map(open);
+        let handle = File::from(handle.ok_or(ErrorKind::NotFound)?);
+        let (device, disk) = (handle.metadata()?.dev(), fstatvfs(&handle)?);
+        let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks * disk.f_frsize);
+        Ok(Self { handle, device, total, free })
+    }
+
+    /// Subvolumes, datasets and overlays have device numbers of their own, but share free space.
+    fn is_same(&self, other: &Self) -> bool {
+        self.device == other.device || self.free.abs_diff(other.free) <= self.free >> 14
+    }
+
+    /// The memory that this disk may take, if it is a tmpfs.
+    fn memory(&self) -> Option<u64> {
+        rustix::fs::fstatfs(&self.handle).ok().filter(|disk| disk.f_type == 0x0102_1994)?;
+        let info = std::fs::read_to_string("/proc/meminfo").ok()?;
+        let kib = info.split_once("MemAvailable:")?.1.split_whitespace().next()?;
+        let available = kib.parse::<u64>().ok()? << 10;
+        Some(available - floor(available, MEMORY))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_never_crosses_the_threshold() {
+        for (case, free, threshold, expected) in [
+            ("a backup disk", 900, 0, 0),
+            ("a small disk", 200, 30, 45),
+            ("a large disk", 90_000, 5000, 5256),
+            ("just above", 5010, 5000, 5005),
+            ("below", 4000, 5000, 3744),
+            ("nearly full", 10, 5000, 5),
+        ] {
+            assert_eq!(floor(free << 20, threshold << 20) >> 20, expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn the_threshold_of_the_node_replaces_the_default() {
+        let dir = tempfile::tempdir().unwrap();
+        let (free, file) = (Disk::of(dir.path()).unwrap().free, dir.path().join("new/file"));
+        let room = |bytes| Thresholds::around(dir.path()).with(dir.path(), bytes).room(&file);
+        let mut tight = room(free / 2).unwrap();
+        tight.take(STEP).unwrap();
+        assert_eq!(tight.take(free / 3 * 2).unwrap_err().kind(), ErrorKind::StorageFull);
+        assert!(room(0).unwrap().floor <= tight.floor);
+    }
+}

@@ -1,0 +1,50 @@
+//! Finds the node for a volume, and the volumes on a node.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::{Client, ResourceExt};
+use skiff_api::node::{is_hollow, is_ready, taints};
+use skiff_api::placement::NodeView;
+use skiff_api::pod::spec;
+use skiff_api::volume::LOCAL_VOLUMES_DIR;
+
+/// Time for a node to list one directory.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The first open node that all `pods` accept.
+pub fn choose<'a>(nodes: &'a [Node], except: Option<&str>, pods: &[Pod]) -> Option<&'a Node> {
+    nodes.iter().find(|node| node.metadata.name.as_deref() != except && is_open(node, pods))
+}
+
+/// Whether the node keeps volumes, takes new pods, and suits all `pods`.
+pub(super) fn is_open(node: &Node, pods: &[Pod]) -> bool {
+    let view = NodeView { name: &node.name_any(), labels: node.labels() };
+    is_ready(node)
+        && !is_hollow(node)
+        && node.annotations().contains_key(LOCAL_VOLUMES_DIR)
+        && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true))
+        && taints(node).iter().all(|taint| taint.effect == "PreferNoSchedule")
+        && pods.iter().all(|pod| view.suits(spec(pod)))
+}
+
+/// The node that a user has named.
+pub fn node_named<'a>(nodes: &'a [Node], name: &str) -> anyhow::Result<&'a Node> {
+    let found = nodes.iter().find(|node| node.name_any() == name);
+    found.with_context(|| format!("there is no node {name:?}"))
+}
+
+/// The volumes on a node's disk. `None` if it does not answer, or is too old to tell.
+pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
+    if !is_ready(node) || is_hollow(node) {
+        return None;
+    }
+    let path = format!("/api/v1/nodes/{}/proxy/localVolumes", node.name_any());
+    serde_json::from_str(&ask(client, path).await?).ok()
+}
+
+pub(super) async fn ask(client: &Client, path: String) -> Option<String> {
+    let answer = client.request_text(http::Request::get(path).body(Vec::new()).ok()?);
+    tokio::time::timeout(TIMEOUT, answer).await.ok()?.ok()
+}

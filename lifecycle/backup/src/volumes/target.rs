@@ -1,0 +1,73 @@
+//! Chooses the node that gets volumes, by their classes and the room on its disk.
+
+use std::cmp::Reverse;
+
+use anyhow::ensure;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::{Client, ResourceExt};
+use skiff_api::volume_transfer::url;
+use skiff_client::Api;
+use skiff_files::progress::size;
+
+use super::nodes::{ask, is_open};
+
+/// The nodes that are open to `pods` and that the named `classes` allow, the roomiest first.
+/// Those that do not tell their room come last.
+pub async fn targets<'a>(
+    client: &Client,
+    nodes: &'a [Node],
+    classes: &[&str],
+    pods: &[Pod],
+) -> anyhow::Result<Vec<&'a Node>> {
+    let mut open = Vec::from_iter(nodes.iter().filter(|node| is_open(node, pods)));
+    for name in classes.iter().filter(|name| !name.is_empty()) {
+        match Api::<StorageClass>::all(client.clone()).get(name).await {
+            Ok(class) => open.retain(|node| allows(&class, node)),
+            // A volume outlives its class, and a move needs no right to read that.
+            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let rooms = join_all(open.iter().map(|node| room(client, node, "new"))).await;
+    let mut ranked = std::collections::BTreeMap::new();
+    for (node, room) in open.into_iter().zip(rooms) {
+        // Nodes on one disk, as in a lab, differ by the writes between their answers.
+        ranked.insert((Reverse(room.map(|bytes| bytes >> 22)), node.name_any()), node);
+    }
+    Ok(ranked.into_values().collect())
+}
+
+/// Refuses content of at least `bytes` for which the node has no room.
+pub async fn check_room(
+    client: &Client,
+    node: &Node,
+    volume: &str,
+    bytes: u64,
+) -> anyhow::Result<()> {
+    let left = room(client, node, volume).await.unwrap_or(u64::MAX);
+    ensure!(
+        bytes <= left,
+        "No space left on node {}: the files need {}, and its disk can spare {} without evicting \
+         pods; free space there, or use another node",
+        node.name_any(),
+        size(bytes),
+        size(left)
+    );
+    Ok(())
+}
+
+async fn room(client: &Client, node: &Node, volume: &str) -> Option<u64> {
+    ask(client, url(&node.name_any(), volume, "/room", None)).await?.parse().ok()
+}
+
+fn allows(class: &StorageClass, node: &Node) -> bool {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    terms.is_empty()
+        || terms.iter().any(|term| {
+            let mut rules = term.match_label_expressions.iter().flatten();
+            rules
+                .all(|rule| node.labels().get(&rule.key).is_some_and(|it| rule.values.contains(it)))
+        })
+}

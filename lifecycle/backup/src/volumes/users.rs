@@ -1,0 +1,35 @@
+//! The pods and commands that use a volume.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
+use skiff_api::pod::{is_terminal, spec};
+use skiff_api::volume::claim_name;
+use skiff_client::Api;
+
+use super::claim;
+
+/// A value that no earlier command has used.
+pub fn attempt() -> String {
+    format!("{:x}-{:x}", jiff::Timestamp::now().as_nanosecond(), std::process::id())
+}
+
+/// The pods with the volume's claim that have not ended.
+pub async fn pods_of(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Vec<Pod>> {
+    let Some((namespace, name)) = claim(volume) else { return Ok(Vec::new()) };
+    let mut pods =
+        Api::<Pod>::namespaced(client.clone(), namespace).list(&ListParams::default()).await?;
+    pods.retain(|pod| {
+        let mut volumes = spec(pod).volumes.iter().flatten();
+        !is_terminal(pod)
+            && volumes.any(|one| claim_name(&pod.name_any(), one).as_deref() == Some(name))
+    });
+    Ok(pods)
+}
+
+/// Whether a container of the pod runs.
+pub fn is_running(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let all = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    all.filter_map(|one| one.state.as_ref()).any(|state| state.running.is_some())
+}
