@@ -66,12 +66,14 @@ mod sim;
 
 pub use disk::advance::advance_revisions;
 pub use disk::backup::{
-    Backup, BackupError, Contents, inspect, restore, restore_after, restore_with_keys,
+    Backup, BackupError, Contents, inspect, plain_entries, restore, restore_after,
+    restore_with_keys, verify,
 };
+pub use disk::recovery::{RecoverySource, recovery_data, recovery_key_id};
 pub use disk::{REVISION_GAP, StoreConfig, awaits_group, renumber};
 pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};
-pub use members::{Change, Contact};
+pub use members::{Change, Contact, MAX_VOTERS};
 pub use peers::memory::MemoryNetwork;
 pub use peers::stream::{PeerConfig, PeerError};
 pub use stats::{MemberStatus, SYNC_BUCKETS_MICROS, SlowSync, Stats};

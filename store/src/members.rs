@@ -18,7 +18,7 @@ use crate::wire::{self, Kind, Reader, WireError, put_bytes, put_u32, put_u64};
 
 /// Maximum number of voters. More of them only make each write wait for more
 /// disks.
-pub(crate) const MAX_VOTERS: usize = 5;
+pub const MAX_VOTERS: usize = 5;
 
 /// Address and name of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -255,7 +255,7 @@ pub(crate) fn insert_revision(draft: Draft, revision: Revision) -> Bytes {
 
 /// Hash of one entry for the digest: the first half of a SHA-256 over all
 /// fields.
-fn entry_digest(entry: &Entry) -> u128 {
+pub(crate) fn entry_digest(entry: &Entry) -> u128 {
     let mut context = Context::new(&SHA256);
     context.update(&(entry.key.len() as u64).to_le_bytes());
     context.update(entry.key.as_bytes());

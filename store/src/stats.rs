@@ -115,6 +115,7 @@ pub struct SlowSync {
 pub(crate) struct Counters {
     pub(crate) member: AtomicU64,
     pub(crate) last_index: AtomicU64,
+    pub(crate) last_term: AtomicU64,
     pub(crate) snapshot_index: AtomicU64,
     pub(crate) loaded_index: AtomicU64,
     pub(crate) log_bytes: AtomicU64,

@@ -2,7 +2,7 @@
 //! member makes by itself.
 //!
 //! A member whose address has changed publishes the new one. The leader
-//! promotes a joining learner to a voter once it has caught up, so that a new
+//! promotes a learner that wants a vote once it has caught up, so that a new
 //! voter never delays writes by a long catch-up. A leader that is to be removed
 //! transfers its leadership first. It refuses a change that would leave no
 //! majority of reachable voters, because no later change could repair that.
@@ -16,11 +16,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry};
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, MessageType};
 
-use super::{Core, Done, Ticket, fatal};
+use super::{Core, Done, Ticket, fatal, is_from_leader};
 use crate::log::{LogStore, Position};
-use crate::members::{Change, Members, Proposal, Refusal};
+use crate::members::{Change, MAX_VOTERS, Members, Proposal, Refusal};
 use crate::messages::peer::PeerMessage;
 #[cfg(test)]
 use crate::sim::planted::{Bug, is_planted};
@@ -92,6 +92,7 @@ impl<L: LogStore> Core<L> {
         if change == (Change::Remove { id: self.member })
             || matches!(change, Change::Promote { replaces: Some(id), .. } if id == self.member)
         {
+            self.check_quorum(&self.members().plan(change)?.1)?;
             let successor = self.successor();
             let successor =
                 successor.ok_or("no other voter is up to date to take over".to_owned())?;
@@ -201,6 +202,22 @@ impl<L: LogStore> Core<L> {
         self.removed = true;
     }
 
+    /// Whether a message comes from a leader or a candidate to which this sole voter has never
+    /// given a vote. Only it could have done so, and it applies such a change before it takes
+    /// another message. So its store is an earlier copy. Raft cannot see that: the copy has elected
+    /// itself, and has used the terms and indexes of the real log for other entries.
+    pub(super) fn is_unknown_voter(&self, from: u64, kind: MessageType) -> bool {
+        #[cfg(test)]
+        if is_planted(Bug::FollowUnknownVoters) {
+            return false;
+        }
+        let members = self.members();
+        let campaigns =
+            matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
+        let is_sole_voter = members.is_single() && members.voters == [self.member];
+        is_sole_voter && (is_from_leader(kind) || campaigns) && !members.has_removed(from)
+    }
+
     pub(crate) fn members(&self) -> &Arc<Members> {
         &self.applied.members
     }
@@ -221,7 +238,7 @@ impl<L: LogStore> Core<L> {
                 return Some(Change::Contact { id: self.member, contact });
             }
         }
-        if !self.leadership.is_leader {
+        if !self.leadership.is_leader || members.voters.len() >= MAX_VOTERS {
             return None;
         }
         self.followers().into_iter().find_map(|follower| {

@@ -162,6 +162,8 @@ pub(crate) struct Core<L: LogStore> {
     removed: bool,
     /// A leader's evidence that the log has lost entries; the next turn fails with it.
     damage: Option<StoreError>,
+    /// The voter whose message has shown this sole voter to be an earlier copy.
+    pub(crate) outdated_by: Option<u64>,
     /// Tick of the last change of the group that this member proposed by
     /// itself.
     own_change_at: Option<u64>,
@@ -203,6 +205,7 @@ impl<L: LogStore> Core<L> {
             peers: BTreeMap::new(),
             removed,
             damage: None,
+            outdated_by: None,
             own_change_at: None,
             rewrites: Vec::new(),
             outbox: Vec::new(),
@@ -213,6 +216,7 @@ impl<L: LogStore> Core<L> {
     /// Applies the log, and campaigns if this member is the only voter. On
     /// return a group of one has a leader and has noted its address.
     pub(crate) fn start(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
+        self.publish_log_end();
         // Raft does not campaign while it has a change of members to apply.
         self.turn(effects)?;
         if self.applied.members.voters == [self.member] && self.applied.members.is_single() {
@@ -300,6 +304,12 @@ impl<L: LogStore> Core<L> {
     pub(crate) fn step(&mut self, from: u64, message: PeerMessage) {
         match message {
             PeerMessage::Raft(message) if !is_sent_to_peers(message.get_msg_type()) => {}
+            PeerMessage::Raft(message) if self.is_unknown_voter(from, message.get_msg_type()) => {
+                self.outdated_by = Some(from);
+                self.damage = Some(StoreError::Damaged(format!(
+                    "the store is an earlier copy, from before member {from} got its vote"
+                )));
+            }
             PeerMessage::Raft(message) => {
                 self.note_message(from, &message);
                 if is_from_leader(message.get_msg_type()) {
@@ -350,6 +360,7 @@ impl<L: LogStore> Core<L> {
                 };
                 let ready = self.node.handle_ready(&mut context).map_err(fatal)?;
                 let failed = context.failed;
+                self.publish_log_end();
                 self.apply_ready(ready, effects)?;
                 failed.into_iter().for_each(|id| self.node.snapshot_failed(id));
             }
@@ -479,7 +490,6 @@ impl<L: LogStore> Core<L> {
 
     /// Publishes the applied state. After a snapshot the history starts over.
     fn publish(&mut self, events: Vec<Vec<Arc<Event>>>, now: Duration, after_snapshot: bool) {
-        self.shared.counters.last_index.store(self.node.log().last_index(), Ordering::Relaxed);
         let revision = self.machine.revision();
         let changed = !Arc::ptr_eq(&self.shared.view.read().applied.members, &self.applied.members);
         {
@@ -499,6 +509,13 @@ impl<L: LogStore> Core<L> {
         if changed {
             self.shared.members_tx.send_modify(|count| *count += 1);
         }
+    }
+
+    /// Publishes the position of the last entry, committed or not.
+    fn publish_log_end(&self) {
+        let (log, counters) = (self.node.log(), &self.shared.counters);
+        counters.last_index.store(log.last_index(), Ordering::Relaxed);
+        counters.last_term.store(log.term(log.last_index()).unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Publishes a change of term or leader, and sends the open requests to the new leader.

@@ -23,15 +23,16 @@ use bytes::Bytes;
 use raft::eraftpb::HardState;
 use ring::digest::{Context, SHA256};
 
+use super::recovery;
 use super::{FIRST_MEMBER, RESTORING, REVISION_GAP, StoreConfig, first_revision, write_format};
-use crate::encryption::{Cipher, EncryptionError, hex};
+use crate::encryption::{Cipher, EncryptionError, hex, key_id};
 use crate::log::engine::{EngineLog, write_durably};
 use crate::log::{FIRST, LogStore, Position};
 use crate::members::Members;
 use crate::state::Meta;
 use crate::state::snapshot_file::{self, SnapshotError};
-use crate::state_machine::{self, Entries, StateMachine};
-use crate::types::{Key, KeyRange, Revision, StoreError};
+use crate::state_machine::{self, Entries, StateMachine, entry_digest};
+use crate::types::{Entry, Key, KeyRange, Revision, StoreError};
 use crate::view::{Applied, Snapshot};
 use crate::wire::{self, Kind, WireError, put_bytes, put_u64, put_u128};
 
@@ -85,6 +86,7 @@ pub struct Backup {
     snapshot: Snapshot,
     digest: u128,
     cipher: Arc<Cipher>,
+    recovery_key_id: Option<String>,
     sum: Context,
     next: Next,
 }
@@ -98,22 +100,44 @@ enum Next {
 }
 
 impl Backup {
-    pub(crate) fn new(snapshot: Snapshot, digest: u128, cipher: Arc<Cipher>) -> Self {
-        Self { snapshot, digest, cipher, sum: Context::new(&SHA256), next: Next::Head }
+    /// A backup of `snapshot`. `recovery` is the key and the data of its recovery entry.
+    pub(crate) fn new(
+        snapshot: &Snapshot,
+        mut digest: u128,
+        cipher: Arc<Cipher>,
+        recovery: Option<([u8; 32], Vec<u8>)>,
+    ) -> Result<Self, EncryptionError> {
+        let (mut entries, revision) = (snapshot.entries().clone(), snapshot.revision());
+        if let Some(stale) = entries.remove(recovery::KEY) {
+            digest = digest.wrapping_sub(entry_digest(&stale));
+        }
+        if let Some((key, data)) = &recovery {
+            let entry = recovery::entry(key, data, revision)?;
+            digest = digest.wrapping_add(entry_digest(&entry));
+            entries.insert(entry.key.clone(), Arc::new(entry));
+        }
+        let recovery_key_id = recovery.map(|(key, _)| key_id(&key));
+        let (snapshot, sum) = (Snapshot::new(entries, revision), Context::new(&SHA256));
+        Ok(Self { snapshot, digest, cipher, recovery_key_id, sum, next: Next::Head })
     }
 
     /// Content of the backup.
     pub fn contents(&self) -> Contents {
-        Contents { revision: self.snapshot.revision(), keys: self.snapshot.len() as u64 }
+        let keys = self.snapshot.len() as u64 - u64::from(self.recovery_key_id.is_some());
+        Contents { revision: self.snapshot.revision(), keys }
+    }
+
+    /// The fingerprint of the recovery key that opens the backup, if any does.
+    pub fn recovery_key_id(&self) -> Option<&str> {
+        self.recovery_key_id.as_deref()
     }
 
     fn head(&self) -> Vec<u8> {
         let mut piece = format!("{MAGIC} {FORMAT}\n").into_bytes();
-        let Contents { revision, keys } = self.contents();
         let head = wire::frame(Kind::BackupHead, |out| {
             out.extend_from_slice(&self.cipher.fingerprint());
-            put_u64(out, revision.0);
-            put_u64(out, keys);
+            put_u64(out, self.snapshot.revision().0);
+            put_u64(out, self.snapshot.len() as u64);
             put_u128(out, self.digest);
         });
         put_bytes(&mut piece, &head);
@@ -165,12 +189,22 @@ impl Iterator for Backup {
 
 /// Verifies that a file is complete, without the encryption key.
 pub fn inspect(file: &Path) -> Result<Contents, BackupError> {
-    let (mut records, head) = Records::open(file)?;
-    for _ in 0..head.contents.keys {
-        wire::open_frame(Kind::Entry, &records.next()?)?;
-    }
-    records.end()?;
-    Ok(head.contents)
+    plain_entries(file, &mut |_, _| {})
+}
+
+/// Like [`inspect`], and passes the key and the value of each unencrypted entry to `visit`.
+pub fn plain_entries(
+    file: &Path,
+    visit: &mut dyn FnMut(&str, &[u8]),
+) -> Result<Contents, BackupError> {
+    Ok(scan(file, visit)?.0)
+}
+
+/// Verifies that a file can be restored with one of these encryption keys. Writes nothing.
+pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
+    let cipher = keys.first().and_then(|first| Cipher::with_others(first, keys).ok());
+    let machine = load(file, &cipher.ok_or(BackupError::Key)?)?;
+    Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
 }
 
 /// Creates a store in `config.dir` from a backup: a new group of one whose revisions
@@ -257,6 +291,25 @@ fn build(
         .map_err(|error| broken(&error))
 }
 
+/// Like [`plain_entries`], and returns the recovery entry, which is no part of the contents.
+pub(super) fn scan(
+    file: &Path,
+    visit: &mut dyn FnMut(&str, &[u8]),
+) -> Result<(Contents, Option<Entry>), BackupError> {
+    let (mut records, Head { mut contents, .. }) = Records::open(file)?;
+    let mut recovery = None;
+    for _ in 0..contents.keys {
+        match wire::decode_plain_entry(&records.next()?)? {
+            Some(entry) if &*entry.key == recovery::KEY => recovery = Some(entry),
+            Some(entry) => visit(&entry.key, &entry.value),
+            None => {}
+        }
+    }
+    records.end()?;
+    contents.keys -= u64::from(recovery.is_some());
+    Ok((contents, recovery))
+}
+
 /// Reads and verifies all entries of a backup.
 fn load(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError> {
     let (mut records, head) = Records::open(file)?;
@@ -269,11 +322,12 @@ fn load(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError> {
         entries.insert(entry.key.clone(), entry);
     }
     records.end()?;
-    let machine = StateMachine::restore(entries, head.contents.revision);
+    let mut machine = StateMachine::restore(entries, head.contents.revision);
     let count = machine.entries().len() as u64;
     if (count, machine.digest()) != (head.contents.keys, head.digest) {
         return Err(BackupError::Damaged("its entries do not match its header".into()));
     }
+    machine.mirror(recovery::KEY, None, head.contents.revision);
     Ok(machine)
 }
 

@@ -26,6 +26,7 @@ mod config;
 pub(crate) mod advance;
 pub(crate) mod backup;
 pub(crate) mod force;
+pub(crate) mod recovery;
 
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;

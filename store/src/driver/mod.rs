@@ -144,6 +144,11 @@ impl<L: LogStore> Driver<L> {
         self.core.start(&mut self.effects)
     }
 
+    /// The peer that has shown this store to be an earlier copy.
+    pub(crate) fn outdated_by(&self) -> Option<u64> {
+        self.core.outdated_by
+    }
+
     /// Serves requests until it is asked to close or all handles are dropped.
     /// Returns the result, and the reply channel of the close request, to be
     /// answered once this driver is dropped and every file is closed.

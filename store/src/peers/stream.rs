@@ -141,6 +141,11 @@ impl Streams {
         Self { config, timeout, runtime: Handle::current(), state }
     }
 
+    /// The address at which a peer is reached.
+    pub(crate) fn address(&self, peer: u64) -> Option<String> {
+        self.state.lock().addresses.address(peer).map(str::to_owned)
+    }
+
     /// Serves an incoming stream of an authenticated peer.
     pub(crate) async fn accept(
         &self,

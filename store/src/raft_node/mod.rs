@@ -12,6 +12,8 @@
 //! - A vote is durable before it is sent, so no member votes twice in a term.
 //! - An entry is durable before it is acknowledged. A leader may send it while its own disk is
 //!   still writing, and counts itself towards the majority only afterwards.
+//! - The commit of a change of members is durable before anybody hears of it. A removed voter
+//!   may be erased at once, and could not help to commit its removal again after a crash.
 //! - Only committed entries are applied, in the order of the log.
 //! - `Leadership::is_leader` is set only after the leader has applied an entry of its own term.
 //! - After an error from the log the node is unusable, and the caller ends the process.
@@ -277,6 +279,7 @@ impl<L: LogStore> RaftNode<L> {
         let mut ready = self.raw.ready();
 
         // 1. Replicate. A leader's messages promise nothing about its own disk.
+        self.save_committed_change(ready.committed_entries())?;
         ready.take_messages().into_iter().for_each(|message| handler.send(message));
 
         // 2. Persist the snapshot, the entries and the hard state (term and vote). A changed
@@ -304,9 +307,22 @@ impl<L: LogStore> RaftNode<L> {
         //    crash it is determined again.
         output.committed = ready.take_committed_entries();
         let mut light = self.raw.advance_append(ready);
+        self.save_committed_change(light.committed_entries())?;
         light.take_messages().into_iter().for_each(|message| handler.send(message));
         output.committed.extend(light.take_committed_entries());
         Ok(output)
+    }
+
+    /// Saves the commit index if it has passed a change of members. Raft hands out only committed
+    /// entries that are in the log already.
+    fn save_committed_change(&mut self, committed: &[Entry]) -> Result<(), LogError> {
+        let log = &mut self.raw.mut_store().log;
+        match committed.iter().rfind(|entry| entry.get_entry_type() != EntryType::EntryNormal) {
+            Some(change) if change.index > log.hard_state().commit => {
+                log.append(&[], &HardState { commit: change.index, ..log.hard_state() })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Notes that everything up to `index` has been applied.

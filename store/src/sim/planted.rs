@@ -27,10 +27,12 @@ pub(crate) enum Bug {
     AcceptOtherGroups,
     /// The election time-out does not follow slow disks and links.
     FixedTimeout,
+    /// An earlier copy of a sole voter takes the messages of later voters. A fixed run shows it.
+    FollowUnknownVoters,
 }
 
 impl Bug {
-    /// Every bug, and the number of seeds within which it must be found.
+    /// The bugs for random runs, and the number of seeds within which it must be found.
     pub(super) const ALL: [(Bug, u64); 11] = [
         (Bug::AcknowledgeBeforeSync, 100),
         (Bug::ForgetVote, 2000),
@@ -56,6 +58,6 @@ pub(crate) fn is_planted(fault: Bug) -> bool {
 }
 
 /// Enables a bug, or none, for the current thread.
-pub(super) fn plant(fault: Option<Bug>) {
+pub(crate) fn plant(fault: Option<Bug>) {
     PLANTED.set(fault);
 }

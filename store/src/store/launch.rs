@@ -1,6 +1,7 @@
 //! Starts the driver's thread, and reports its end.
 
 use std::fs::File;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +21,7 @@ use crate::core::{Core, CoreParts, TICK};
 use crate::disk::{self, StoreConfig};
 use crate::driver::{Driver, Parts};
 use crate::encryption::Cipher;
+use crate::log::engine::write_durably;
 use crate::log::memory::MemoryLog;
 use crate::log::{FIRST, LogStore};
 use crate::members::{Contact, Members};
@@ -105,6 +107,7 @@ impl Launch {
                 cipher,
                 encrypting: Default::default(),
                 medium,
+                recovery: Mutex::default(),
                 requests_tx,
                 limits,
                 request_timeout,
@@ -151,6 +154,10 @@ pub(super) async fn start<L: LogStore>(
         incoming: requests_tx.downgrade(),
     };
     let runtime = Handle::current();
+    let on_disk = match &launch.medium {
+        Medium::Disk(dir) => Some(dir.clone()).zip(launch.streams.clone()),
+        Medium::Memory | Medium::Etcd(_) => None,
+    };
     let thread = std::thread::Builder::new()
         .name("skiff-store".into())
         .spawn(move || match prepare(open, wiring) {
@@ -161,6 +168,9 @@ pub(super) async fn start<L: LogStore>(
                 // If the caller has stopped waiting, the store closes at once.
                 let _ = ready_tx.send(Ok(shared));
                 let (result, closer) = driver.run(&mut requests_rx, &runtime);
+                if let Some((peer, (dir, streams))) = driver.outdated_by().zip(on_disk) {
+                    mark_replaced(&dir, &streams.address(peer).unwrap_or_default());
+                }
                 end.note(&result);
                 drop(driver);
                 drop(lock);
@@ -181,6 +191,15 @@ pub(super) async fn start<L: LogStore>(
         .await
         .unwrap_or_else(|_| Err(StoreError::Disk("the store did not survive its start".into())))?;
     Ok(launch.store(shared, requests_tx, Some(thread)))
+}
+
+/// Saves the address of a peer that has shown the store to be outdated. A master does not start
+/// beside this file: it would serve the old state again until a peer reaches it.
+fn mark_replaced(dir: &Path, peer: &str) {
+    let file = dir.join("REPLACED");
+    if let Err(error) = write_durably(&file, peer.as_bytes()) {
+        tracing::error!(%error, "cannot write {}; keep this master stopped", file.display());
+    }
 }
 
 /// Settings for the driver's thread.

@@ -22,6 +22,7 @@ use crate::core::TICK;
 use crate::core::timing::{DEFAULT_ELECTION_TIMEOUT, request_timeout, ticks_of};
 use crate::disk::StoreConfig;
 use crate::disk::backup::Backup;
+use crate::disk::recovery::RecoverySource;
 use crate::encryption::Cipher;
 use crate::etcd::{self, EtcdConfig};
 use crate::members::{Change, Members};
@@ -34,7 +35,7 @@ use crate::view::ages::Ages;
 use crate::view::watch::Watch;
 use crate::view::{Shared, Snapshot, unpin_in_time};
 use crate::wire;
-use keys::Medium;
+use keys::{Medium, unusable};
 use launch::{Launch, start_in_memory, start_on_disk};
 use validate::{Limits, validate};
 
@@ -51,6 +52,7 @@ struct Inner {
     /// Shared by commits of encrypted values, so that a change of key can wait for them.
     encrypting: RwLock<()>,
     medium: Medium,
+    recovery: Mutex<Option<Arc<RecoverySource>>>,
     requests_tx: mpsc::Sender<Request>,
     limits: Limits,
     request_timeout: Duration,
@@ -244,6 +246,12 @@ impl Store {
         if let Some(snapshot) = self.inner.shared.sole_leader_snapshot()? {
             return Ok(snapshot);
         }
+        self.snapshot_confirmed().await
+    }
+
+    /// Like [`Store::snapshot_latest`], but a sole voter too waits for the write that is under
+    /// way. So this hangs with the disk, as a health check needs.
+    pub async fn snapshot_confirmed(&self) -> Result<Snapshot, StoreError> {
         self.request(|reply| Request::Read { reply }).await
     }
 
@@ -268,8 +276,21 @@ impl Store {
     /// in pieces.
     pub async fn backup(&self) -> Result<Backup, StoreError> {
         self.snapshot_latest().await?;
-        let view = self.inner.shared.view.read();
-        Ok(Backup::new(view.snapshot.clone(), view.digest, Arc::new(self.inner.cipher.current())))
+        let (snapshot, digest) = {
+            let view = self.inner.shared.view.read();
+            (view.snapshot.clone(), view.digest)
+        };
+        // The source comes last, so it knows the keys of any rotation that the snapshot records.
+        let cipher = Arc::new(self.inner.cipher.current());
+        let (source, id) = (self.inner.recovery.lock().clone(), cipher.id());
+        let recovery = tokio::task::spawn_blocking(move || source?(&id)).await;
+        Backup::new(&snapshot, digest, cipher, recovery.map_err(|_| StoreError::Closed)?)
+            .map_err(unusable)
+    }
+
+    /// Lets later backups carry the data of `source`; see [`recovery_data`](crate::recovery_data).
+    pub fn set_recovery_source(&self, source: Arc<RecoverySource>) {
+        *self.inner.recovery.lock() = Some(source);
     }
 
     /// Drops the history up to `revision`: watches can resume only after it.
@@ -320,6 +341,11 @@ impl Store {
         stats.history_events = view.history.len() as u64;
         stats.history_bytes = view.history.bytes() as u64;
         stats
+    }
+
+    /// The term of the log entry at [`Stats::last_index`].
+    pub fn last_term(&self) -> u64 {
+        self.inner.shared.counters.last_term.load(Ordering::Relaxed)
     }
 
     /// The current election time-out. It exceeds a second while disks or links are slow, so other

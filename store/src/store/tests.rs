@@ -165,3 +165,11 @@ async fn requests_time_out_on_a_stuck_disk() {
     store.watch(KeyRange::all(), Revision(0)).unwrap().next().await.unwrap();
     store.close().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_confirmed_read_hangs_with_a_sole_voters_disk() {
+    let store = faulty(9, STUCK).await.unwrap();
+    let (_, read) = tokio::join!(store.commit(put("a")), store.snapshot_confirmed());
+    assert!(matches!(read, Err(StoreError::Unavailable(_))), "{read:?}");
+    assert!(store.snapshot_latest().await.is_ok());
+}

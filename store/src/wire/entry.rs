@@ -59,6 +59,16 @@ pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireE
     Ok(entry)
 }
 
+/// Reads one live entry without a key; `None` if it is encrypted.
+pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireError> {
+    let mut reader = open_frame(Kind::Entry, bytes)?;
+    let (key, created, modified) =
+        (reader.key()?, Revision(reader.u64()?), Revision(reader.u64()?));
+    let (encrypted, value) = (reader.flag()?, reader.bytes()?.to_vec().into());
+    reader.end()?;
+    Ok((!encrypted).then_some(Entry { key, value, created, modified, encrypted }))
+}
+
 /// Frames one event of the history window, the `nth` of `of` at its revision.
 pub(crate) fn encode_event(
     event: &Event,

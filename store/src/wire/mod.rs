@@ -20,8 +20,8 @@ mod entry;
 mod txn;
 
 pub(crate) use entry::{
-    decode_draft, decode_entry, decode_event, encode_draft, encode_entry, encode_event,
-    entry_frame_len,
+    decode_draft, decode_entry, decode_event, decode_plain_entry, encode_draft, encode_entry,
+    encode_event, entry_frame_len,
 };
 pub(crate) use frame::{
     Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64, put_u128,

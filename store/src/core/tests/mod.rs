@@ -1,6 +1,7 @@
 //! Groups of cores without a clock, a network or a disk.
 
 mod cluster;
+mod founder;
 mod membership;
 mod scripts;
 mod slow_links;

@@ -1,0 +1,85 @@
+//! The recovery entry of a backup: the caller's data, encrypted with a lasting recovery key.
+//!
+//! It is an ordinary unencrypted entry, whose value is the key's fingerprint and a ciphertext.
+//! Only backups have it, but earlier releases restore it like any other entry and copy it into
+//! their own backups. So it counts only if its revision is that of its backup.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::backup::{BackupError, scan};
+use crate::encryption::{Cipher, EncryptionError, hex};
+use crate::types::{Entry, Revision};
+
+pub(super) const KEY: &str = "/~store/recovery";
+
+/// Takes the fingerprint of a backup's encryption key, and returns the recovery key and the data
+/// for that backup, if there are any. It may block.
+pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + Sync;
+
+/// The fingerprint of the recovery key that opens a backup; `None` if it was made without one.
+pub fn recovery_key_id(file: &Path) -> Result<Option<String>, BackupError> {
+    Ok(find(file)?.map(|(id, _)| id))
+}
+
+/// Decrypts the recovery data of a backup; `None` if it has none under this key.
+pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, BackupError> {
+    let cipher = Cipher::new(key).map_err(|_| BackupError::Key)?;
+    let found = find(file)?.filter(|(id, _)| cipher.has(id));
+    let data = found.map(|(_, encrypted)| cipher.decrypt(KEY, &encrypted)).transpose();
+    data.map_err(|error| BackupError::Damaged(error.to_string()))
+}
+
+/// The entry for a backup at `revision`.
+pub(super) fn entry(
+    key: &[u8; 32],
+    data: &[u8],
+    revision: Revision,
+) -> Result<Entry, EncryptionError> {
+    let cipher = Cipher::new(key)?;
+    let value = [&cipher.fingerprint()[..], &cipher.encrypt(KEY, data)?].concat().into();
+    Ok(Entry { key: KEY.into(), value, created: revision, modified: revision, encrypted: false })
+}
+
+/// The fingerprint and the ciphertext.
+fn find(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
+    let (contents, entry) = scan(file, &mut |_, _| {})?;
+    let entry = entry.filter(|entry| entry.modified == contents.revision);
+    let parts = entry.as_ref().and_then(|entry| entry.value.split_first_chunk());
+    Ok(parts.map(|(fingerprint, encrypted)| (hex(*fingerprint), encrypted.to_vec())))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{Draft, Store, StoreConfig, Txn, Write, inspect, key_id, restore, verify};
+
+    #[tokio::test]
+    async fn a_backup_has_only_its_own_recovery_entry() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), Store::memory().await.unwrap());
+        let file = dir.path().join("backup");
+        // An earlier release has restored the entry.
+        let bytes = entry(&[9; 32], b"stale", Revision(1)).unwrap().value;
+        for (key, encrypted) in [("a", true), (KEY, false)] {
+            let draft = Draft { bytes: bytes.clone(), revision_at: None, encrypted };
+            store.commit(Txn::default().write(Write::Put(key.into(), draft))).await.unwrap();
+        }
+        for key in [None, Some([1; 32])] {
+            store.set_recovery_source(Arc::new(move |_| Some((key?, b"data".to_vec()))));
+            let backup = store.backup().await.unwrap();
+            let contents = backup.contents();
+            std::fs::write(&file, Vec::from_iter(backup.flat_map(Result::unwrap))).unwrap();
+            assert_eq!((contents.keys, inspect(&file).unwrap()), (1, contents));
+            assert_eq!(verify(&file, &[[5; 32], [0; 32]]).unwrap(), contents);
+            assert!(matches!(verify(&file, &[[1; 32]]), Err(BackupError::Key)));
+            assert_eq!(recovery_key_id(&file).unwrap(), key.as_ref().map(key_id));
+            assert_eq!(recovery_data(&file, &[1; 32]).unwrap(), key.map(|_| "data".into()));
+            assert_eq!(recovery_data(&file, &[9; 32]).unwrap(), None);
+        }
+        let config = StoreConfig::new(dir.path().join("store"), [0; 32]);
+        assert_eq!(restore(&config, &file).unwrap().keys, 1);
+    }
+}
