@@ -34,7 +34,7 @@ pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
 pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
-api-url
+api-url recovery.key former
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 
