@@ -40,6 +40,7 @@ use crate::runtime::{Runtime, daemon, labels, sandbox_image};
 use crate::server;
 use crate::shutdown::Shutdown;
 use crate::volume::shared::{InlineNfs, Shared};
+use crate::volume::transfer::Space;
 use crate::volume::{csi::Csi, for_add_ons, local, persistent};
 use skiff_client::chain;
 
@@ -216,8 +217,16 @@ impl<'a> Agent<'a> {
             data_dir: config.data_dir.clone(),
             addresses: config.node_ips.iter().collect(),
         };
-        let serving =
-            server::run(listener, settings, client.clone(), Arc::new(backend), tasks.token());
+        let space =
+            Space::new(&config.data_dir, config.thresholds.clone(), Some(self.runtime.clone()));
+        let serving = server::run_with(
+            listener,
+            settings,
+            client.clone(),
+            Arc::new(backend),
+            space,
+            tasks.token(),
+        );
         let failed = |error: anyhow::Error| {
             error!(error = format!("{error:#}"), "logs and exec are not served")
         };

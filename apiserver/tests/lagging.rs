@@ -1,9 +1,11 @@
-//! A lagging master catches up before it refuses a request.
+//! A lagging master catches up before it refuses a request, and a started one before it grants one.
 
 use crate::common::etcd::EtcdServer;
-use crate::common::{configmap, join_on, start_on};
+use crate::common::{configmap, join_on, serve_on, start_on};
 use serde_json::{Value, json};
 use skiff_apiserver::authz::policy_cache::PolicyCache;
+use skiff_apiserver::cluster_id::{ANY, HEADER, Stamp};
+use skiff_apiserver::user::UserInfo;
 use skiff_store::{MemoryNetwork, Store};
 use skiff_test_needs::{ETCD, scaled, skipped};
 
@@ -68,6 +70,41 @@ async fn a_lagging_master_catches_up_before_refusing() {
         .await
         .expect(200);
     late.post(services, service("new")).await.expect(201);
+
+    // A right is revoked while a master is down.
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    let binding = json!({
+        "metadata": {"name": "ann"},
+        "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
+        "subjects": [{"kind": "User", "name": "ann"}],
+    });
+    late.post(bindings, binding).await.expect(201);
+    late.server.shutdown().await;
+    network.cut(lagging);
+    ahead.delete(&format!("{bindings}/ann"), Value::Null).await.expect(200);
+    let (late, stale) = (serve_on(at(lagging)).await, format!("{maps}?resourceVersion=0"));
+    let header = HEADER;
+    let as_ann = async |uri| {
+        late.send_as(ann(), http::Method::GET, uri, &[(header.as_str(), ANY)], "").await
+    };
+    as_ann(&stale).await.expect(503);
+    let live = as_ann("/livez").await;
+    assert!(live.code == 200 && Stamp::read(&live.headers).is_some(), "{live:?}");
+    late.get(&stale).await.expect(200);
+    assert_eq!(late.get("/skiff/v1/members").await.expect(200)["hasQuorum"], false);
+    network.heal();
+    late.server.bootstrap().await.unwrap();
+    as_ann(&stale).await.expect(403);
+}
+
+fn ann() -> UserInfo {
+    UserInfo::new("ann", ["system:authenticated"])
+}
+
+#[tokio::test]
+async fn a_single_master_judges_its_first_request() {
+    let server = serve_on(Store::memory().await.unwrap()).await;
+    server.send_as(ann(), http::Method::GET, "/api/v1/secrets", &[], "").await.expect(403);
 }
 
 /// Otherwise every refusal waits for the cache, until the next write.

@@ -29,6 +29,7 @@ fn a_small_cluster_has_what_k3s_users_expect() {
     lab.set("SKIFF_BACKUP_DIR", backups.path().to_str().unwrap());
     lab.set("SKIFF_BACKUP_SCHEDULE", "@every 2s");
     lab.set("SKIFF_BACKUP_KEEP", "2");
+    lab.set("SKIFF_BACKUP_VOLUMES", "1");
     lab.set("SKIFF_ALLOWED_UNSAFE_SYSCTLS", "net.core.somaxconn");
     lab.begin(1, 1);
 
@@ -89,6 +90,16 @@ fn backups_rotate(lab: &Lab, dir: &Path) {
     let mut restore = skiff(&["restore", &last().unwrap(), "--data-dir"]);
     restore.arg(target.path()).arg("--pki").arg(keys);
     run(restore, None).ok();
+    assert!(status(lab, &[]).contains(".volumes.tar"));
+
+    step("a failure shows in an Event and a metric");
+    let away = dir.with_extension("away");
+    std::fs::rename(dir, &away).unwrap();
+    std::fs::write(dir, "no directory").unwrap();
+    lab.wait("the Event", LIMIT, &["get", "events"], |said| said.contains("BackupFailed"));
+    let failed = r#"skiff_backup_failed{kind="volumes"} 1"#;
+    lab.wait("the metric", LIMIT, &words("get --raw /metrics"), |said| said.contains(failed));
+    std::fs::remove_file(dir).and_then(|()| std::fs::rename(away, dir)).unwrap();
 }
 
 fn the_node_becomes_a_master(lab: &Lab) {

@@ -32,6 +32,7 @@ const LABELS: &[(&str, &str, &str)] = &[
     ("apiserver", "apiserver_request_terminations", "code"),
     ("apiserver", "apiserver_request_total", "verb group version resource subresource code"),
     ("apiserver", "apiserver_storage_objects", "resource"),
+    ("apiserver", "skiff_backup_", "kind"),
     ("apiserver", "apiserver_rejected skiff_store_", ""),
     ("scheduler", "scheduler_pending_pods", "queue"),
     ("scheduler", "scheduler_schedule_attempts scheduler_scheduling_attempt", "profile result"),

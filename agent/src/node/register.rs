@@ -55,6 +55,18 @@ impl NodeAgent {
                         format!("the API refuses to register node {}", self.config.node_name)
                     });
                 }
+                // A node that has run before may be the master on which an administrator can help.
+                Err(kube::Error::Api(status))
+                    if status.message.contains("is not allowed to modify labels")
+                        && !self.config.data_dir.join(POD_CIDR_FILE).exists() =>
+                {
+                    anyhow::bail!(
+                        "{}; leave them out of --node-labels, and set them afterwards with \
+                         `skiffctl label node {} KEY=VALUE`",
+                        status.message,
+                        self.config.node_name
+                    );
+                }
                 // This process may also be the master through which a policy can be removed.
                 Err(kube::Error::Api(status)) if is_refused(&status) && wait == RETRY_MAX => {
                     warn!(error = status.message, "node not registered, will try again");

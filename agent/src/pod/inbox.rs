@@ -27,6 +27,8 @@ pub struct Inbox {
     leaves_room: AtomicBool,
     /// Whether the pod was deleted, so that the worker ends it.
     is_gone: AtomicBool,
+    /// Whether the pod has [`super::vanished`], and its containers may still run.
+    pub(super) holds_others: AtomicBool,
     /// The pod's generation whose resize is allowed.
     resizes: AtomicI64,
     /// Whether the pod has ended because its machine shuts down.
@@ -79,6 +81,18 @@ impl Inbox {
         self.leave_room();
         self.is_gone.store(true, Ordering::Relaxed);
         self.send(|messages| messages.gone = true);
+    }
+
+    /// The pod is missing in the API, and this node has seen no deletion.
+    pub(super) fn vanish(&self) {
+        if let Some(pod) = self.latest().filter(|_| !self.is_gone()) {
+            let pod = Arc::new(super::vanished::as_deleted(Pod::clone(&pod)));
+            self.holds_others.store(true, Ordering::Relaxed);
+            // In one message, or the worker would report on an object that is gone.
+            self.send(|messages| (messages.pod, messages.gone) = (Some(pod.clone()), true));
+            self.remember(pod);
+        }
+        self.gone();
     }
 
     /// Whether the pod was ever deleted. Then its worker ends it, even if it reappears.

@@ -7,6 +7,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
@@ -30,6 +31,7 @@ use super::context::Context;
 use super::disk_limits;
 use super::inbox::Inbox;
 use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
+use super::vanished;
 use super::worker::Worker;
 use super::workers::PodWorkers;
 use crate::blocking;
@@ -59,7 +61,7 @@ pub struct Manager {
     changed: BTreeSet<String>,
     /// Whether the API has sent a full list.
     listed: bool,
-    /// New pods in the list that is being received. They are admitted when it is complete
+    /// Pods without a worker in the list that is being received. They start when it is complete
     /// and all other pods are known.
     newcomers: Vec<Pod>,
     /// The directory of static pods.
@@ -236,7 +238,7 @@ impl Manager {
     async fn on_listed(&mut self, pod: Pod) {
         if self.is_mirror(&pod) {
             self.observe_mirror(pod);
-        } else if self.is_new(&pod) {
+        } else if self.workers.get(uid(&pod)).is_none() {
             self.newcomers.push(pod);
         } else {
             self.ensure(pod).await;
@@ -249,11 +251,17 @@ impl Manager {
         self.held.retain(|uid, _| is_there(uid));
         for (uid, inbox) in self.workers.inboxes.lock().iter() {
             if !is_there(uid) {
-                inbox.gone();
+                inbox.vanish();
             }
         }
+        // First, so that the listed pods find the ones that they have to wait for.
+        for uid in Vec::from_iter(self.containers.keys().filter(|uid| !is_there(uid)).cloned()) {
+            self.remove_orphan(uid);
+        }
         let mut newcomers = std::mem::take(&mut self.newcomers);
-        newcomers.order_by_key(|pod| (!was_taken(pod), pod.metadata.creation_timestamp.clone()));
+        newcomers.order_by_key(|pod| {
+            (self.is_new(pod), !was_taken(pod), pod.metadata.creation_timestamp.clone())
+        });
         for pod in newcomers {
             self.ensure(pod).await;
         }
@@ -310,11 +318,7 @@ impl Manager {
     fn end_former_statics(&mut self, pods: &BTreeMap<String, Pod>) {
         let former = |uid: &&String| is_static_uid(uid) && !pods.contains_key(*uid);
         let former: Vec<String> = self.containers.keys().filter(former).cloned().collect();
-        for uid in former {
-            if self.workers.get(&uid).is_none() {
-                self.remove_orphan(uid);
-            }
-        }
+        former.into_iter().for_each(|uid| self.remove_orphan(uid));
     }
 
     /// The pod was deleted.
@@ -416,6 +420,7 @@ impl Manager {
         let uid = uid(&pod).to_owned();
         let inbox = Arc::new(Inbox::default());
         if gone {
+            inbox.holds_others.store(pod.metadata.deletion_timestamp.is_some(), Ordering::Relaxed);
             inbox.gone();
         }
         if refused.is_some() {
@@ -486,20 +491,21 @@ impl Manager {
         let ctx = self.ctx.clone();
         let with_files = blocking::spawn(move || ctx.config.pods_with_files());
         left.extend(with_files.await.unwrap_or_default());
-        left.retain(|uid| !uid.is_empty() && self.workers.get(uid).is_none());
         left.into_iter().for_each(|uid| self.remove_orphan(uid));
     }
 
-    /// Removes the remains of a pod.
+    /// Removes the remains of a pod, unless it has a worker.
     fn remove_orphan(&mut self, uid: String) {
-        let first = self.containers.get(&uid).and_then(|found| found.first());
-        let label = |key| first.map(|found| found.label(key).to_owned()).unwrap_or_default();
-        let (namespace, name) = (label(labels::POD_NAMESPACE), label(labels::POD_NAME));
+        if uid.is_empty() || self.workers.get(&uid).is_some() {
+            return;
+        }
+        let found = self.containers.get(&uid).map(Vec::as_slice).unwrap_or_default();
+        let mut pod = vanished::recall(&self.ctx, &uid, found);
+        let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
         info!(uid, namespace, name, "pod is not in the API, removing its remains");
-        let mut pod = Pod::default();
-        pod.metadata.uid = Some(uid);
-        pod.metadata.namespace = Some(namespace);
-        pod.metadata.name = Some(name);
+        if !is_static_uid(&uid) && found.iter().any(Container::is_running) {
+            pod = vanished::as_deleted(pod);
+        }
         self.spawn(Arc::new(pod), true, None);
     }
 }

@@ -21,6 +21,7 @@ pub mod inbox;
 pub mod manager;
 mod report;
 pub mod static_pods;
+mod vanished;
 pub mod worker;
 pub mod workers;
 

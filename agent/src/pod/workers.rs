@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use k8s_openapi::api::core::v1::Pod;
@@ -64,6 +65,20 @@ impl PodWorkers {
     pub(super) fn room_changed(&self) {
         for inbox in self.inboxes.lock().values() {
             inbox.room_changed();
+        }
+    }
+
+    /// The vanished pods that may still run.
+    pub(super) fn vanished(&self) -> Vec<Arc<Pod>> {
+        let inboxes = self.inboxes.lock();
+        let holding = inboxes.values().filter(|inbox| inbox.holds_others.load(Ordering::Relaxed));
+        holding.filter_map(|inbox| inbox.latest()).collect()
+    }
+
+    /// The last container of a pod that is gone has ended: those that wait for it try again.
+    pub(super) fn stopped(&self, own: &Inbox) {
+        if own.holds_others.swap(false, Ordering::Relaxed) {
+            self.inboxes.lock().values().for_each(|inbox| inbox.objects());
         }
     }
 

@@ -59,7 +59,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::tls::{self, Caller, CallingNode, ServingCertificate};
-use crate::volume::transfer::Transfers;
+use crate::volume::transfer::{Space, Transfers};
 use anonymous::{AnonymousConnection, AnonymousConnections};
 use backend::{Backend, BackendError};
 use token_access::{ApiReviewer, Verdict};
@@ -103,6 +103,19 @@ pub async fn run(
     backend: Arc<dyn Backend>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
+    let space = Space::new(&settings.data_dir, Default::default(), None);
+    run_with(listener, settings, client, backend, space, cancel).await
+}
+
+/// Like [`run`], with the node's own eviction thresholds.
+pub(crate) async fn run_with(
+    listener: TcpListener,
+    settings: Settings,
+    client: kube::Client,
+    backend: Arc<dyn Backend>,
+    space: Space,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
     let Some(identity) = first_certificate(&settings, &client, &cancel).await? else {
         return Ok(());
     };
@@ -111,13 +124,14 @@ pub async fn run(
     let tls = tls::server_config(&settings.ca_pem, Arc::clone(&certificate))?;
     let reviewer = Arc::new(ApiReviewer::new(client.clone(), &settings.node_name));
     let transfers =
-        Transfers::new(client.clone(), &settings.node_name, &settings.ca_pem, &settings.data_dir);
+        Arc::new(Transfers::new(client.clone(), &settings.node_name, &settings.ca_pem, space));
     let master = master::Master { client: client.clone(), node: settings.node_name.clone() };
     let router = router(backend, reviewer)
         .layer(Extension(master))
-        .merge(volume_transfer::router(transfers));
+        .merge(volume_transfer::router(transfers.clone()));
     tokio::join!(
         serve_routes(listener, tls, router, cancel.clone()),
+        cancel.run_until_cancelled(transfers.keep_claims()),
         cancel.run_until_cancelled(keep_fresh(&settings, &client, &certificate, identity)),
         cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
     );
@@ -339,7 +353,7 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/podFacts", get(pod_facts::serve))
         .route("/runningpods/", get(running_pods))
         .route("/serviceTraffic", get(service_traffic::serve))
-        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign))
+        .route("/sharedVolumes", get(shared_volumes::in_use).put(shared_volumes::assign))
         .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_on_nas))
         .route("/configz", get(configz::serve))
         .route("/logs/", get(system_logs::list))

@@ -44,9 +44,11 @@ struct Asked {
     overwrite: bool,
 }
 
-pub(super) fn router(transfers: Transfers) -> Router {
+pub(super) fn router(transfers: Arc<Transfers>) -> Router {
     Router::new()
         .route("/localVolumes", get(list))
+        .route("/diskThresholds", get(thresholds))
+        .route("/localVolumes/{name}/room", get(room))
         .route("/localVolumes/{name}/usage", get(usage))
         .route("/localVolumes/{name}/hasFiles", get(has_files))
         .route("/localVolumes/{name}/fetch", put(fetch))
@@ -56,13 +58,27 @@ pub(super) fn router(transfers: Transfers) -> Router {
         .route("/localVolumes/{name}/tar", get(export))
         .route_layer(middleware::from_fn(super::request_log::log))
         .route_layer(middleware::from_fn(super::nodes_too))
-        .with_state(Arc::new(transfers))
+        .with_state(transfers)
 }
 
 /// Answers with the names as a JSON array.
 async fn list(State(volumes): Shared) -> impl IntoResponse {
     let names = volumes.list().await;
     names.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+/// Answers with the free bytes at which pods are evicted, by directory.
+async fn thresholds(State(volumes): Shared) -> impl IntoResponse {
+    let disks = volumes.space.disks().await.into_iter();
+    Json(serde_json::Value::from_iter(
+        disks.map(|disk| (disk.dir.display().to_string(), disk.bytes)),
+    ))
+}
+
+/// Answers with the bytes that new content of the volume may take.
+async fn room(State(volumes): Shared, Path(name): Path<String>) -> impl IntoResponse {
+    let left = volumes.room_for(&name).await;
+    left.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
 async fn usage(State(volumes): Shared, Path(name): Path<String>) -> Body {

@@ -77,12 +77,16 @@ impl Drivers {
     ) -> Result<Prepared, VolumeError> {
         let name = &wanted.volume.name;
         let failed = |message| VolumeError::Mount { volume: name.clone(), message };
-        let records = Record::all(wanted.pod_dir).map_err(|error| failed(error.to_string()))?;
-        let intact = match records.iter().find(|record| record.volume == *name) {
+        let mut records = Record::all(wanted.pod_dir).map_err(|error| failed(error.to_string()))?;
+        let mut own = records.iter_mut().find(|record| record.volume == *name);
+        if let Some(record) = &mut own {
+            reset_if_lost(record, wanted.pod_dir)
+                .await
+                .map_err(|error| failed(error.to_string()))?;
+        }
+        let intact = match own {
             Some(Record { ready: Some(ready), .. }) => {
-                let ours = super::persistent::volumes_dir(data_dir_of(wanted.pod_dir));
-                let is_lost = ready.path.starts_with(ours) && !ready.path.exists();
-                (!is_lost && ready.is_intact().await).then(|| ready.prepared())
+                ready.is_intact().await.then(|| ready.prepared())
             }
             Some(_) => None,
             // Older agents wrote only the mark.
@@ -225,6 +229,17 @@ impl Drivers {
 
 /// Time for a volume's figures, well within the ten seconds of a scrape.
 const USAGE: Duration = Duration::from_secs(3);
+
+/// Forgets the set-up of a volume whose files are missing. Those that come back need `fsGroup`.
+async fn reset_if_lost(record: &mut Record, pod_dir: &Path) -> std::io::Result<()> {
+    let ours = super::persistent::volumes_dir(data_dir_of(pod_dir));
+    if record.ready.take_if(|ready| ready.path.starts_with(ours) && !ready.path.exists()).is_some()
+    {
+        skiff_files::remove_tree(&marks::mark_of(pod_dir, &record.volume))?;
+        record.write(pod_dir).await?;
+    }
+    Ok(())
+}
 
 /// The record to write before a set-up. Refuses one that would take the place of another.
 fn plan_record(

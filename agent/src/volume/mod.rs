@@ -17,6 +17,7 @@
 mod access;
 mod archive;
 mod atomic;
+pub mod claims;
 mod container;
 pub(crate) mod csi;
 pub(crate) mod declared;
@@ -385,6 +386,12 @@ fn bind_empty_dir(pod_dir: &Path, name: &str) {
     {
         tracing::warn!(%error, ?target, "volume not shown to add-ons");
     }
+}
+
+/// The names of the shared volumes that are set up for the pod.
+pub(crate) fn shared_with(pod_dir: &Path) -> Vec<String> {
+    let records = record::Record::all(pod_dir).unwrap_or_default().into_iter();
+    records.filter(|one| one.plugin == shared::PLUGIN).filter_map(|one| one.persistent).collect()
 }
 
 /// Whether a driver has yet to tear down a volume of the pod.

@@ -9,8 +9,11 @@
 
 use axum::body::Body;
 use http::{HeaderValue, Response, header};
+use serde_json::Value;
+use skiff_api::meta::annotation;
 use skiff_api::untyped::Place as _;
-use skiff_api::volume_transfer::{COPIES, TRANSFER, Transfer};
+use skiff_api::volume::CREATED;
+use skiff_api::volume_transfer::{COPIES, RESTORE_ON, TRANSFER, Transfer};
 use skiff_store::{Store, Txn, Write};
 
 use crate::error::ApiError;
@@ -19,6 +22,8 @@ use crate::stored::object_keys;
 
 /// Path of the backup. Stable: other versions of `skiff backup` use it.
 pub const PATH: &str = "/skiff/v1/backup";
+
+const VOLUMES: &str = "persistentvolumes";
 
 /// Starts a backup that contains all acknowledged writes.
 pub(crate) async fn answer(store: &Store) -> Result<Response<Body>, ApiError> {
@@ -32,16 +37,65 @@ pub(crate) async fn answer(store: &Store) -> Result<Response<Body>, ApiError> {
 /// Marks a volume of a restored store as waiting for its data. It writes to the store itself,
 /// because nodes start pods as soon as the API is served. A missing volume is fine.
 pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
-    let kind = skiff_api::catalogue::find("", "v1", "persistentvolumes");
-    let kind = kind.ok_or_else(ApiError::no_such_resource)?;
-    let key = object_keys::object("", kind.plural, "", name);
-    let Some(entry) = store.snapshot_latest().await?.get(&key) else { return Ok(()) };
-    let mut volume = object::decode_entry(&entry)?;
-    let annotations = volume.place(&["metadata", "annotations"]);
-    annotations.put(&[TRANSFER], Transfer::Restore.to_string());
-    // A copy at the time of the backup may have become the volume since.
-    annotations.as_object_mut().and_then(|all| all.remove(COPIES));
-    let write = Write::Put(key.as_str().into(), object::draft(kind, &volume)?);
-    store.commit(Txn::default().write(write)).await?;
+    reset_volume(store, &object_keys::object("", VOLUMES, "", name), true).await
+}
+
+/// Like [`hold_volume`] for those in `held`. In all others, it ends the move, import or restore
+/// that was under way during the backup: no command is left to finish it.
+pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiError> {
+    let (snapshot, all) = (store.snapshot_latest().await?, object_keys::range("", VOLUMES, ""));
+    for key in Vec::from_iter(snapshot.range(&all).map(|entry| entry.key.to_string())) {
+        let is_held = held.iter().any(|name| key.rsplit('/').next() == Some(name));
+        reset_volume(store, &key, is_held).await?;
+    }
     Ok(())
+}
+
+async fn reset_volume(store: &Store, key: &str, is_held: bool) -> Result<(), ApiError> {
+    let kind = skiff_api::catalogue::find("", "v1", VOLUMES);
+    let kind = kind.ok_or_else(ApiError::no_such_resource)?;
+    let Some(entry) = store.snapshot_latest().await?.get(key) else { return Ok(()) };
+    if let Some(volume) = plan_reset(object::decode_entry(&entry)?, is_held) {
+        let write = Write::Put(key.into(), object::draft(kind, &volume)?);
+        store.commit(Txn::default().write(write)).await?;
+    }
+    Ok(())
+}
+
+fn plan_reset(mut volume: Value, is_held: bool) -> Option<Value> {
+    // A controller continues a clone.
+    let was_passing = annotation(&volume, TRANSFER).is_some_and(|it| !it.starts_with("clone:"));
+    // A copy at the time of the backup may have become the volume since.
+    if !is_held && !was_passing && annotation(&volume, COPIES).is_none() {
+        return None;
+    }
+    let annotations = volume.place(&["metadata", "annotations"]);
+    for name in [TRANSFER, COPIES, RESTORE_ON] {
+        annotations.as_object_mut().and_then(|all| all.remove(name));
+    }
+    match is_held {
+        true => annotations.put(&[TRANSFER], Transfer::Restore.to_string()),
+        // Without its files, it is lost and not new.
+        false => annotations.put(&[CREATED], "true"),
+    };
+    Some(volume)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_restore_brings_back_no_transfer_but_a_clone() {
+        let volume = |annotations: Value| json!({"metadata": {"annotations": annotations}});
+        for transfer in ["move:b:1", "import:1", "restore"] {
+            let saved = volume(json!({TRANSFER: transfer, COPIES: "b", RESTORE_ON: "a"}));
+            assert_eq!(plan_reset(saved.clone(), false), Some(volume(json!({CREATED: "true"}))));
+            assert_eq!(plan_reset(saved, true), Some(volume(json!({TRANSFER: "restore"}))));
+        }
+        assert_eq!(plan_reset(volume(json!({TRANSFER: "clone:a"})), false), None);
+        assert_eq!(plan_reset(volume(json!({})), false), None);
+    }
 }

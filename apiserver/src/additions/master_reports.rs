@@ -11,6 +11,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use skiff_metrics::Family;
 use skiff_store::Store;
 
 use crate::masters;
@@ -38,6 +39,9 @@ pub struct Report {
     /// Its scheduled backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backups: Option<Backups>,
+    /// Those with volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_backups: Option<Backups>,
 }
 
 /// A slow write to a master's disk.
@@ -62,6 +66,9 @@ pub struct Backups {
     pub time: Option<Timestamp>,
     /// Error of a later attempt.
     pub error: Option<String>,
+    /// Fingerprint of the recovery key of the last backup of objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery_key: Option<String>,
 }
 
 /// Makes and collects reports.
@@ -69,7 +76,8 @@ pub(crate) struct Reports {
     store: Store,
     pki: Arc<Pki>,
     own: SocketAddr,
-    backups: Mutex<Option<Backups>>,
+    /// Those without volumes, and those with them.
+    backups: Mutex<[Option<Backups>; 2]>,
 }
 
 impl Reports {
@@ -77,21 +85,38 @@ impl Reports {
         Self { store, pki, own, backups: Mutex::default() }
     }
 
-    pub(crate) fn set_backups(&self, backups: Backups) {
-        *self.backups.lock() = Some(backups);
+    pub(crate) fn set_backups(&self, has_volumes: bool, backups: Backups) {
+        self.backups.lock()[usize::from(has_volumes)] = Some(backups);
+    }
+
+    pub(crate) fn metrics(&self) -> [Family; 2] {
+        let mut failed =
+            Family::gauge("skiff_backup_failed", "Whether the latest scheduled backup has failed.");
+        let mut time = Family::gauge(
+            "skiff_backup_last_success_timestamp_seconds",
+            "Time of the last complete scheduled backup, 0 for none.",
+        );
+        for (kind, backups) in ["objects", "volumes"].into_iter().zip(self.backups.lock().clone()) {
+            let Some(backups) = backups else { continue };
+            failed.add(&[("kind", kind)], u64::from(backups.error.is_some()));
+            time.add(&[("kind", kind)], backups.time.map_or(0, |time| time.as_second() as u64));
+        }
+        [failed, time]
     }
 
     pub(crate) fn own(&self) -> Report {
         let id = self.store.stats().member;
         let member = self.store.members().into_iter().find(|member| member.id == id);
         let slow_sync = self.store.slow_sync().filter(|sync| sync.ended.elapsed() < RECENT);
+        let [backups, volume_backups] = self.backups.lock().clone();
         Report {
             name: member.map_or_else(|| self.own.to_string(), |member| member.contact.name),
             slow_sync: slow_sync.map(|sync| SlowSync {
                 seconds: sync.took.as_secs_f32(),
                 seconds_ago: sync.ended.elapsed().as_secs() as u32,
             }),
-            backups: self.backups.lock().clone(),
+            backups,
+            volume_backups,
         }
     }
 

@@ -12,7 +12,7 @@
 //! | `GET members` | lists the members, the leader and their progress |
 //! | `DELETE members/ID` | removes a member for good |
 //! | `POST members/ID/promote` | gives a learner a vote |
-//! | `POST join` | adds the caller as a learner; it becomes a voter once it has caught up |
+//! | `POST join` | adds the caller as a learner; it votes once it has asked and has caught up |
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,11 +24,12 @@ use http::{Method, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skiff_api::untyped::items;
-use skiff_store::{Change, Contact, MemberStatus, Store, StoreError};
+use skiff_store::{Change, Contact, MAX_VOTERS, MemberStatus, Store, StoreError};
 
 use crate::config::Config;
 use crate::error::ApiError;
 pub use crate::masters::JOIN_PATH;
+use crate::masters::can_read;
 use crate::pki::encryption_key::HISTORY;
 use crate::pki::{self, files};
 use crate::request::response::json;
@@ -68,6 +69,21 @@ pub struct Group {
     pub sync_micros: u64,
     /// All members, by id.
     pub members: Vec<Member>,
+}
+
+/// Response to `GET members`. Masters of earlier releases send only the group.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupStatus {
+    /// The members and the applied state.
+    #[serde(flatten)]
+    pub group: Group,
+    /// Index of this member's newest log entry, committed or not.
+    pub last_index: Option<u64>,
+    /// Term of that entry. Of two logs, the one with the higher term and then index is ahead.
+    pub last_term: Option<u64>,
+    /// Whether a majority has confirmed a read for this response.
+    pub has_quorum: Option<bool>,
 }
 
 /// One master.
@@ -123,6 +139,32 @@ pub struct NodeJoin {
     pub runs_node: bool,
 }
 
+/// Body of a request to join from a master that may ask for its vote later.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MasterJoin {
+    #[serde(flatten)]
+    join: NodeJoin,
+    /// Masters of earlier releases never ask, so the leader promotes them by itself.
+    #[serde(default)]
+    asks_for_vote: bool,
+    #[serde(default)]
+    takes_address: bool,
+}
+
+impl MasterJoin {
+    /// The request of a master that stays a learner until [`crate::ApiServer::obtain_vote`].
+    pub fn new(join: NodeJoin) -> Self {
+        Self { join, asks_for_vote: true, takes_address: false }
+    }
+
+    /// Also replaces a voter at the master's address. The caller knows that none listens there.
+    #[must_use]
+    pub fn taking_address(self) -> Self {
+        Self { takes_address: true, ..self }
+    }
+}
+
 /// Response to a new master: its id, and the cluster's keys and settings.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -159,16 +201,59 @@ pub(crate) async fn answer(
     let id = |text: &str| {
         text.parse::<u64>().map_err(|_| ApiError::bad_request("a member's id is a number"))
     };
-    let change = match (method, &parts[..]) {
-        (&Method::GET, []) => return Some(json(&group(store))),
-        (&Method::DELETE, [member]) => id(member).map(|id| Change::Remove { id }),
-        (&Method::POST, [member, "promote"]) => {
-            id(member).map(|id| Change::Promote { id, replaces: None })
+    let answer = async {
+        match (method, &parts[..]) {
+            (&Method::GET, []) => return json(&status(store).await),
+            (&Method::DELETE, [member]) => remove(store, id(member)?).await?,
+            (&Method::POST, [member, "promote"]) => {
+                apply(store, Change::Promote { id: id(member)?, replaces: None }).await?;
+            }
+            _ => return Err(ApiError::method_not_allowed()),
         }
-        _ => return Some(Err(ApiError::method_not_allowed())),
+        json(&group(store))
     };
-    let applied = async { Ok(apply(store, change?).await?) };
-    Some(applied.await.and_then(|_| json(&group(store))))
+    Some(answer.await)
+}
+
+/// Removes a member, which may be this one. On success the others go on without it.
+pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
+    match apply(store, Change::Remove { id }).await {
+        // A survivor has told this member, before the change arrived here.
+        Err(StoreError::Removed) if id == store.stats().member => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// See [`crate::ApiServer::obtain_vote`]. The request is a flag in the member's contact, which
+/// leaders of all releases follow.
+pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
+    let (id, mut changed) = (store.stats().member, store.members_changed());
+    while !store.is_etcd() {
+        let members = store.members();
+        let is_full = members.iter().filter(|member| member.voter).count() >= MAX_VOTERS;
+        match members.into_iter().find(|member| member.id == id) {
+            Some(own) if own.voter || own.contact.promote && is_full => break,
+            Some(own) if !own.contact.promote => {
+                let contact = Contact { promote: true, ..own.contact };
+                match apply(store, Change::Contact { id, contact }).await {
+                    Err(error) if error.is_retryable() => tokio::time::sleep(PAUSE).await,
+                    asked => _ = asked?,
+                }
+            }
+            _ => tokio::select! {
+                _ = changed.changed() => {}
+                error = store.failed() => return Err(error),
+            },
+        }
+    }
+    Ok(())
+}
+
+async fn status(store: &Store) -> GroupStatus {
+    let has_leader = store.leadership().borrow().leader.is_some();
+    let has_quorum = Some(has_leader && can_read(store).await);
+    let (last_index, last_term) = (Some(store.stats().last_index), Some(store.last_term()));
+    GroupStatus { group: group(store), last_index, last_term, has_quorum }
 }
 
 /// Changes the group. Retries while it is busy.
@@ -215,9 +300,10 @@ impl From<MemberStatus> for Member {
 }
 
 async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Body>, ApiError> {
-    let NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node } =
+    let MasterJoin { join, asks_for_vote, takes_address } =
         serde_json::from_slice(&read(body).await?)
             .map_err(|error| ApiError::bad_request(format!("not a request to join: {error}")))?;
+    let NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node } = join;
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return Err(ApiError::bad_request("the address of a master is HOST:PORT"));
     }
@@ -226,11 +312,24 @@ async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Bod
     }
     // A master without its keys adds no member.
     shared_keys(&config.data_dir)?;
-    let earlier = store.members().into_iter().find(|member| Some(member.id) == replaces);
-    if let Some(earlier) = earlier.filter(|earlier| !earlier.voter) {
-        apply(store, Change::Remove { id: earlier.id }).await?;
+    store.snapshot_latest().await?;
+    for MemberStatus { id, contact, voter, leader, .. } in store.members() {
+        let is_there = contact.address == request.address;
+        let is_living = leader || id == store.stats().member;
+        if is_there && (is_living || voter && !takes_address) {
+            let way_out = match is_living {
+                true => "give this master its own address with --node-ip".to_owned(),
+                false => format!("if it is lost, run `skiff member remove {id}` on another master"),
+            };
+            let why = format!("member {id} is at {} already; {way_out}", contact.address);
+            return Err(StoreError::Membership(why).into());
+        }
+        // A learner may be left from an attempt whose answer was lost.
+        if is_there || !voter && Some(id) == replaces {
+            apply(store, Change::Remove { id }).await?;
+        }
     }
-    let contact = Contact { address: request.address, name: request.name, promote: true };
+    let contact = Contact { address: request.address, name: request.name, promote: !asks_for_vote };
     let id = apply(store, Change::AddLearner { id: 0, contact }).await?;
     // Read now, they include the key of any rotation that did not wait for the new member.
     let keys = shared_keys(&config.data_dir)?;
@@ -256,7 +355,11 @@ async fn check_node_name(request: &JoinRequest, store: &Store) -> Result<(), Api
     Ok(())
 }
 
-fn shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
+pub(super) fn is_shared_key(name: &str) -> bool {
+    SHARED_KEYS.contains(&name) || name == HISTORY
+}
+
+pub(super) fn shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
     let dir = pki::dir(data_dir);
     let read = |name: &str| match files::read(&dir.join(name)) {
         Ok(Some(text)) => Ok((name.to_owned(), text)),
@@ -275,7 +378,7 @@ pub fn save_keys(data_dir: &Path, keys: &[(String, String)]) -> Result<(), pki::
     let (certificates, secrets): (Vec<_>, Vec<_>) =
         keys.iter().partition(|(name, _)| name.ends_with(".crt"));
     for (name, text) in secrets.into_iter().chain(certificates) {
-        if !SHARED_KEYS.contains(&name.as_str()) && name != HISTORY {
+        if !is_shared_key(name) {
             continue;
         }
         let public = name.ends_with(".crt");
@@ -332,10 +435,29 @@ mod tests {
         assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, join).await, 200);
         let ids: Vec<_> = group(&store).members.iter().map(|member| member.id).collect();
         assert_eq!(ids, [1, 3], "ids are not reused");
-        let corrected = r#"{"name":"two","address":"10.0.0.3:6443","replaces":3}"#;
+        let corrected =
+            r#"{"name":"two","address":"10.0.0.3:6443","replaces":3,"asksForVote":true}"#;
+        assert!(store.members()[1].contact.promote);
         assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, corrected).await, 200);
+        assert!(!store.members()[1].contact.promote);
         assert_eq!(ask(&store, &config, Method::DELETE, "/skiff/v1/members/4", "").await, 200);
         assert_eq!(group(&store).members.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn the_leader_of_two_leaves_and_the_other_goes_on() {
+        let stores = Store::memory_group(2, &Default::default()).await.unwrap();
+        assert_eq!(status(&stores[0]).await.has_quorum, Some(false));
+        let led = *stores[0].leadership().wait_for(|now| now.leader.is_some()).await.unwrap();
+        let id = led.leader.unwrap();
+        let (leader, other) = (&stores[id as usize - 1], &stores[id as usize % 2]);
+        obtain_vote(other).await.unwrap();
+        for _ in 0..2 {
+            remove(leader, id).await.unwrap();
+        }
+        let GroupStatus { group, last_index, last_term, has_quorum } = status(other).await;
+        assert_eq!((group.members.len(), has_quorum), (1, Some(true)));
+        assert_eq!((last_index, last_term), (Some(group.applied_index), Some(group.term)));
     }
 
     #[test]

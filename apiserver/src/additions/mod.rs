@@ -7,6 +7,7 @@ pub mod master_reports;
 pub mod members;
 pub(crate) mod mesh_certificates;
 pub(crate) mod observability;
+pub mod recovery;
 pub mod scheduled_backups;
 pub mod scheduling;
 pub(crate) mod slow_motion;

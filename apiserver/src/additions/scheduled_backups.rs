@@ -3,19 +3,24 @@
 //! A file's name has the cluster's id, the master's name and the time. So masters can share a
 //! directory, and a new cluster deletes no backup of an earlier one. The files are the only
 //! state: a backup that fell due while the machine was off is made at the next start.
+//!
+//! Backups with volumes are a second series at the same times, so they delay no other.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::future::{BoxFuture, OptionFuture, join3};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use k8s_openapi::api::core::v1::ObjectReference;
 use skiff_api::validation::cron::{Schedule, Times};
-use skiff_client::chain;
+use skiff_client::{Recorder, RecorderOptions, Severity, chain};
 use skiff_clock::WallTimer;
 use skiff_files::output::{Output, readable};
+use skiff_files::room::Thresholds;
 use skiff_sort::Order as _;
 use skiff_store::{Backup, Store};
 use tracing::{info, warn};
@@ -23,8 +28,15 @@ use tracing::{info, warn};
 use super::master_reports::{Backups, Reports};
 use crate::masters::cluster_id::Stamp;
 
-/// End of a file's name.
-const SUFFIX: &str = "%Y%m%dT%H%M%SZ.backup";
+/// Reason of the Event about a failure. Its object is the Node with the master's name.
+pub const FAILED: &str = "BackupFailed";
+
+/// Addition to the name of a backup that lacks a volume.
+pub const INCOMPLETE: &str = ".incomplete";
+
+/// Ends of the files' names.
+const OBJECTS: &str = "%Y%m%dT%H%M%SZ.backup";
+const VOLUMES: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 
 /// Room that a backup leaves on the disk of the data directory, for the store and the pods.
 const RESERVE: u64 = 256 << 20;
@@ -43,6 +55,16 @@ pub struct Settings {
     pub keep: u16,
 }
 
+/// The part of scheduled backups that needs the nodes.
+pub trait Nodes: Sync {
+    /// The eviction thresholds of this machine.
+    fn thresholds(&self) -> BoxFuture<'_, Thresholds>;
+    /// Whether backups with volumes are wanted.
+    fn saves_volumes(&self) -> bool;
+    /// Writes one, and prunes the `older` ones, of which the newest is first.
+    fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>>;
+}
+
 /// The first time of a schedule after `since`.
 pub fn next(schedule: &Schedule, since: Timestamp) -> Option<Timestamp> {
     Times { schedule, zone: &TimeZone::system(), since }.after(since).next()
@@ -56,50 +78,115 @@ pub(crate) async fn run(
     name: &str,
     store: &Store,
     reports: &Reports,
+    client: kube::Client,
+    nodes: Option<&dyn Nodes>,
 ) {
     let cluster = Stamp::of(store).map(|stamp| stamp.cluster).unwrap_or_default();
     let prefix = format!("skiff-{cluster:.8}-{}-", name.replace('/', "-"));
-    let files = Files { dir: settings.dir, prefix, keep: settings.keep, own_dirs };
-    let (mut report, now) = (Backups::default(), skiff_clock::now());
-    reports.set_backups(report.clone());
-    let listed = files.clone();
-    let times = tokio::task::spawn_blocking(move || listed.times(now)).await.unwrap_or_default();
-    report.time = times.last().copied().filter(|time| *time <= now);
-    let mut attempt = report.time;
-    loop {
-        report.file = report.time.map(|time| files.path(time).display().to_string());
-        reports.set_backups(report.clone());
-        let (timer, now) = (WallTimer::start(), skiff_clock::now());
-        // An attempt in the future means that the clock has gone back.
-        if let Some(last) = attempt.filter(|last| *last <= now) {
-            let retry = report.error.as_ref().map(|_| skiff_clock::later(last, RETRY));
-            let due = next(&settings.schedule, last).into_iter().chain(retry).min();
-            if due.is_none_or(|due| due > now) {
-                timer.wait_until(due.unwrap_or(Timestamp::MAX)).await;
-                continue;
+    let files = Files { dir: settings.dir, prefix, suffix: OBJECTS, keep: settings.keep, own_dirs };
+    let (events, write_events) = Recorder::new(client, RecorderOptions::default());
+    let master = Master { name, schedule: settings.schedule, store, reports, events, nodes };
+    let volumes = nodes.filter(|nodes| nodes.saves_volumes());
+    let volumes = volumes.map(|_| master.keep_writing(Files { suffix: VOLUMES, ..files.clone() }));
+    join3(master.keep_writing(files), OptionFuture::from(volumes), write_events).await;
+}
+
+struct Master<'a> {
+    name: &'a str,
+    schedule: Schedule,
+    store: &'a Store,
+    reports: &'a Reports,
+    events: Recorder,
+    nodes: Option<&'a dyn Nodes>,
+}
+
+impl Master<'_> {
+    async fn keep_writing(&self, files: Files) {
+        let has_volumes = files.suffix == VOLUMES;
+        self.reports.set_backups(has_volumes, Backups::default());
+        let (report, mut attempt) = files.apart(Files::report).await.unwrap_or_default();
+        self.reports.set_backups(has_volumes, report);
+        let mut tries_early = false;
+        loop {
+            let (timer, now) = (WallTimer::start(), skiff_clock::now());
+            // An attempt in the future means that the clock has gone back.
+            if let Some(last) = attempt.filter(|last| *last <= now) {
+                let retry = tries_early.then(|| skiff_clock::later(last, RETRY));
+                let due = next(&self.schedule, last).into_iter().chain(retry).min();
+                if due.is_none_or(|due| due > now) {
+                    timer.wait_until(due.unwrap_or(Timestamp::MAX)).await;
+                    continue;
+                }
             }
+            let failure = self.write(&files, now).await.err();
+            let (mut report, newest) = files.apart(Files::report).await.unwrap_or_default();
+            // Copying all volumes again would end the same way, and push out older generations.
+            let was_written = newest.is_some_and(|time| time.as_second() == now.as_second());
+            tries_early = failure.as_ref().is_some_and(|error| {
+                !(has_volumes && (was_written || error.kind() == io::ErrorKind::StorageFull))
+            });
+            attempt = Some(if has_volumes { skiff_clock::now() } else { now });
+            let file = files.path(now).display().to_string();
+            report.error = failure.map(|error| format!("cannot write {file}: {}", chain(&error)));
+            self.announce(&file, &report, has_volumes);
+            self.reports.set_backups(has_volumes, report);
         }
-        attempt = Some(now);
-        let written = async {
-            let (backup, bytes, files) =
-                (store.backup().await.map_err(io::Error::other)?, store.bytes(), files.clone());
-            tokio::task::spawn_blocking(move || files.add(backup, bytes, now))
-                .await
-                .map_err(io::Error::other)?
+    }
+
+    async fn write(&self, files: &Files, now: Timestamp) -> io::Result<()> {
+        files.apart(Files::ensure_dir).await?;
+        let thresholds = match self.nodes {
+            Some(nodes) if files.suffix == VOLUMES => {
+                let older = files.apart(move |files| Ok(files.list(now))).await?;
+                return nodes
+                    .save(files.path(now), older.into_iter().rev().map(|it| it.1).collect())
+                    .await;
+            }
+            Some(nodes) => nodes.thresholds().await,
+            None => Thresholds::around(&files.own_dirs[0]),
         };
-        report.error = written.await.err().map(|error| chain(&error));
-        match &report.error {
-            Some(error) => warn!(error, "a scheduled backup has failed, will try again"),
-            None => report.time = Some(now),
+        let (backup, bytes) =
+            (self.store.backup().await.map_err(io::Error::other)?, self.store.bytes());
+        files.apart(move |files| files.add(backup, bytes, &thresholds, now)).await
+    }
+
+    fn announce(&self, file: &str, report: &Backups, has_volumes: bool) {
+        match (&report.error, &report.recovery_key) {
+            (Some(error), _) => {
+                warn!(error, "a scheduled backup has failed, will try again");
+                let [api_version, kind, name] = ["v1", "Node", self.name].map(|it| Some(it.into()));
+                let master = ObjectReference {
+                    api_version,
+                    kind,
+                    uid: name.clone(),
+                    name,
+                    ..Default::default()
+                };
+                self.events.record(
+                    "skiff-backup",
+                    &master,
+                    Severity::Warning,
+                    FAILED,
+                    error.clone(),
+                );
+            }
+            _ if has_volumes => info!(file, "wrote a scheduled backup with volumes"),
+            (_, Some(recovery_key)) => info!(file, recovery_key, "wrote a scheduled backup"),
+            (_, None) => info!(
+                file,
+                needs = "a copy of the pki directory, until `skiff key recovery KEY`",
+                "wrote a scheduled backup"
+            ),
         }
     }
 }
 
-/// The backups of one master in one cluster.
+/// One series of backups of one master in one cluster.
 #[derive(Clone)]
 struct Files {
     dir: PathBuf,
     prefix: String,
+    suffix: &'static str,
     keep: u16,
     /// The directories of data and store, whose disks must not fill up.
     own_dirs: [PathBuf; 2],
@@ -107,45 +194,81 @@ struct Files {
 
 impl Files {
     fn path(&self, time: Timestamp) -> PathBuf {
-        self.dir.join(format!("{}{}", self.prefix, time.strftime(SUFFIX)))
+        self.dir.join(format!("{}{}", self.prefix, time.strftime(self.suffix)))
     }
 
-    /// The times of the files, in the order of their creation. Those after `now` are from before
-    /// a step back of the clock.
-    fn times(&self, now: Timestamp) -> Vec<Timestamp> {
-        let time = |file: std::fs::DirEntry| {
+    /// Runs `work` on another thread, because the directory may be on a disk that hangs.
+    async fn apart<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let files = self.clone();
+        tokio::task::spawn_blocking(move || work(&files)).await?
+    }
+
+    /// The files in the order of their creation. Those after `now` are from before a step back of
+    /// the clock.
+    fn list(&self, now: Timestamp) -> Vec<(Timestamp, PathBuf)> {
+        let with_time = |file: std::fs::DirEntry| {
             let name = file.file_name().into_string().ok()?;
-            let time = DateTime::strptime(SUFFIX, name.strip_prefix(&self.prefix)?).ok()?;
-            TimeZone::UTC.to_timestamp(time).ok()
+            let end = name.strip_prefix(&self.prefix)?.trim_end_matches(INCOMPLETE);
+            let time = DateTime::strptime(self.suffix, end).ok()?;
+            Some((TimeZone::UTC.to_timestamp(time).ok()?, file.path()))
         };
         let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut times = Vec::from_iter(files.filter_map(time));
-        times.order_by_key(|time| (*time <= now, *time));
-        times
+        let mut files = Vec::from_iter(files.filter_map(with_time));
+        files.order_by_key(|(time, _)| (*time <= now, *time));
+        files
+    }
+
+    /// The state that the files show, and the time of the newest one.
+    fn report(&self) -> io::Result<(Backups, Option<Timestamp>)> {
+        let now = skiff_clock::now();
+        let mut files = self.list(now);
+        files.retain(|(time, _)| *time <= now);
+        let complete = files.iter().rfind(|(time, path)| *path == self.path(*time));
+        let incomplete = files.last().filter(|newest| Some(*newest) != complete);
+        let report = Backups {
+            file: complete.map(|(_, path)| path.display().to_string()),
+            time: complete.map(|(time, _)| *time),
+            error: incomplete.map(|(_, path)| format!("{} lacks a volume", path.display())),
+            recovery_key: complete.and_then(|(_, path)| skiff_store::recovery_key_id(path).ok()?),
+        };
+        Ok((report, files.last().map(|(time, _)| *time)))
+    }
+
+    /// Creates the directory without its parents, which may be on a disk that is not mounted.
+    fn ensure_dir(&self) -> io::Result<()> {
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&self.dir);
+        if self.dir.is_dir() { Ok(()) } else { created }
     }
 
     /// Writes and verifies a backup of about this size. Only then are the oldest ones deleted.
-    fn add(&self, backup: Backup, bytes: u64, now: Timestamp) -> io::Result<()> {
-        let file = self.path(now);
-        self.write(backup, bytes, &file).map_err(|error| {
-            io::Error::other(format!("cannot write {}: {}", file.display(), chain(&error)))
-        })?;
-        info!(file = %file.display(), "wrote a scheduled backup");
-        for time in self.times(now).into_iter().rev().skip(self.keep.into()) {
-            if let Err(error) = std::fs::remove_file(self.path(time)) {
-                warn!(%error, file = %self.path(time).display(), "cannot delete an old backup");
+    fn add(
+        &self,
+        backup: Backup,
+        bytes: u64,
+        thresholds: &Thresholds,
+        now: Timestamp,
+    ) -> io::Result<()> {
+        self.write(backup, bytes, thresholds, &self.path(now))?;
+        for (_, file) in self.list(now).into_iter().rev().skip(self.keep.into()) {
+            if let Err(error) = std::fs::remove_file(&file) {
+                warn!(%error, file = %file.display(), "cannot delete an old backup");
             }
         }
         Ok(())
     }
 
-    fn write(&self, backup: Backup, bytes: u64, file: &Path) -> io::Result<()> {
-        // Without its parents, which may be on a disk that is not mounted.
-        if !self.dir.is_dir() {
-            std::fs::DirBuilder::new().mode(0o700).create(&self.dir)?;
-        }
+    fn write(
+        &self,
+        backup: Backup,
+        bytes: u64,
+        thresholds: &Thresholds,
+        file: &Path,
+    ) -> io::Result<()> {
         let output = Output::open(file)?;
-        let mut part = output.part()?;
+        let part = output.part()?;
         // A full disk would end the master.
         let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
         if self.own_dirs.iter().any(|own| device(own) == device(&self.dir)) {
@@ -160,8 +283,9 @@ impl Files {
                 )));
             }
         }
+        let mut out = thresholds.room(&self.dir)?.guard(part.as_file());
         for piece in backup {
-            part.write_all(&piece.map_err(io::Error::other)?)?;
+            out.write_all(&piece.map_err(io::Error::other)?)?;
         }
         skiff_store::inspect(readable(&part)).map_err(io::Error::other)?;
         output.publish(part)
@@ -178,25 +302,34 @@ mod tests {
         let of = |prefix: &str| Files {
             dir: dir.path().join("b"),
             prefix: prefix.into(),
+            suffix: OBJECTS,
             keep: 2,
             own_dirs: [dir.path().into(), dir.path().join("store")],
         };
         let (own, other) = (of("skiff-1-a-"), of("skiff-1-a-b-"));
         let at = |hour: i64| Timestamp::from_second(1_800_000_000 + hour * 3600).unwrap();
-        other.add(store.backup().await.unwrap(), 0, at(0)).unwrap();
+        let times = |files: &Files, now| Vec::from_iter(files.list(now).into_iter().map(|it| it.0));
+        let none = &Thresholds::default();
+        own.ensure_dir().unwrap();
+        let volumes = Files { suffix: VOLUMES, ..own.clone() };
+        let past = Timestamp::UNIX_EPOCH;
+        std::fs::write(volumes.path(past).with_added_extension("incomplete"), "").unwrap();
+        other.add(store.backup().await.unwrap(), 0, none, at(0)).unwrap();
         // The clock goes back after the third one.
         for (hour, kept) in
             [(10, [10, 10]), (11, [10, 11]), (12, [11, 12]), (1, [12, 1]), (2, [1, 2])]
         {
-            own.add(store.backup().await.unwrap(), 0, at(hour)).unwrap();
-            let times = own.times(at(hour));
+            own.add(store.backup().await.unwrap(), 0, none, at(hour)).unwrap();
+            let times = times(&own, at(hour));
             assert_eq!([times[0], times[times.len() - 1]], kept.map(at));
             assert!(times.len() <= 2);
         }
-        let too_large = own.add(store.backup().await.unwrap(), 1 << 60, at(3)).unwrap_err();
+        let too_large = own.add(store.backup().await.unwrap(), 1 << 60, none, at(3)).unwrap_err();
         assert!(format!("{too_large:#}").contains("make room"), "{too_large:#}");
-        assert_eq!(own.times(at(3)), [at(1), at(2)]);
-        assert_eq!(other.times(at(2)), [at(0)]);
+        assert_eq!(times(&own, at(3)), [at(1), at(2)]);
+        assert_eq!(times(&other, at(2)), [at(0)]);
+        let (report, attempt) = volumes.report().unwrap();
+        assert_eq!((report.time, report.error.is_some(), attempt), (None, true, Some(past)));
         skiff_store::inspect(&own.path(at(2))).unwrap();
     }
 }

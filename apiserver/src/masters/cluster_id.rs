@@ -57,6 +57,16 @@ impl Stamp {
         headers.extend(value.ok().map(|value| (HEADER, value)));
     }
 
+    /// The Raft group; zero on etcd.
+    pub fn group(&self) -> u64 {
+        self.group
+    }
+
+    /// The store's revision.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
     /// Whether both masters have the same data.
     pub fn shares_store_with(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.group == other.group

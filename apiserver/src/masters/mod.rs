@@ -84,6 +84,11 @@ pub(crate) fn read_timeout(store: &Store) -> Duration {
     READ_TIMEOUT.max(store.election_timeout())
 }
 
+/// Whether a quorum and this master's disk answer in time.
+pub(crate) async fn can_read(store: &Store) -> bool {
+    matches!(timeout(read_timeout(store), store.snapshot_confirmed()).await, Ok(Ok(_)))
+}
+
 /// Address of the leading master.
 pub(crate) fn leader(store: &Store) -> Option<SocketAddr> {
     let leader = store.leadership().borrow().leader?;

@@ -15,9 +15,9 @@ use jiff::fmt::rfc2822::DateTimePrinter;
 use parking_lot::Mutex;
 use skiff_store::Revision;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use crate::masters::read_timeout;
+use crate::masters;
 use crate::registry::Registry;
 
 /// Time for which a successful read answers further checks.
@@ -89,8 +89,7 @@ impl Health {
             _ => return None,
         };
         let has_leader = registry.store.leadership().borrow().leader.is_some();
-        let read = timeout(read_timeout(&registry.store), registry.store.snapshot_latest());
-        let read = async { matches!(read.await, Ok(Ok(_))) };
+        let read = masters::can_read(&registry.store);
         // A master that is still starting says so at once, so that clients can try another one.
         let bootstrapped = self.bootstrapped.load(Ordering::Acquire);
         let is_worth_a_read = ready && has_leader && bootstrapped;
@@ -187,6 +186,7 @@ fn report(page: &str, checks: &[Check], verbose: bool) -> Response<Body> {
 mod tests {
     use super::*;
     use http_body_util::BodyExt as _;
+    use tokio::time::timeout;
 
     #[test]
     fn only_readiness_needs_a_quorum() {

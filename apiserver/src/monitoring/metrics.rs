@@ -149,6 +149,7 @@ impl Metrics {
         source: &Store,
         quota_bytes: u64,
         aggregated: Family,
+        backups: [Family; 2],
     ) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
         text += &service_level(&text);
@@ -165,7 +166,8 @@ impl Metrics {
             Family::counter("apiserver_request_terminations_total", "Requests refused under load.")
                 .with(&[("code", "429")], self.rejected.get()),
         ]
-        .into_iter();
+        .into_iter()
+        .chain(backups);
         text += &skiff_metrics::page(computed.chain(store(&source.stats())).chain(process()));
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");

@@ -13,7 +13,7 @@ use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use super::PkiError;
 use super::files::{self, Access};
 
-const FILE: &str = "sealing.key";
+pub(crate) const FILE: &str = "sealing.key";
 pub(crate) const HISTORY: &str = "sealing.history";
 
 /// The encryption key of a data directory. The first call creates it.
@@ -69,15 +69,19 @@ pub(crate) fn is_former(dir: &Path, id: &str) -> Result<bool, PkiError> {
     Ok(since.skip(1).any(|key| Some(key) == current))
 }
 
+/// Reads a key in Base64.
+pub(crate) fn decode(text: &str) -> Option<[u8; 32]> {
+    BASE64.decode(text.trim()).ok()?.try_into().ok()
+}
+
 fn write(path: &Path, keys: &[[u8; 32]]) -> Result<(), PkiError> {
     let text = String::from_iter(keys.iter().flat_map(|key| [BASE64.encode(key), "\n".into()]));
     files::write(path, text.as_bytes(), Access::Private)
 }
 
 fn parse(path: &Path, text: &str) -> Result<[u8; 32], PkiError> {
-    let key = BASE64.decode(text.trim()).ok().and_then(|bytes| bytes.try_into().ok());
     let why = "it is not a 32-byte key";
-    key.ok_or_else(|| PkiError::Damaged { path: path.into(), why: why.to_owned() })
+    decode(text).ok_or_else(|| PkiError::Damaged { path: path.into(), why: why.to_owned() })
 }
 
 #[cfg(test)]

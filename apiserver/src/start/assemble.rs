@@ -95,6 +95,8 @@ pub(super) fn service(
         documents: Documents::new(Arc::clone(kinds)),
         aggregation: Arc::new(Aggregation::new(admission.objects.clone(), Arc::clone(services))),
         health: Health::default(),
+        // A store on etcd has read everything when it opens.
+        has_caught_up: store.is_etcd().into(),
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),
         observability: Arc::new(observability),

@@ -40,6 +40,7 @@ impl ApiServer {
                 drop(self.spawn(keep_running("initial objects", retry)));
             }
         }
+        self.service.0.catch_up().await;
         if self.service.0.mode == Mode::Cluster {
             self.install_own_objects().await;
         }

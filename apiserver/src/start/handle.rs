@@ -8,7 +8,7 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_panics::keep_running;
 
 use super::ApiServer;
-use crate::additions::scheduled_backups::{self, Settings};
+use crate::additions::scheduled_backups::{self, Nodes, Settings};
 use crate::additions::scheduling::Explain;
 use crate::additions::slow_motion::{CurrentPass, SlowMotion};
 use crate::bootstrap;
@@ -26,9 +26,22 @@ impl ApiServer {
     /// Makes the scheduled backups of the master `name`, whose store is in `store_dir`. Never
     /// returns.
     pub async fn back_up(&self, settings: Settings, name: &str, store_dir: PathBuf) {
+        self.back_up_with(settings, name, store_dir, None).await;
+    }
+
+    /// Like [`Self::back_up`], with the thresholds and the volumes of `nodes`.
+    pub async fn back_up_with(
+        &self,
+        settings: Settings,
+        name: &str,
+        store_dir: PathBuf,
+        nodes: Option<&dyn Nodes>,
+    ) {
+        let client = self.unreviewed_client(UserInfo::loopback());
         let State { registry, reports, config, .. } = &*self.service.0;
         let own_dirs = [config.data_dir.clone(), store_dir];
-        scheduled_backups::run(settings, own_dirs, name, &registry.store, reports).await;
+        scheduled_backups::run(settings, own_dirs, name, &registry.store, reports, client, nodes)
+            .await;
     }
 
     /// The store's quota, if the cluster has fixed its default, as that of a small machine has.
@@ -76,6 +89,13 @@ impl ApiServer {
     /// the leader notices that.
     pub fn successor(&self) -> tokio::sync::watch::Receiver<Option<SocketAddr>> {
         self.masters.successor_tx.subscribe()
+    }
+
+    /// Asks for this master's vote, and waits for it. A master that fails with a vote can cost
+    /// the quorum, so call this once all else runs. Beside five voters it only leaves the request,
+    /// which the leader grants when a place is free.
+    pub async fn obtain_vote(&self) -> Result<(), skiff_store::StoreError> {
+        crate::additions::members::obtain_vote(&self.masters.store).await
     }
 
     /// Makes this master known to the others on its etcd. The built-in store needs no call.

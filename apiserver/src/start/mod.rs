@@ -173,6 +173,7 @@ async fn serve_in(
 
     // The last requests still need roles and kinds.
     api.follow_roles_and_kinds(&shutdown.drained);
+    api.start_catching_up();
     api.start_leader_tasks();
     let (service, pki) = (api.service.clone(), Arc::clone(&api.pki));
     api.tasks.spawn(server::run(listener, tls, service, pki, timeouts, shutdown).boxed());

@@ -51,6 +51,14 @@ impl ApiServer {
         self.tasks.spawn(async move { state.registry.kinds.follow(until).await }.boxed());
     }
 
+    /// Opens the API to all users once this master has caught up. A sole voter has done so on return.
+    pub(super) fn start_catching_up(&self) {
+        let state = Arc::clone(&self.service.0);
+        if tokio::task::unconstrained(state.catch_up()).now_or_never().is_none() {
+            self.spawn(async move { state.catch_up().await });
+        }
+    }
+
     /// Starts the controllers that are part of the API server.
     pub(super) fn start_leader_tasks(&self) {
         self.lead(ApiService::client, |state, client| async move {

@@ -6,18 +6,14 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use kube::Client;
-use rustls::crypto::ring;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use skiff_api::kubeconfig::CLUSTERS;
 use skiff_apiserver::pki::kubeconfig::{self, CLUSTER, Kubeconfig};
 use skiff_apiserver::pki::{self, CertificateAuthority};
-use skiff_client::{Credentials, connect};
 use skiff_files::is_same_place;
 use skiff_lab::{Lab, netns};
 
@@ -39,11 +35,7 @@ pub(super) fn client_of(
     server: &str,
     program: &'static str,
 ) -> anyhow::Result<Client> {
-    let certificate = CertificateDer::from_pem_slice(user.identity.certificate_pem.as_bytes())?;
-    let key = PrivateKeyDer::from_pem_slice(user.identity.key_pem.as_bytes())?;
-    let key = CertifiedKey::from_der(vec![certificate], key, &ring::default_provider())?;
-    let credentials = Credentials::Certificate(Arc::new(SingleCertAndKey::from(key)));
-    Ok(connect(server.parse()?, ca_certificate(user)?, credentials, program)?)
+    skiff_lifecycle::peers::client(server, &user.ca_pem, &user.identity, program)
 }
 
 /// Takes the server's refusal with this code for a success, so that a request can be repeated.

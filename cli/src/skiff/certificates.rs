@@ -38,7 +38,7 @@ pub(super) fn of(data_dir: &Path) -> Vec<Certificate> {
         (name, std::fs::read_to_string(file).ok())
     });
     // A node that has become a master neither uses nor renews its client certificate.
-    let is_joined_master = data_dir.join(super::master::join::FILE).exists();
+    let is_joined_master = skiff_lifecycle::disk::has_joined(data_dir);
     let nodes = OF_NODES.into_iter().filter(|(name, _)| !(is_joined_master && *name == "node"));
     let nodes = nodes.map(|(name, dir)| {
         let file = data_dir.join("agent").join(dir).join("identity.json");

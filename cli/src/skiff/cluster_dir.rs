@@ -11,21 +11,28 @@ use skiff_apiserver::pki::kubeconfig;
 
 use super::access;
 use super::args::{Command, DATA_DIR, LAB_DIR};
-use super::commands::install;
+use super::commands::{install, restore};
 
-/// Replaces the default of `--data-dir` in the commands that ask a master.
+/// Replaces the default of `--data-dir` in the commands that act on a cluster.
 pub(super) fn resolve(command: &mut Command, skiff: &ArgMatches) {
-    let (master, choose): (_, fn() -> PathBuf) = match command {
-        Command::Token(args) => (&mut args.master, find),
-        Command::Member(args) => (&mut args.master, find),
-        Command::Status(args) => (&mut args.master, find),
-        Command::Backup(args) => (&mut args.master, find),
+    let (dir, choose): (_, fn() -> PathBuf) = match command {
+        Command::Token(args) => (&mut args.master.data_dir, find),
+        Command::Member(args) => (&mut args.master.data_dir, find),
+        Command::Status(args) => (&mut args.master.data_dir, find),
+        Command::Backup(args) => (&mut args.master.data_dir, find),
         // It examines this machine, of which a lab says nothing.
-        Command::Check(args) => (&mut args.master, || of_master().unwrap_or_else(of_node)),
+        Command::Check(args) => (&mut args.master.data_dir, of_machine),
+        // These destroy, so they never search.
+        Command::Down(args) => (&mut args.data_dir, || announce(DATA_DIR.into())),
+        Command::Restore(args)
+            if !skiff.subcommand().is_some_and(|it| restore::uses_service(it.1)) =>
+        {
+            (&mut args.data_dir, || announce(DATA_DIR.into()))
+        }
         _ => return,
     };
     if skiff.subcommand().is_some_and(|(_, flags)| is_default(flags)) {
-        master.data_dir = choose();
+        *dir = choose();
     }
 }
 
@@ -36,15 +43,43 @@ pub(super) fn is_default(flags: &ArgMatches) -> bool {
 
 /// Chooses the directory of a master or a lab, and names it unless it is the evident one.
 pub(super) fn find() -> PathBuf {
-    let lab = Some(PathBuf::from(LAB_DIR)).filter(|dir| dir.join("lab.json").exists());
-    let master = of_master();
-    let found = Vec::from_iter([master.clone(), of_shell(), lab].into_iter().flatten());
-    let Some(first) = found.first() else { return of_node() };
-    if master.is_none() || found.iter().any(|dir| !skiff_files::is_same_place(dir, first)) {
-        // A comment, because scripts capture both streams of `skiff kubeconfig`.
+    let Some(first) = candidates().next() else { return of_node() };
+    if of_master().is_none() && rival(&first).is_none() {
         eprintln!("# Using the cluster in {}; --data-dir names another.", first.display());
     }
-    first.clone()
+    announce(first)
+}
+
+/// The directory of this machine's master, or else of its node.
+pub(super) fn of_machine() -> PathBuf {
+    announce(of_master().unwrap_or_else(of_node))
+}
+
+/// Like [`find`], but the shell's cluster comes first.
+pub(super) fn find_from_shell() -> PathBuf {
+    of_shell().map_or_else(find, announce)
+}
+
+/// Names the chosen directory if the user may have meant another.
+fn announce(chosen: PathBuf) -> PathBuf {
+    if let Some(other) = rival(&chosen) {
+        // A comment, because scripts capture both streams of `skiff kubeconfig`.
+        eprintln!(
+            "# Using the cluster in {}; --data-dir names another, such as {}.",
+            chosen.display(),
+            other.display()
+        );
+    }
+    chosen
+}
+
+fn rival(chosen: &Path) -> Option<PathBuf> {
+    candidates().chain(install::node_dir()).find(|dir| !skiff_files::is_same_place(dir, chosen))
+}
+
+fn candidates() -> impl Iterator<Item = PathBuf> {
+    let lab = Some(PathBuf::from(LAB_DIR)).filter(|dir| dir.join("lab.json").exists());
+    [of_master(), of_shell(), lab].into_iter().flatten()
 }
 
 /// The directory of the `admin.kubeconfig` in `KUBECONFIG`, or `SKIFF_LAB_DIR`.

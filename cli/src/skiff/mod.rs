@@ -21,7 +21,6 @@ mod files;
 mod guidance;
 mod log;
 mod scopes;
-mod volume_backup;
 
 pub use args::{config_file, etcd_url, resources as resource_args, shutdown as shutdown_args};
 pub use commands::gateway;
@@ -35,16 +34,16 @@ use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use futures::future::LocalBoxFuture;
+use skiff_lifecycle::decision::Refused;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use args::master::MasterOptions;
 use args::{Cli, Command};
 use commands::{
-    agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, restore,
-    server, status, token, up, user,
+    agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, repair,
+    restore, restore_volume, server, status, token, up, user,
 };
-use master::recovery_hint::NeedsRepair;
 use supervise::Next;
 
 /// Exit code of a command that failed.
@@ -72,7 +71,10 @@ pub fn main() -> ExitCode {
     let is_root = skiff_advice::is_root();
     match run(&matches) {
         Ok(code) => code,
-        Err(error) if error.is::<NeedsRepair>() && std::env::var_os("NOTIFY_SOCKET").is_some() => {
+        Err(error)
+            if error.downcast_ref().is_some_and(Refused::needs_repair)
+                && std::env::var_os("NOTIFY_SOCKET").is_some() =>
+        {
             fail(&error, NEEDS_REPAIR)
         }
         Err(error) if !is_root && is_denied(&error) => {
@@ -108,6 +110,9 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             }
             wait_for("warn", key::run(args))
         }
+        Some(("member", matches)) if repair::is_given(matches) => {
+            wait_for("warn", repair::run(matches))
+        }
         Some(("user", matches)) => wait_for("warn", user::run(parse(matches)?)),
         Some(("kubeconfig", matches)) => wait_for("warn", kubeconfig::run(parse(matches)?)),
         Some(("move-node", matches)) => {
@@ -116,6 +121,9 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
                 args.data_dir = cluster_dir::of_node();
             }
             node::cluster_identity::move_node(args)
+        }
+        Some(("restore", matches)) if restore_volume::is_asked(matches) => {
+            wait_for("warn", restore_volume::run(parse(matches)?, matches))
         }
         Some(("learn", matches)) => return wait_for("warn", learn::run(parse(matches)?)),
         Some(("mesh", matches)) => {
@@ -143,6 +151,9 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if let Err(error) = cli.check() {
         return Ok(fail(&anyhow::Error::msg(error), USAGE));
     }
+    if let Err(error) = args::backups::check(matches, install::master_setting) {
+        return Ok(fail(&error, USAGE));
+    }
     let containers = || args::container::options(matches);
     match cli.command {
         Command::Up(args) => {
@@ -168,7 +179,10 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Member(args) => wait_for("warn", member::run(args)),
         Command::Status(args) => wait_for("warn", status::run(args)),
         Command::Backup(args) => wait_for("warn", backup::run(args, matches)),
-        Command::Restore(args) => restore::run(&args),
+        Command::Restore(args) => {
+            let given = matches.subcommand().map_or(matches, |(_, given)| given);
+            wait_for("warn", restore::run(&args, given))
+        }
         // `run` has taken it.
         Command::Lab(_) => Ok(()),
         Command::Check(args) => return wait_for("error", check::run(args)),

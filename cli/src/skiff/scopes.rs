@@ -50,10 +50,13 @@ pub(super) fn declare(skiff: &ArgMatches) {
             let of_files = Scope::new(&["skiff install", "skiff uninstall"], true, Vec::new());
             vec![with_dir(OF_MACHINE), of_files]
         }
+        // The advice of a repair names its directory, unless it is for another machine.
+        "member" if super::commands::repair::is_given(flags) => Vec::new(),
         // The advice of a node's check is for its master.
         "check" if !super::access::is_master(dir) => Vec::new(),
         _ => vec![with_dir(OF_MASTER)],
     };
+    scopes.push(Scope::new(&["skiff member", "skiff restore"], needs_root, Vec::new()));
     // A node has no kubeconfig.
     if command != "agent" {
         scopes.push(Scope::new(&["skiffctl"], needs_root, vec![kubeconfig_flag(dir, needs_root)]));

@@ -34,13 +34,21 @@ pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
 pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
-api-url recovery.key former
+api-url recovery.key former store/former audit-policy.yaml.restored
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 
 /// The entries that a master needs to start with its store.
-const WITH_STORE: [&str; 6] =
-    ["pki", "store.json", "store.known", "cluster.json", "master.json", "primary-ipv6"];
+const WITH_STORE: [&str; 8] = [
+    "pki",
+    "store.json",
+    "store.known",
+    "cluster.json",
+    "master.json",
+    "primary-ipv6",
+    "recovery.key",
+    "former",
+];
 
 /// Whether Skiff makes this path, relative to the data directory. Includes the
 /// temporary files `NAME.new`, `NAME.PID.new` and `NAME.tmp`.

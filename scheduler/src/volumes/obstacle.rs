@@ -142,12 +142,11 @@ impl Volumes {
     ) -> Option<(String, String)> {
         // A transfer has its own message.
         let volume = self.local_volume(claim).filter(|volume| blocked(volume).is_none())?;
+        let (namespace, name) = key_of(claim);
+        let restore = format!("`skiff restore BACKUP --volume {namespace}/{name} --node NODE`");
         let Some(home) = nodes.iter().find(|node| reaches(volume, node)) else {
-            let fix = "let that node join again, or create the claim again and fill it from an export (skiffctl volume import)";
-            return Some((
-                "has its data on a node that has left the cluster".to_owned(),
-                fix.to_owned(),
-            ));
+            let fix = format!("let that node join again, or run {restore}");
+            return Some(("has its data on a node that has left the cluster".to_owned(), fix));
         };
         let (name, refusals) = (home.name(), every_refusal(pod, home));
         let target = nodes.iter().find(|node| {
@@ -162,7 +161,8 @@ impl Volumes {
         });
         let (state, fix) = match refusals.first()? {
             _ if is_down => {
-                ("not ready", format!("start {name}; then the volume can be moved ({command})"))
+                let start = format!("start {name}; then the volume can be moved ({command})");
+                ("not ready", format!("{start}. If {name} is lost, run {restore}"))
             }
             Refusal::Cordoned => {
                 ("cordoned", format!("move the volume ({command}), or run kubectl uncordon {name}"))

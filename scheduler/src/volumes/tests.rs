@@ -302,7 +302,11 @@ fn a_stranded_local_volume_has_a_way_out() {
             "move the volume (skiffctl volume move data --to a -n default)",
         ),
         ("b", down, "start b"),
-        ("gone", json!({}), "let that node join"),
+        (
+            "gone",
+            json!({}),
+            "let that node join again, or run `skiff restore BACKUP --volume default/data --node",
+        ),
     ];
     for (host, spec, expected) in cases {
         let mut local = volume("v", host);

@@ -83,7 +83,8 @@ impl Scratch {
             }))
         };
         let before = outside();
-        let unpacked = product::unpack(archive, &File::open(volume).expect("the volume"));
+        let unpacked =
+            product::unpack(archive, &File::open(volume).expect("the volume"), &mut |_| Ok(()));
         assert_eq!(outside(), before, "a change outside the volume");
         unpacked.map(|_| scratch)
     }

@@ -14,6 +14,7 @@ use super::super::container;
 use super::super::context::Context;
 use super::super::files;
 use super::super::model::Attempt;
+use super::super::vanished;
 use super::{Failed, Ready, Shared, cgroup, create, declared_volumes};
 use crate::add_on::Step;
 use crate::env::Sources;
@@ -41,6 +42,9 @@ pub async fn set_up(
     }
     // Volumes. If no container is running, the next ones get new files.
     if !old.as_ref().is_some_and(Attempt::is_running) {
+        if let Some(why) = vanished::obstacle(ctx, pod) {
+            return Err(Failed::new("FailedMount", why));
+        }
         remove_files(ctx, pod).await.map_err(no_sandbox)?;
     }
     let volumes = prepare_volumes(ctx, pod, &[], &work.tokens, known).await?;
@@ -250,6 +254,7 @@ pub async fn prepare_volumes(
     let made = dir.clone();
     let make = move || volume::ensure_pod_dirs(&made);
     volume::blocking(make).await.map_err(failed)?;
+    vanished::note(pod, &dir).await;
     if spec(pod).host_network == Some(true) {
         // The setup may be skipped for a running sandbox, so the files are checked
         // here.

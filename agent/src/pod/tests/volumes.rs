@@ -58,6 +58,28 @@ fn claim(node: &TestNode<FakeRuntime>, path: &Path) -> Value {
 }
 
 #[tokio::test]
+async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
+    let (mut node, data) = (hollow().await, tempfile::tempdir().unwrap());
+    let mut spec = labelled(vec![claim(&node, data.path())]);
+    spec["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 2}}});
+    node.apply("p", spec);
+    let mut restored = node.until("Ready", ready).await;
+    node.stop().await;
+    node.api.remove(POD);
+    restored["metadata"]["name"] = json!("older");
+    restored["metadata"]["uid"] = json!("uid-older");
+    node.api.put("/api/v1/namespaces/ns/pods/older", restored);
+    let since = std::time::Instant::now();
+    node.start();
+    node.until_event("FailedMount").await;
+    assert!(json!(node.api.all("/events/")).to_string().contains("still has the claim c"));
+    let has_started = |_: &Value| node.config().pod_dir("uid-older").exists();
+    node.until("the set-up", has_started).await;
+    assert!(since.elapsed() >= Duration::from_secs(2), "the hook has its time");
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn fs_group_is_applied_once_per_pod() {
     let mut node = hollow().await;
     let data = tempfile::tempdir().unwrap();

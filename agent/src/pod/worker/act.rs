@@ -112,6 +112,7 @@ impl Worker {
     }
 
     fn clean_up(&mut self, now: Timestamp) {
+        self.ctx.pods.stopped(&self.inbox);
         if self.is_status_written(now) {
             let (ctx, pod, sandbox) = self.begin_clearing();
             let job = async move { apply::clean_up(&ctx, &pod, sandbox).await };

@@ -406,6 +406,7 @@ impl Worker {
 
     /// Gives back what the pod holds outside its containers.
     async fn release_all(&mut self) {
+        self.ctx.pods.stopped(&self.inbox);
         self.remove_mirror().await;
         self.forget_all_probes().await;
         crate::metrics::probes::forget(uid(&self.pod));

@@ -33,6 +33,8 @@ pub(crate) fn measure(root: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     let add = |entry: &skiff_files::tree::Entry<'_>| {
         let data = (entry.stat.st_size as u64).min(entry.stat.st_blocks as u64 * BLOCK);
+        // A file with several names is stored once.
+        let data = (u128::from(data) / u128::from(entry.stat.st_nlink.max(1))) as u64;
         bytes += 3 * BLOCK + if entry.is_dir() { 0 } else { data.next_multiple_of(BLOCK) };
         Ok(true)
     };

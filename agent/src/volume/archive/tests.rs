@@ -35,7 +35,7 @@ fn packed(dir: &Path) -> Vec<u8> {
 
 fn unpacked(mut archive: &[u8]) -> io::Result<TempDir> {
     let dir = tempdir()?;
-    unpack(&mut archive, &File::open(dir.path())?).map(|_| dir)
+    unpack(&mut archive, &File::open(dir.path())?, &mut |_| Ok(())).map(|_| dir)
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_tree_survives() {
     shell(by_tar.path(), &format!("tar --xattrs -xpf {}", file.display()));
     let by_us = |archive: Vec<u8>| {
         let dir = new_dir();
-        unpack(&mut archive.as_slice(), &File::open(dir.path()).unwrap()).unwrap();
+        unpack(&mut archive.as_slice(), &File::open(dir.path()).unwrap(), &mut |_| Ok(())).unwrap();
         dir
     };
     for (name, copy, is_exact) in [
@@ -131,7 +131,11 @@ fn the_output_of_a_failed_tar_differs_from_an_empty_directory() {
         ("tar -cz .", true),
     ] {
         let archive = shell(dir.path(), script);
-        assert_eq!(unpack(&mut archive.as_slice(), &root).unwrap(), has_members, "{script}");
+        assert_eq!(
+            unpack(&mut archive.as_slice(), &root, &mut |_| Ok(())).unwrap(),
+            has_members,
+            "{script}"
+        );
     }
 }
 

@@ -21,16 +21,22 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 const WRITE_BACK: u64 = 8 << 20;
 
 /// Unpacks a tar or tar.gz into `root`. After an error its content is incomplete.
-/// Returns whether the archive has any member.
-pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
+/// Returns whether the archive has any member. `take` learns of the unpacked bytes, and may
+/// refuse more.
+pub(crate) fn unpack(
+    input: &mut dyn BufRead,
+    root: &File,
+    take: &mut dyn FnMut(u64) -> io::Result<()>,
+) -> io::Result<bool> {
     let mut magic = [0; 2];
     let unpacked = input.read_exact(&mut magic).and_then(|()| {
         let mut input = Read::chain(magic.as_slice(), input);
         if magic != GZIP {
-            return unpack_tar(&mut input, root, identity);
+            return unpack_tar(&mut Metered { input: &mut input, bytes: 0, take }, root, identity);
         }
         let mut plain = BufReader::with_capacity(256 << 10, MultiGzDecoder::new(input));
-        let has_members = unpack_tar(&mut plain, root, identity)?;
+        let has_members =
+            unpack_tar(&mut Metered { input: &mut plain, bytes: 0, take }, root, identity)?;
         // The checksum comes last. BSD tar pads its output, which then has no further header.
         match io::copy(&mut plain, &mut io::sink()) {
             Err(error) if error.to_string() != "invalid gzip header" => Err(error),
@@ -41,6 +47,33 @@ pub(crate) fn unpack(input: &mut dyn BufRead, root: &File) -> io::Result<bool> {
         ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the archive is truncated"),
         _ => error,
     })
+}
+
+/// A tar that reports its consumed bytes, after at most 256 members.
+struct Metered<'a> {
+    input: &'a mut dyn BufRead,
+    bytes: u64,
+    take: &'a mut dyn FnMut(u64) -> io::Result<()>,
+}
+
+impl BufRead for Metered<'_> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if self.bytes >= 128 << 10 {
+            (self.take)(std::mem::take(&mut self.bytes))?;
+        }
+        self.input.fill_buf()
+    }
+
+    fn consume(&mut self, count: usize) {
+        self.bytes += count as u64;
+        self.input.consume(count);
+    }
+}
+
+impl Read for Metered<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?.read(buffer).inspect(|count| self.consume(*count))
+    }
 }
 
 /// Decides whether a failure to set an owner, mode, time or attribute is an error.

@@ -40,6 +40,8 @@ const MODE: u32 = 0o777;
 pub(crate) struct Stored {
     path: PathBuf,
     expected: Expected,
+    /// `NAMESPACE/CLAIM`, for advice.
+    claim: Option<String>,
 }
 
 /// The content that a volume has had, according to its object.
@@ -67,7 +69,7 @@ impl Stored {
             (true, Some(_)) => Expected::LoopFile,
         };
         let name = volume.metadata.name.as_deref().unwrap_or_default();
-        Ok(Self { expected, ..Self::named(name, volumes_dir)? })
+        Ok(Self { expected, claim: super::claims::of(volume), ..Self::named(name, volumes_dir)? })
     }
 
     /// The volume `name`. `InvalidInput` unless that is a plain file name.
@@ -77,7 +79,7 @@ impl Stored {
             let message = format!("{name:?} is not the name of a volume");
             return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
-        Ok(Self { path: volumes_dir.join(name), expected: Expected::Nothing })
+        Ok(Self { path: volumes_dir.join(name), expected: Expected::Nothing, claim: None })
     }
 
     /// The directory of the content.
@@ -129,9 +131,12 @@ impl Stored {
     /// An empty directory to fill beside the volume. `ResourceBusy` while there is another.
     /// A volume that has a limit keeps at least that one.
     pub(crate) fn stage(&self, limit: Option<u64>) -> io::Result<Staged> {
-        let path = self.beside(".new");
-        let lock = Lock::try_take(&path)?;
+        let lock = Lock::try_take(&self.beside(".new"))?;
         let limit = limit.max(self.disk().size()?);
+        let path = match limit {
+            Some(_) => self.beside(".new"),
+            None => in_host_namespace(|| self.check_link().map(|()| self.staging()))?,
+        };
         let staged =
             Staged { volume: self.clone(), path, is_limited: limit.is_some(), _lock: lock };
         in_host_namespace(|| {
@@ -143,6 +148,11 @@ impl Stored {
             }
         })?;
         Ok(staged)
+    }
+
+    /// The place for new content without a limit: on the disk that has the present one.
+    pub(crate) fn staging(&self) -> PathBuf {
+        self.resolved().with_file_name(format!("{}.new", self.name()))
     }
 
     /// Removes the volume with its content. A missing one is fine. `ResourceBusy` while it is
@@ -200,10 +210,11 @@ impl Stored {
         if self.expected == Expected::Nothing || self.path.try_exists()? {
             return Ok(());
         }
+        let claim = self.claim.clone().unwrap_or_else(|| format!("pv/{name}"));
         Err(io::Error::other(format!(
             "the volume's files are missing: {missing} existed and is gone; mount its disk, or \
-             bring them back with `skiffctl volume import pv/{name} FILE`, or give them up and \
-             start empty with {forget}"
+             bring them back with `skiff restore BACKUP --volume {claim}` or `skiffctl volume \
+             import pv/{name} EXPORT`, or give them up and start empty with {forget}"
         )))
     }
 
@@ -236,8 +247,28 @@ impl Stored {
         Err(busy(format!("something is mounted in {}", self.path.display())))
     }
 
+    /// The directory of the content, which a user may have replaced by a link to another disk.
+    fn resolved(&self) -> PathBuf {
+        let target = self.path.is_symlink().then(|| self.path.canonicalize().ok());
+        target.flatten().unwrap_or_else(|| self.path.clone())
+    }
+
+    /// Refuses a link whose target no rename can replace.
+    fn check_link(&self) -> io::Result<()> {
+        let target = self.resolved();
+        if target == self.path || mount_points::below(&target)?.is_empty() {
+            return Ok(());
+        }
+        Err(busy(format!(
+            "{} links to {}, where a disk is mounted; link it to a directory on that disk",
+            self.path.display(),
+            target.display()
+        )))
+    }
+
     fn discard_staged(&self) -> io::Result<()> {
         self.staged_disk().remove()?;
+        skiff_files::remove_tree(&self.staging())?;
         skiff_files::remove_tree(&self.beside(".new"))
     }
 
@@ -311,13 +342,14 @@ impl Staged {
             skiff_files::remove_tree(&volume.path)?;
             return volume.disk().mount();
         }
-        match fs::rename(&self.path, &volume.path) {
-            Err(_) if volume.path.is_dir() => {
-                renameat_with(CWD, &self.path, CWD, &volume.path, RenameFlags::EXCHANGE)?;
+        let target = volume.resolved();
+        match fs::rename(&self.path, &target) {
+            Err(_) if target.is_dir() => {
+                renameat_with(CWD, &self.path, CWD, &target, RenameFlags::EXCHANGE)?;
             }
             renamed => renamed?,
         }
-        skiff_files::sync_parent(&volume.path)
+        skiff_files::sync_parent(&target)
     }
 }
 

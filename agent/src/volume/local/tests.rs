@@ -170,3 +170,16 @@ fn a_mount_reserves_trimmed_space_again() {
     disk.mount().unwrap();
     assert!(disk.file.metadata().unwrap().blocks() * 512 >= 16 * MIB);
 }
+
+#[test]
+fn new_content_of_a_linked_volume_stays_on_its_disk() {
+    let [data, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (volume, target) = (Stored::named("v", data.path()).unwrap(), disk.path().join("photos"));
+    fs::create_dir_all(target.join("old")).unwrap();
+    std::os::unix::fs::symlink(&target, volume.path()).unwrap();
+    let staged = volume.stage(None).unwrap();
+    fs::write(staged.path().join("new"), "").unwrap();
+    staged.commit().unwrap();
+    assert!(volume.path().is_symlink());
+    assert_eq!([names(disk.path()), names(&target)], [["photos"], ["new"]]);
+}

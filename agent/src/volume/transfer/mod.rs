@@ -6,6 +6,7 @@
 //! or repeated request destroys nothing.
 
 mod room;
+mod space;
 mod stream;
 
 use std::collections::{BTreeSet, HashMap};
@@ -26,17 +27,20 @@ use skiff_api::volume::{is_home, size_limit, was_created};
 use skiff_api::volume_transfer::{RESTORE_ON, Report, Transfer, blocked, copies};
 use skiff_client::Api;
 use tokio::runtime::Handle;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use super::local::{self, Stored};
 use super::mounts::in_host_namespace;
-use super::{archive, blocking, mount_points, persistent};
+use super::{archive, blocking, claims, mount_points, persistent};
 use crate::images::peers::ClusterPeers;
 
+pub(crate) use space::Space;
+use space::{Budget, no_room};
 pub(crate) use stream::{Pieces, Progress};
 
 const IN_USE: &str = "a pod still uses the volume; delete it, and wait for its end";
-const LOST_THERE: &str = "the volume's files are missing there; mount their disk, or import them";
+const LOST_THERE: &str = "the volume's files are missing there; mount their disk, or run \
+                          `skiff restore BACKUP --volume NAMESPACE/CLAIM`";
 const NO_MEMBERS: &str = "the archive is empty or no tar, so the volume keeps its files; to \
                           delete them, import the tar of an empty directory";
 
@@ -49,6 +53,9 @@ pub(crate) struct Transfers {
     /// Locks of the volumes whose data is being changed.
     locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     room: room::Room,
+    pub(crate) space: Space,
+    /// Notified when a volume may have appeared.
+    changed: Notify,
 }
 
 /// The right to replace a volume's content.
@@ -59,19 +66,33 @@ struct Permit {
 }
 
 impl Transfers {
-    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str, data_dir: &Path) -> Self {
+    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str, space: Space) -> Self {
         Self {
             peers: ClusterPeers::new(client.clone(), node, ca_pem),
             client,
             node: node.to_owned(),
-            volumes_dir: persistent::volumes_dir(data_dir),
+            volumes_dir: persistent::volumes_dir(&space.data_dir),
             locks: Mutex::default(),
             room: room::Room::default(),
+            space,
+            changed: Notify::new(),
         }
+    }
+
+    /// Keeps the names of the volumes' claims on the disk. Never ends.
+    pub(crate) async fn keep_claims(&self) {
+        claims::keep(&self.client, &self.space.data_dir, &self.changed).await;
+    }
+
+    /// The bytes that new content of the volume may take.
+    pub(crate) async fn room_for(&self, name: &str) -> io::Result<u64> {
+        Ok(self.budget(self.stored(name)?).await?.bytes)
     }
 
     /// The names of the volumes on this node's disk, with or without an object.
     pub(crate) async fn list(&self) -> io::Result<BTreeSet<String>> {
+        // The volume recorder asks after each creation.
+        self.changed.notify_one();
         let dir = self.volumes_dir.clone();
         blocking(move || in_host_namespace(|| local::list(&dir))).await
     }
@@ -245,21 +266,40 @@ impl Transfers {
         // Content that was written under a limit has to fit. The master repeats a restore.
         let must_fit = transfer == Transfer::Restore || original.and_then(size_limit).is_some();
         let had_directory = original.is_some_and(was_created);
+        let mut budget = self.budget(stored.clone()).await?;
+        self.space.check_retry(&volume, budget.bytes)?;
+        // The size of a clone is known if its source is here.
+        if let (Transfer::Clone { source }, None) = (&transfer, size_limit(&volume))
+            && budget.room.check(self.measure(source).await.unwrap_or(0)).is_err()
+        {
+            bail!(no_room(budget.bytes));
+        }
         let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
             let _lock = lock;
             check_unused(&stored)?;
             let (name, limit) = (volume.name_any(), size_limit(&volume));
             let roomy = limit.filter(|_| must_fit).map(|limit| this.room.size(&name, limit));
+            budget.room.check(roomy.or(limit).unwrap_or(0)).map_err(|_| no_room(budget.bytes))?;
             let staged = stored.stage(roomy.or(limit))?;
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
             inherit_access(&stored, &root)?;
+            // A file system of its own has taken its space already.
+            let mut take = |bytes| if limit.is_some() { Ok(()) } else { budget.take(bytes) };
             // The output of `tar` for a mistyped path has no members, nor has a disk image.
-            let has_members = archive::unpack(archive, &root).inspect_err(|error| {
-                if roomy.is_some() && error.kind() == io::ErrorKind::StorageFull {
-                    this.room.widen(&name);
+            let has_members = match archive::unpack(archive, &root, &mut take) {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    if limit.is_none() {
+                        this.space.note_overflow(&volume, budget.bytes);
+                        bail!("{error}; {}", no_room(budget.bytes));
+                    }
+                    if roomy.is_some() {
+                        this.room.widen(&name);
+                    }
+                    bail!(error)
                 }
-            })?;
+                unpacked => unpacked?,
+            };
             this.room.forget(&name);
             // An older agent sends a lost volume like an unused one: without even `./`.
             ensure!(has_members || !had_directory, LOST_THERE);
@@ -274,7 +314,13 @@ impl Transfers {
             Ok(staged.commit()?)
         };
         stream::read(pieces, progress, fill).await?;
+        self.changed.notify_one();
         Ok(Report::Done(progress.load(Ordering::Relaxed)))
+    }
+
+    async fn budget(&self, stored: Stored) -> io::Result<Budget> {
+        let disks = self.space.disks().await;
+        blocking(move || in_host_namespace(|| Budget::at(&stored.staging(), disks))).await
     }
 
     async fn download(&self, home: &Node, name: &str, target: &str) -> anyhow::Result<Pieces> {

@@ -171,7 +171,8 @@ impl State {
         match path {
             "/metrics" => {
                 let quota = self.registry.store_quota.bytes();
-                return Ok(self.metrics.page(store, quota, self.aggregation.metric()));
+                let (aggregated, backups) = (self.aggregation.metric(), self.reports.metrics());
+                return Ok(self.metrics.page(store, quota, aggregated, backups));
             }
             backup::PATH => return backup::answer(&self.registry.store).await,
             master_reports::PATH => return json(&self.reports.all().await),

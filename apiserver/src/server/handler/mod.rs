@@ -3,6 +3,7 @@
 //! `State::answer` has the steps: authenticate, authorize, limit, dispatch, audit. Errors
 //! and panics become a `Status` here, and metrics count every request.
 
+mod catch_up;
 mod dispatch;
 mod limit;
 mod slow;
@@ -10,6 +11,7 @@ mod slow;
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::{Pin, pin};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -58,6 +60,8 @@ pub(crate) struct State {
     pub(crate) documents: Documents,
     pub(crate) aggregation: Arc<Aggregation>,
     pub(crate) health: Health,
+    /// Whether this master knows all that was revoked before its start.
+    pub(crate) has_caught_up: AtomicBool,
     pub(crate) metrics: Metrics,
     pub(crate) reports: crate::additions::master_reports::Reports,
     pub(crate) mode: crate::config::Mode,
@@ -212,6 +216,7 @@ impl State {
         info: &RequestInfo,
         audit: Option<&mut AuditContext>,
     ) -> Result<UserInfo, ApiError> {
+        self.check_caught_up(parts, info)?;
         // The in-process client sets its user in the extensions, which requests from a
         // connection cannot have.
         let sender = match parts.extensions.remove::<UserInfo>() {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::Context;
-use skiff_store::{EtcdConfig, EtcdTls, Store, StoreConfig};
+use skiff_store::EtcdTls;
 
 use super::StoreArgs;
 
@@ -45,17 +45,9 @@ fn endpoint(text: &str) -> Option<String> {
     Some(format!("{host}:{port}"))
 }
 
-/// Opens the store in the data directory, or the etcd cluster in `args`.
-pub(crate) async fn open_store(
-    config: StoreConfig,
-    other_keys: &[[u8; 32]],
-    args: &StoreArgs,
-    has_cluster: bool,
-    election_timeout: std::time::Duration,
-) -> anyhow::Result<Store> {
-    let Some(EtcdUrl(endpoints)) = &args.store else {
-        return Ok(Store::open_with_timeout(config, other_keys, election_timeout).await?);
-    };
+/// The endpoints and the TLS of the etcd cluster in `args`.
+pub(crate) fn read(args: &StoreArgs) -> anyhow::Result<Option<(Vec<String>, Option<EtcdTls>)>> {
+    let Some(EtcdUrl(endpoints)) = &args.store else { return Ok(None) };
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
     };
@@ -66,11 +58,7 @@ pub(crate) async fn open_store(
         }
         (Some(ca), ..) => Some(EtcdTls { ca: read(ca)?, identity: None }),
     };
-    let config = EtcdConfig { tls, ..EtcdConfig::new(endpoints.clone(), config.encryption_key) };
-    let opened = Store::etcd_with_keys(config, other_keys, !has_cluster).await;
-    opened.with_context(|| {
-        format!("cannot use etcd at {}; is it there, and does it want TLS?", endpoints.join(","))
-    })
+    Ok(Some((endpoints.clone(), tls)))
 }
 
 #[cfg(test)]
@@ -96,21 +84,5 @@ mod tests {
             let parsed = text.parse::<EtcdUrl>().map(|EtcdUrl(endpoints)| endpoints);
             assert_eq!(parsed.unwrap_or_default(), expected, "{text}");
         }
-    }
-
-    #[tokio::test]
-    async fn an_unreachable_etcd_is_named() {
-        let dir = tempfile::tempdir().unwrap();
-        let args = StoreArgs {
-            store: Some("etcd://127.0.0.1:1".parse().unwrap()),
-            ..StoreArgs::default()
-        };
-        let config = StoreConfig::new(dir.path(), [0; 32]);
-        let error = format!(
-            "{:#}",
-            open_store(config, &[], &args, false, Default::default()).await.unwrap_err()
-        );
-        assert!(error.contains("cannot use etcd at 127.0.0.1:1"), "{error}");
-        assert!(!error.contains('\n'), "{error}");
     }
 }

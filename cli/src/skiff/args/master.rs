@@ -2,29 +2,37 @@
 //! build by literal.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::{Arg, ArgMatches, Args as _, Command, value_parser};
+use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, value_parser};
 use skiff_apiserver::config::Limits;
+use skiff_apiserver::recovery;
 use skiff_controllers::Without;
 use skiff_ip::Family;
 
-use super::{ClusterArgs, CommonArgs, ServerArgs, duration};
-use super::{limits, without};
-use crate::skiff::master::api_only;
+use super::{Cli, ClusterArgs, CommonArgs, ServerArgs, duration};
+use super::{api_only, limits, without};
+use crate::skiff::commands::install::settings;
 
 const BIND_ADDRESS: &str = "bind-address";
 const ELECTION_TIMEOUT: &str = "election-timeout";
+
+/// Flags that are wrong for a restored master. The config file's entries count one by one.
+const NOT_RESTORED: [&str; 7] =
+    ["config", "data-dir", "join", "token", "peer", "node-ip", BIND_ADDRESS];
 
 /// Settings of a master besides [`ServerArgs`].
 pub(crate) struct MasterOptions {
     pub(crate) limits: Limits,
     pub(crate) without: Without,
     pub(crate) election_timeout: Duration,
-    pub(crate) backups: Option<skiff_apiserver::scheduled_backups::Settings>,
+    pub(crate) backups: Option<(skiff_apiserver::scheduled_backups::Settings, u16)>,
     pub(crate) bind: Option<IpAddr>,
     pub(crate) is_api_only: bool,
+    /// The settings that backups carry, as yet without the names.
+    pub(crate) recovery: recovery::Settings,
 }
 
 impl MasterOptions {
@@ -44,7 +52,23 @@ impl MasterOptions {
             backups: super::backups::read(given),
             bind,
             is_api_only,
+            recovery: recovery_settings(skiff),
         }
+    }
+}
+
+/// The command, its audit policy, and those of its flags that a service can have.
+fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
+    let ((name, given), all) = (skiff.subcommand().unwrap_or(("", skiff)), Cli::command());
+    let flags = all.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+    let flags = flags.filter(|flag| !NOT_RESTORED.contains(&flag.get_long().unwrap_or_default()));
+    let variable = |flag| settings::given(&Command::new("").arg(flag), given).unwrap_or_default();
+    let policy = given.get_one::<PathBuf>("audit_policy_file").filter(|file| file.is_file());
+    recovery::Settings {
+        command: name.to_owned(),
+        variables: flags.flat_map(variable).collect(),
+        audit_policy: policy.and_then(|file| skiff_yaml::decode(&std::fs::read(file).ok()?).ok()),
+        ..Default::default()
     }
 }
 
@@ -110,5 +134,39 @@ pub(crate) fn of_up(skiff: &ArgMatches, common: CommonArgs, cluster: ClusterArgs
         master_name: None,
         peer: given.get_many("peer").into_iter().flatten().cloned().collect(),
         force_new_group: given.get_flag("force_new_group"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_carry_the_flags_that_suit_another_machine() {
+        let dir = tempfile::tempdir().unwrap();
+        let [config, policy] =
+            ["config", "policy"].map(|name| format!("{}/{name}", dir.path().display()));
+        std::fs::write(&config, "api-port: 7443\nnode-labels: [a=b]\ndata-dir: /x\n").unwrap();
+        std::fs::write(&policy, "rules").unwrap();
+        let typed = format!(
+            "skiff up --config {config} --node-labels c=d --node-ip 10.0.0.1 --force-new-group \
+             --deny-service-external-ips --backup-dir b --audit-policy-file {policy} --audit-log-path -"
+        );
+        let typed = super::super::config_file::expand(typed.split(' ').map(Into::into).collect());
+        let saved =
+            recovery_settings(&Cli::command().try_get_matches_from(typed.unwrap()).unwrap());
+        assert_eq!((&*saved.command, saved.audit_policy.as_deref()), ("up", Some("rules")));
+        let mut lines =
+            Vec::from_iter(saved.variables.iter().map(|(name, value)| format!("{name}={value}")));
+        lines.sort();
+        let expected = [
+            "SKIFF_API_PORT=7443",
+            "SKIFF_AUDIT_LOG_PATH=-",
+            &format!("SKIFF_AUDIT_POLICY_FILE={policy}"),
+            &format!("SKIFF_BACKUP_DIR={}", std::path::absolute("b").unwrap().display()),
+            "SKIFF_DENY_SERVICE_EXTERNAL_IPS=true",
+            "SKIFF_NODE_LABELS=a=b,c=d",
+        ];
+        assert_eq!(lines, expected);
     }
 }

@@ -2,11 +2,13 @@
 //! (`--config`) or a variable `SKIFF_…`. The flag takes precedence over the
 //! variable, and the variable over the file.
 
-mod backups;
+pub(crate) mod api_only;
+pub(crate) mod backups;
 pub mod config_file;
 pub(crate) mod container;
 pub mod etcd_url;
 pub(crate) mod lab;
+mod labels;
 pub(crate) mod limits;
 pub(crate) mod master;
 pub mod resources;
@@ -72,13 +74,13 @@ pub enum Command {
     Agent(AgentArgs),
     /// Create, list and delete join tokens for nodes and masters
     Token(TokenArgs),
-    /// List, add, promote and remove masters
+    /// List, add, remove and repair masters
     Member(MemberArgs),
     /// Show the masters, the cluster's age and the state of its certificates
     Status(StatusArgs),
     /// Write the cluster's state to a file
     Backup(BackupArgs),
-    /// Create a data directory from a backup
+    /// Restore a cluster or a single volume from a backup
     Restore(RestoreArgs),
     /// Simulate a cluster of many machines on this one
     Lab(LabArgs),
@@ -173,6 +175,13 @@ pub struct RangeArgs {
     pub service_cidr: Option<Cidrs>,
 }
 
+impl RangeArgs {
+    pub(crate) fn wanted(self) -> skiff_lifecycle::ranges::Wanted {
+        let Self { cluster_cidr, service_cidr } = self;
+        skiff_lifecycle::ranges::Wanted { cluster_cidr, service_cidr }
+    }
+}
+
 /// Location of the cluster's state.
 #[derive(Debug, Clone, Default, Args)]
 pub struct StoreArgs {
@@ -221,6 +230,7 @@ pub struct NodeArgs {
 
 impl NodeArgs {
     fn check(&self) -> Result<(), String> {
+        labels::check(&self.node_labels).map_err(|error| error.to_string())?;
         self.shutdown.periods().map_err(|error| error.to_string())?;
         self.resources.check()
     }
@@ -243,7 +253,7 @@ pub struct UpArgs {
 
 /// `skiff server`.
 #[derive(Debug, Args)]
-#[command(arg = super::master::api_only::flag())]
+#[command(arg = api_only::flag())]
 pub struct ServerArgs {
     /// Every daemon's flags.
     #[command(flatten)]
@@ -260,13 +270,10 @@ pub struct ServerArgs {
     /// Name of this master [default: the host name]
     #[arg(long, value_name = "NAME", env = "SKIFF_MASTER_NAME")]
     pub master_name: Option<String>,
-    /// New address of another master, as ID=HOST:PORT; needed after most masters have changed their
-    /// addresses at once
+    /// New address of another master, as ID=HOST:PORT, like `skiff member set-address`
     #[arg(long, value_name = "PEER", env = "SKIFF_PEER", value_delimiter = ',', value_parser = peer)]
     pub peer: Vec<(u64, String)>,
-    /// After the permanent loss of most masters: continue alone with the state of
-    /// this one. The lost ones must never be started again. Takes effect once,
-    /// until a start without it
+    /// Continue alone, like `skiff member recover`; takes effect once, until a start without it
     #[arg(long)]
     pub force_new_group: bool,
 }
@@ -296,6 +303,7 @@ impl MasterArgs {
 
 /// `skiff member`.
 #[derive(Debug, Args)]
+#[command(subcommands = super::commands::repair::commands())]
 pub struct MemberArgs {
     /// The command.
     #[command(subcommand)]
@@ -478,10 +486,12 @@ pub struct BackupArgs {
 
 /// `skiff restore`.
 #[derive(Debug, Args)]
+#[command(args = super::commands::restore_volume::flags())]
+#[command(args = super::commands::restore::flags())]
 pub struct RestoreArgs {
-    /// The file that `skiff backup` wrote
+    /// The file that `skiff backup` wrote, or a state former/TIME that a repair has set aside
     pub file: PathBuf,
-    /// Data directory to create; it must not contain a store
+    /// Data directory of the master; with --replace or --install, the installed one's comes first
     #[arg(long, value_name = "DIR", env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
     /// The old master's keys, DIR/pki or a copy [default: those in the data directory]

@@ -8,11 +8,11 @@ use skiff_agent::address;
 use skiff_agent::cluster_settings;
 use skiff_agent::config::ContainerOptions;
 use skiff_api::cluster_settings::ClusterSettings;
+use skiff_lifecycle::advertised;
+use skiff_lifecycle::ranges::Ranges;
 use tokio_util::sync::CancellationToken;
 
 use crate::skiff::args::AgentArgs;
-use crate::skiff::master::advertised;
-use crate::skiff::master::ranges::Ranges;
 use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};

@@ -1,19 +1,17 @@
 //! `skiff backup`: saves the cluster's state in one file.
 
-use std::io::Write;
-use std::path::Path;
+use std::io::IsTerminal;
+use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use clap::{Arg, ArgAction, ArgMatches};
-use futures::AsyncReadExt;
-use kube::Client;
-use skiff_files::output::{Output, is_stdout, readable};
+use skiff_backup::{Backup, Messages, Written};
+use skiff_files::output::is_stdout;
 use skiff_store::Contents;
-use tempfile::NamedTempFile;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::skiff::access;
 use crate::skiff::args::BackupArgs;
-use crate::skiff::volume_backup::Writer;
 
 const VOLUMES: &str = "volumes";
 const SKIP: &str = "skip-volume";
@@ -30,70 +28,68 @@ pub(crate) fn skip_flag() -> Arg {
     flag.requires(VOLUMES).help("Leave out the files of NAMESPACE/CLAIM or pv/NAME")
 }
 
-/// Writes and verifies a backup, and gives it its name only if it lacks nothing.
 pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
-    let client = access::client(&args.master.data_dir)?;
-    let say: fn(&str) = match is_stdout(&args.file) {
-        true => |line| eprintln!("skiff: {line}"),
-        false => |line| println!("skiff: {line}"),
-    };
-    let file = args.file.display();
-    let failed = || format!("{file} was not written");
-    let output = Output::open(&args.file).with_context(failed)?;
-    let part = output.part().with_context(failed)?;
-    let written = async {
-        let Some((_, flags)) = skiff.subcommand().filter(|(_, flags)| flags.get_flag(VOLUMES))
-        else {
-            return Ok((fetch(&client, &part).await?, Vec::new()));
-        };
-        let skipped = flags.get_many::<String>(SKIP).into_iter().flatten().cloned().collect();
-        let mut writer = Writer::new(&client, part.as_file(), skipped, say);
-        // The objects follow the files, so they know of the moves and deletions meanwhile.
-        writer.add_volumes().await?;
-        let objects = output.part()?;
-        let contents = fetch(&client, &objects).await?;
-        // They may also have new volumes. Those that failed get another try.
-        let failures = writer.add_volumes().await?;
-        writer.finish(objects.reopen()?)?;
-        anyhow::Ok((contents, failures))
-    };
-    let (Contents { keys, revision }, failures) = written.await.with_context(failed)?;
-    if !failures.is_empty() {
-        return set_aside(output, part, &args.file, &failures);
+    let (dir, file) = (&args.master.data_dir, args.file.display());
+    let (client, mut messages) = (access::client(dir)?, messages());
+    if is_stdout(&args.file) {
+        messages.say = |line| eprintln!("skiff: {line}");
     }
-    let bytes = part.as_file().metadata()?.len();
-    output.publish(part).with_context(failed)?;
-    say(&format!("backup of {keys} objects at revision {revision}, {bytes} bytes, in {file}"));
+    let written = async {
+        let thresholds = skiff_backup::thresholds(&client, dir).await;
+        let mut backup = Backup::open(client, &args.file, messages)?;
+        if let Some((_, flags)) = skiff.subcommand().filter(|(_, flags)| flags.get_flag(VOLUMES)) {
+            let skipped = flags.get_many::<String>(SKIP).into_iter().flatten().cloned();
+            backup = backup.with_volumes(skipped.collect())?;
+        }
+        remove_at_signal(backup.parts())?;
+        backup.write(&thresholds).await
+    };
+    let written = written.await.with_context(|| format!("{file} was not written"))?;
+    let Written { contents: Contents { keys, revision }, bytes, failures, .. } = written;
+    if !failures.is_empty() {
+        failures.iter().for_each(|error| eprintln!("skiff: {error:#}"));
+        let result = match written.file {
+            Some(rest) => format!("was not written, and the rest is in {}", rest.display()),
+            None => "got only the rest".to_owned(),
+        };
+        bail!(
+            "the backup lacks {} volume(s): {file} {result}; --{SKIP} leaves one out",
+            failures.len()
+        );
+    }
+    (messages.say)(&format!(
+        "backup of {keys} objects at revision {revision}, {bytes} bytes, in {file}"
+    ));
+    match written.recovery_key {
+        Some(id) => eprintln!("skiff: a new machine restores it with the recovery key {id}"),
+        None => eprintln!(
+            "skiff: a new machine restores it only with a copy of {}; after \
+             `skiff key recovery KEY`, that one key opens all later backups",
+            access::keys(dir).map_or("the master's pki".into(), |keys| keys.display().to_string())
+        ),
+    }
     Ok(())
 }
 
-/// Publishes a backup that lacks volumes beside the former one, and fails.
-fn set_aside(
-    mut output: Output,
-    part: NamedTempFile,
-    file: &Path,
-    failures: &[anyhow::Error],
-) -> anyhow::Result<()> {
-    failures.iter().for_each(|error| eprintln!("skiff: {error:#}"));
-    let result = match &mut output {
-        Output::File(path) => {
-            path.as_mut_os_string().push(".incomplete");
-            format!("{} was not written, and the rest is in {}", file.display(), path.display())
-        }
-        Output::Stream(_) => format!("{} got only the rest", file.display()),
-    };
-    output.publish(part).context("cannot save the other volumes either")?;
-    bail!("the backup lacks {} volume(s): {result}; --{SKIP} leaves one out", failures.len())
+/// Prints the messages of a backup or a restore.
+pub(super) fn messages() -> Messages {
+    Messages {
+        say: |line| println!("skiff: {line}"),
+        warn: |line| eprintln!("skiff: warning: {line}"),
+        shows_progress: std::io::stderr().is_terminal(),
+    }
 }
 
-/// Writes the server's backup of the objects to `part`, and verifies it.
-async fn fetch(client: &Client, mut part: &NamedTempFile) -> anyhow::Result<Contents> {
-    let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
-    let mut answer = client.request_stream(request).await.context("the master gave no backup")?;
-    let mut buffer = vec![0; 64 << 10];
-    let broke = "the connection to the master broke";
-    while let count @ 1.. = answer.read(&mut buffer).await.context(broke)? {
-        part.write_all(&buffer[..count])?;
+/// Uses tasks, because the backup's own thread may be blocked by a disk or a pipe.
+fn remove_at_signal(parts: Vec<PathBuf>) -> std::io::Result<()> {
+    for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
+        let (mut signals, parts) = (signal(kind)?, parts.clone());
+        tokio::spawn(async move {
+            if signals.recv().await.is_some() {
+                parts.iter().for_each(|part| drop(std::fs::remove_file(part)));
+                std::process::exit(128 + kind.as_raw_value());
+            }
+        });
     }
-    skiff_store::inspect(readable(part)).context("the backup did not arrive whole")
+    Ok(())
 }

@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
-use skiff_advice::{LAB_DIR, quote};
+use skiff_advice::{DATA_DIR, LAB_DIR, quote};
 use skiff_agent::NetworkUser;
 use skiff_api::untyped::items;
 use skiff_apiserver::pki::kubeconfig;
 use skiff_files::data_dir::{self, LOCK_FILE};
+use skiff_lifecycle::repair::{self, Master};
 
+use super::install::Installed;
 use crate::advice;
 use crate::skiff::args::DownArgs;
 use crate::skiff::preflight::{self, Holder};
@@ -47,7 +49,14 @@ enum Data {
 /// routes and rules. Continues after failures and reports them all.
 pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&args.data_dir)?;
+    let mut enabled = Vec::new();
+    for service in Installed::all(&data_dir).filter(|_| args.purge) {
+        enabled.extend(service.enabled_unit().await?.map(|unit| (unit, service.command())));
+    }
     let outcome = remove(args, false).await?;
+    for (unit, command) in enabled {
+        eprintln!("skiff: disabled {unit}; `skiff install {command}` sets it up anew");
+    }
     eprintln!("skiff: {}", summary(outcome, &data_dir));
     for lab in running_labs() {
         let (what, command) = match advice::for_lesson(&lab, "stop") {
@@ -72,11 +81,10 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
     preflight::need_root("skiff down")?;
     let data_dir = std::path::absolute(&args.data_dir)?;
     skiff_agent::need_own_docker(&data_dir, &args.docker_socket).await?;
-    if args.purge {
-        // Otherwise the next boot would found a new cluster.
-        super::install::disable_services_in(&data_dir).await?;
-    }
     let stopped = preflight::holder(&data_dir).is_some();
+    if args.purge {
+        retire(&data_dir, stopped).await?;
+    }
     stop_running(&data_dir).await?;
     // A teardown forgets the name, so a second run finds none.
     let had_node = data_dir.join("agent/node-name").exists();
@@ -103,6 +111,35 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
         false => Data::Absent,
     };
     Ok(Outcome { stopped, containers, network: had_node && other.is_none(), data })
+}
+
+/// Takes a master out of its group, and stops the directory's services for good: the next boot
+/// would found a new cluster. A master that cannot leave is erased all the same.
+async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
+    let is_original = is_running
+        || data_dir == DATA_DIR.default_path()
+        || Installed::all(data_dir).next().is_some();
+    let leave =
+        async |is_running| repair::leave(Master { data_dir, is_running }, is_original).await;
+    // While it runs, the others keep their quorum.
+    let mut left = if is_running { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
+    for service in Installed::all(data_dir) {
+        service.disable().await?;
+        service.set(&Installed::NO_JOIN)?;
+    }
+    stop_running(data_dir).await?;
+    if matches!(left, Ok(repair::Outcome::NeedsStop)) && preflight::is_data_dir(data_dir) {
+        let _locked = preflight::DataDir::take(data_dir)?;
+        left = leave(false).await;
+    }
+    match left {
+        Ok(repair::Outcome::Done(lines)) => {
+            lines.iter().for_each(|line| eprintln!("skiff: {line}"))
+        }
+        Ok(repair::Outcome::NeedsStop) => {}
+        Err(error) => eprintln!("skiff: warning: {error:#}"),
+    }
+    Ok(())
 }
 
 /// Describes the changes in one line.
@@ -188,6 +225,10 @@ fn purge(dir: &Path) -> anyhow::Result<Data> {
     if has_data {
         let _locked = preflight::DataDir::take(dir)?;
         keep_other_clusters(dir)?;
+        let claims = skiff_agent::volume::claims::on_disk(dir);
+        if !claims.is_empty() {
+            eprintln!("skiff: erasing the volumes of {}", claims.join(", "));
+        }
         data_dir::purge(dir).with_context(cannot)?;
         if report_kept_store(dir) {
             return Ok(Data::ErasedButStore);

@@ -1,12 +1,15 @@
-//! `skiff key`: shows and rotates the key that encrypts Secrets.
+//! `skiff key`: shows and rotates the key that encrypts Secrets, and sets the recovery key.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use http::Method;
 use kube::Client;
 use skiff_apiserver::key_rotation::{KeyStatus, PATH};
+use skiff_apiserver::pki;
+use skiff_apiserver::recovery::{KEY_FILE, RecoveryError, RecoveryKey};
 
 use crate::skiff::access;
 use crate::skiff::args::MasterArgs;
@@ -16,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(70);
 
 /// `skiff key`. It is no variant of `Command`, which other crates match exhaustively.
 #[derive(Debug, Parser)]
-#[command(name = "key", about = "Show and rotate the key that encrypts Secrets", long_about = None)]
+#[command(name = "key", about = "Manage the keys of Secrets and of backups", long_about = None)]
 pub(crate) struct KeyArgs {
     #[command(subcommand)]
     command: KeyCommand,
@@ -34,19 +37,31 @@ enum KeyCommand {
     },
     /// Print the key's fingerprint; fails while a rotation is unfinished
     Status,
+    /// Put the cluster's keys into this master's backups, encrypted with one lasting key
+    Recovery {
+        /// File with the recovery key; a new key is created if the file does not exist
+        #[arg(value_name = "KEY")]
+        file: PathBuf,
+    },
 }
 
 pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
-    let client = access::client(&args.master.data_dir)?;
+    let dir = &args.master.data_dir;
     let status = match args.command {
-        KeyCommand::Status => ask(&client, Method::GET, "").await?,
+        KeyCommand::Recovery { file } => return set_recovery_key(dir, &file),
+        KeyCommand::Status => ask(&access::client(dir)?, Method::GET, "").await?,
         KeyCommand::Rotate { masters } => {
+            let has_key = |dir: &PathBuf| matches!(RecoveryKey::of_master(dir), Ok(Some(_)));
+            let client = access::client(dir)?;
+            let backups = match master_dirs(dir)?.iter().all(has_key) {
+                true => "new backups hold it, encrypted with the recovery key".to_owned(),
+                false => {
+                    format!("copy {} again, because new backups need it", pki::dir(dir).display())
+                }
+            };
             let query = masters.map(|count| format!("?masters={count}")).unwrap_or_default();
             let key = ask(&client, Method::POST, &query).await?.key;
-            println!(
-                "skiff: the new key is {key}; copy {} again, because new backups need it",
-                skiff_apiserver::pki::dir(&args.master.data_dir).display()
-            );
+            println!("skiff: the new key is {key}; {backups}");
             ask(&client, Method::GET, "?wait").await?
         }
     };
@@ -59,6 +74,76 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
     }
     println!("skiff: all Secrets are encrypted with key {}", status.key);
     Ok(())
+}
+
+/// Gives the key in `file` to the master in `dir`, or to all masters of a lab. They need not run.
+fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
+    let (keys, masters, shown) = (access::keys(dir)?, master_dirs(dir)?, file.display());
+    let (key, verb) = match file.exists() {
+        true => (adopt(file, &keys)?, "read"),
+        false => {
+            let path = std::path::absolute(file)?;
+            let is_in = |dir| path.parent().is_some_and(|own| skiff_files::is_same_place(own, dir));
+            ensure!(
+                !(path.ends_with(KEY_FILE) && masters.iter().any(|dir| is_in(dir))),
+                "{shown} is the master's own copy, which a purge erases; name another file"
+            );
+            (RecoveryKey::create(file)?, "created")
+        }
+    };
+    let mut replaced = Vec::new();
+    for master in &masters {
+        // A damaged copy is replaced too.
+        let former = RecoveryKey::of_master(master).ok().flatten();
+        key.save(master)?;
+        replaced.extend(former.filter(|former| *former != key && !replaced.contains(former)));
+    }
+    println!("skiff: {verb} the recovery key {} in {shown}", key.id());
+    for former in replaced {
+        println!(
+            "skiff: it replaces the key {}; keep that one for the earlier backups",
+            former.id()
+        );
+    }
+    let (whose, others) = match access::lab(dir)? {
+        Some(_) => ("the lab's masters", "After you add a master, repeat this command"),
+        None => ("this master", "Other masters do not get it: repeat this command on each"),
+    };
+    println!(
+        "New backups of {whose} can be restored with this key alone.\n\
+         Keep the file on another machine, apart from the backups: with both, anybody controls the cluster.\n\
+         {others}, with the same file."
+    );
+    Ok(())
+}
+
+/// Reads an existing key file, for the cluster whose other keys are in `keys`.
+fn adopt(file: &Path, keys: &Path) -> anyhow::Result<RecoveryKey> {
+    const ADVICE: &str = "for a new recovery key, name a file that does not exist";
+    let shown = file.display();
+    ensure!(!skiff_files::output::is_stdout(file), "{shown} is this command's output; {ADVICE}");
+    let key = match RecoveryKey::read(file) {
+        Err(error @ RecoveryError::NotAKey(_)) => bail!("{error}; {ADVICE}"),
+        read => read?,
+    };
+    let mut sealing =
+        pki::read_key_history(keys)?.into_iter().chain(pki::read_encryption_key(keys)?);
+    ensure!(
+        sealing.all(|other| skiff_store::key_id(&other) != key.id()),
+        "{shown} holds a key of Secrets, which must open nothing new after a rotation; {ADVICE}"
+    );
+    Ok(key)
+}
+
+/// The data directories of a lab's masters, or `dir` itself.
+fn master_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let Some(lab) = access::lab(dir)? else { return Ok(vec![dir.to_owned()]) };
+    Ok(lab
+        .plan
+        .masters()
+        .map(|master| lab.plan.data_dir(master))
+        .filter(|dir| dir.is_dir())
+        .collect())
 }
 
 async fn ask(client: &Client, method: Method, query: &str) -> anyhow::Result<KeyStatus> {
@@ -75,5 +160,32 @@ async fn ask(client: &Client, method: Method, query: &str) -> anyhow::Result<Key
         }
         Err(kube::Error::Api(status)) => bail!("{}", status.message),
         answer => answer.context(SILENT),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_key_is_created_or_adopted_and_no_file_is_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let [one, two, file] = ["one", "two", "key"].map(|name| dir.path().join(name));
+        assert!(set_recovery_key(&one, &file).is_err() && !file.exists(), "no cluster");
+        for master in [&one, &two] {
+            pki::encryption_key(master).unwrap();
+            std::fs::write(master.join("pki/ca.key"), "other").unwrap();
+            for wrong in
+                ["pki/ca.key", "pki/sealing.key", "pki", KEY_FILE].map(|it| master.join(it))
+            {
+                let before = std::fs::read(&wrong).ok();
+                assert!(set_recovery_key(master, &wrong).is_err(), "{wrong:?}");
+                assert_eq!(std::fs::read(&wrong).ok(), before);
+                assert!(!master.join(KEY_FILE).exists());
+            }
+            set_recovery_key(master, &file).unwrap();
+        }
+        let key = Some(RecoveryKey::read(&file).unwrap());
+        assert!([one, two].iter().all(|master| RecoveryKey::of_master(master).unwrap() == key));
     }
 }

@@ -17,8 +17,8 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use serde_json::Value;
 use skiff_apiserver::pki;
 use skiff_apiserver::pki::merge::{Entries, Login};
+use skiff_lifecycle::advertised;
 
-use crate::skiff::master::advertised;
 use crate::skiff::{access, cluster_dir};
 
 /// A name that the certificate of every master has, and that no node can get.

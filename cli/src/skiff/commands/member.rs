@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use kube::Client;
 use skiff_apiserver::join::{self, Purpose};
-use skiff_apiserver::members::{Group, MEMBERS_PATH};
+use skiff_apiserver::members::Group;
+use skiff_lifecycle::advertised::join_command;
+use skiff_lifecycle::peers;
 
 use super::token;
 use crate::skiff::access;
 use crate::skiff::args::{MemberArgs, MemberCommand};
-use crate::skiff::master::advertised::join_command;
 
 /// Time-out for a master's response. A group without a leader responds too.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,11 +44,11 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
         }
         MemberCommand::Remove { id } => {
             eprintln!("skiff: removing master {id} from the cluster in {}", dir.display());
-            ask(&client, "DELETE", &format!("/{id}")).await?;
-            println!("skiff: master {id} is removed; its store can be deleted");
+            change(&client, "DELETE", &format!("/{id}")).await?;
+            println!("skiff: master {id} is removed");
         }
         MemberCommand::Promote { id } => {
-            ask(&client, "POST", &format!("/{id}/promote")).await?;
+            change(&client, "POST", &format!("/{id}/promote")).await?;
             println!("skiff: master {id} has a vote now");
         }
     }
@@ -76,15 +77,19 @@ pub(crate) async fn remove(dir: &Path, id: u64) -> anyhow::Result<()> {
 }
 
 async fn ask(client: &Client, method: &str, rest: &str) -> anyhow::Result<Group> {
-    let request = http::Request::builder()
-        .method(method)
-        .uri(format!("{MEMBERS_PATH}{rest}"))
-        .body(Vec::new())?;
-    let answer = tokio::time::timeout(TIMEOUT, client.request::<Group>(request)).await;
-    match answer.context("the master does not answer")? {
-        Err(error @ kube::Error::Service(_)) => Err(token::explain(error.into())),
-        answer => answer.context("the master refuses"),
-    }
+    Ok(peers::members(client, method, rest).await.map_err(token::explain)?.group)
+}
+
+/// Changes the members. A failure for lack of a quorum names the way out.
+async fn change(client: &Client, method: &str, rest: &str) -> anyhow::Result<()> {
+    let Err(error) = ask(client, method, rest).await else { return Ok(()) };
+    let status = peers::members(client, "GET", "").await;
+    ensure!(
+        !status.is_ok_and(|status| status.has_quorum == Some(false)),
+        "this master has no quorum, which every change of the members needs; start the other \
+         masters, or if they are gone for good, run `skiff member recover`"
+    );
+    Err(error)
 }
 
 pub(crate) fn table(group: &Group) -> String {

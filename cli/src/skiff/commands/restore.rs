@@ -1,249 +1,108 @@
-//! `skiff restore`: creates a data directory from a backup and the cluster's
-//! keys.
+//! `skiff restore`: creates a master's store from a backup, and starts its service if asked.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
-use skiff_apiserver::pki;
-use skiff_store::{BackupError, StoreConfig};
+use anyhow::{Context, ensure};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
+use skiff_advice::{DATA_DIR, quote};
+use skiff_lifecycle::repair::{KeySource, Restore};
 
+use super::install::{self, Installed, START_TIMEOUT};
+use super::repair;
 use crate::skiff::args::RestoreArgs;
-use crate::skiff::master::join::Membership;
-use crate::skiff::master::store_marker::{self, store_dir};
-use crate::skiff::master::volume_restore;
-use crate::skiff::preflight::DataDir;
-use crate::skiff::volume_backup;
 
-/// Restores `args.file` into `args.data_dir`, which must not contain a store.
-pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
-    let failed = || format!("cannot restore {}", args.file.display());
-    let has_volumes = volume_backup::has_volumes(&args.file);
-    if !has_volumes {
-        skiff_store::inspect(&args.file).with_context(failed)?;
-    }
-    let locked = DataDir::take(&args.data_dir)?;
-    let store = store_dir(&locked.path);
-    if skiff_files::data_dir::holds_store(&locked.path) && !store.join("RESTORING").exists() {
-        return Err(occupied(&store));
-    }
-    let [archives, older] = volume_restore::dirs(&locked.path);
-    skiff_files::remove_tree(&archives).and_then(|()| skiff_files::remove_tree(&older))?;
-    if !has_volumes {
-        return restore_objects(args, &args.file, locked.path.clone());
-    }
-    // Volumes first: a store without their archives would start pods on empty ones.
-    let objects = volume_backup::split(&args.file, &archives).with_context(failed);
-    let restored = objects.and_then(|objects| restore_objects(args, &objects, locked.path.clone()));
-    if restored.is_err() && !skiff_files::data_dir::holds_store(&locked.path) {
-        skiff_files::remove_tree(&archives)?;
-    }
-    restored?;
-    println!(
-        "skiff: {} volumes go back to their nodes once the cluster runs; one that still has files \
-         keeps them. {} shows which ones wait",
-        volume_restore::names(&archives)?.len(),
-        skiff_advice::complete("`skiffctl volume ls -A`")
+/// These are no fields of `RestoreArgs`, which other crates build by literal.
+#[derive(Debug, Args)]
+struct Flags {
+    /// Set the present store aside, and restart the installed service
+    #[arg(long)]
+    replace: bool,
+    /// The file of `skiff key recovery`, which opens the keys and settings in the backup
+    #[arg(long, value_name = "KEY", conflicts_with = "pki")]
+    recovery_key: Option<PathBuf>,
+    /// Install and start the master's service, with the settings in the backup
+    #[arg(long)]
+    install: bool,
+}
+
+pub(crate) fn flags() -> Vec<Arg> {
+    let own = Flags::augment_args(Command::new("restore"));
+    own.get_arguments().map(|flag| flag.clone().conflicts_with_all(["list", "volume"])).collect()
+}
+
+/// Whether the command acts on this machine's service. A plain restore only creates files.
+pub(crate) fn uses_service(given: &ArgMatches) -> bool {
+    given.get_flag("replace") || given.get_flag("install")
+}
+
+pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Result<()> {
+    let (flags, starts) = (Flags::from_arg_matches(given)?, uses_service(given));
+    let dir = &if starts { repair::data_dir(given)? } else { std::path::absolute(&args.data_dir)? };
+    let installed = Installed::at(dir)?;
+    let master = installed.filter(|service| service.is_master());
+    ensure!(
+        !flags.replace || flags.install || master.is_some() == installed.is_some(),
+        "{} belongs to a node; run this on a master, or add --install to make this machine the master",
+        dir.display()
     );
+    let source = match (&args.pki, &flags.recovery_key) {
+        (Some(pki), _) => KeySource::Pki(pki),
+        (_, Some(key)) => KeySource::RecoveryKey(key),
+        _ => KeySource::Own,
+    };
+    let restore = Restore::open(&args.file, source, dir).await;
+    let mut restore = restore.with_context(|| format!("cannot restore {}", args.file.display()))?;
+    (restore.replaces, restore.starts) = (flags.replace, starts);
+    let command = match installed {
+        Some(_) => master.map_or("up", Installed::command),
+        None => restore.command(),
+    };
+    if flags.install {
+        restore.arguments += " --install";
+        install::check_restored(command, dir)?;
+    }
+
+    repair::apply(dir, installed.filter(|_| starts), async |master| restore.run(master).await)
+        .await?;
+    if let Some(service) = master {
+        // The restored store is a built-in one, and a group of its own.
+        service
+            .set(&Installed::NO_JOIN)?
+            .set(&skiff_lifecycle::repair::ETCD_FLAGS.map(|name| (name, None)))?;
+    }
+    let mut saved = restore.flags(dir)?;
+    drop(restore);
+    saved.retain(|(name, _)| installed.and_then(|service| service.flag(name)).is_none());
+    let saved = install::arguments(command, &saved);
+    if flags.install {
+        return install_with(command, dir, &saved);
+    }
+    let shown =
+        String::from_iter(saved.iter().map(|it| format!(" {}", quote(it)))) + &DATA_DIR.with(dir);
+    if !saved.is_empty() {
+        eprintln!(
+            "skiff: for a service with the old master's settings, run `skiff install {command}{shown}`"
+        );
+    }
+    match master {
+        Some(service) if starts => service.start(START_TIMEOUT).await?,
+        _ if starts || flags.recovery_key.is_some() => {
+            println!("skiff: start this master as usual")
+        }
+        _ => {}
+    }
     Ok(())
 }
 
-fn occupied(store: &Path) -> anyhow::Error {
-    anyhow::anyhow!(
-        "{} holds a store already; move its content away, or choose another directory with \
-         --data-dir",
-        store.display()
-    )
-}
-
-/// Creates keys and store from the plain backup `objects`.
-fn restore_objects(args: &RestoreArgs, objects: &Path, data_dir: PathBuf) -> anyhow::Result<()> {
-    let file = &args.file;
-    let own = pki::dir(&data_dir);
-    let keys = match &args.pki {
-        // An interrupted restore has copied them.
-        Some(given) if same_keys(given, &own) => &own,
-        Some(_) if own.exists() => {
-            bail!(
-                "{} exists already, with other keys; restore without --pki, or move it away and \
-                 keep it, because it may hold the only copy of the newest key",
-                own.display()
-            )
-        }
-        Some(given) => given,
-        None => &own,
-    };
-    let Some(encryption_key) = pki::read_encryption_key(keys)? else {
-        bail!(
-            "{} holds no sealing.key, and a backup opens only with that of its cluster; \
-             name the old master's pki directory with --pki",
-            keys.display()
-        );
-    };
-    let mut other_keys = pki::read_key_history(keys)?;
-    // A copy may have former keys that the master has destroyed.
-    if let Some(given) = &args.pki {
-        other_keys.extend(pki::read_key_history(given)?);
+/// Becomes `skiff install`.
+fn install_with(command: &str, dir: &Path, arguments: &[String]) -> anyhow::Result<()> {
+    let mut install = std::process::Command::new(std::env::current_exe()?);
+    install.args(["install", command]).args(arguments);
+    if dir != DATA_DIR.default_path() {
+        install.arg("--data-dir").arg(dir);
     }
-    // Marker, keys, store: a start with only the keys would serve an empty cluster that
-    // nodes trust, and one with only the store would create new keys.
-    let is_new = !store_marker::has_cluster(&data_dir);
-    if is_new {
-        store_marker::write_restored(&data_dir)?;
-    }
-    if keys != &own {
-        copy_keys(keys, &own).with_context(|| format!("cannot copy {}", keys.display()))?;
-    }
-    let config = StoreConfig::new(store_dir(&data_dir), encryption_key);
-    let used = store_marker::used_revision(&data_dir);
-    let restored = skiff_store::restore_with_keys(&config, &other_keys, objects, used);
-    if restored.is_err() && keys != &own {
-        skiff_files::remove_tree(&own)
-            .with_context(|| format!("cannot remove {}", own.display()))?;
-    }
-    if restored.is_err() && is_new {
-        store_marker::remove(&data_dir).context("cannot remove store.json")?;
-    }
-    let contents = restored.map_err(|error| match error {
-        BackupError::Exists(dir) => occupied(&dir),
-        BackupError::Key => anyhow::anyhow!(
-            "{} was made under another sealing key than {}; use a copy of pki from its cluster that \
-             is newer than the last `skiff key rotate` before the backup",
-            file.display(),
-            keys.join("sealing.key").display()
-        ),
-        other => anyhow::Error::new(other).context(format!("cannot restore {}", file.display())),
-    })?;
-    store_marker::write_restored(&data_dir)?;
-    Membership::note_restore(&data_dir)?;
-    println!(
-        "skiff: restored {} objects of revision {} into {}",
-        contents.keys,
-        contents.revision,
-        data_dir.display()
-    );
-    eprintln!(
-        "skiff: if the cluster has other masters, stop them before you start this one; each joins \
-         again once its `store` and `master.json` are moved away"
-    );
-    Ok(())
-}
-
-/// Whether two directories hold the keys of one cluster.
-fn same_keys(one: &Path, other: &Path) -> bool {
-    let read =
-        |dir: &Path| ["sealing.key", "ca.key"].map(|name| std::fs::read(dir.join(name)).ok());
-    other.exists() && read(one) == read(other)
-}
-
-/// Copies a directory of keys durably, with the modes of its files.
-fn copy_keys(from: &Path, to: &Path) -> std::io::Result<()> {
-    let aside = to.with_extension("restoring");
-    skiff_files::remove_tree(&aside)?;
-    DirBuilder::new().mode(0o700).create(&aside)?;
-    for file in std::fs::read_dir(from)? {
-        let file = file?;
-        // A key may be a link, as in a mounted Secret.
-        if file.path().is_file() {
-            let copy = aside.join(file.file_name());
-            std::fs::copy(file.path(), &copy)?;
-            std::fs::File::open(copy)?.sync_all()?;
-        }
-    }
-    std::fs::File::open(&aside)?.sync_all()?;
-    skiff_files::rename(&aside, to)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
-    use skiff_store::{Draft, Key, Store, Txn, Write};
-
-    use super::*;
-
-    /// Creates a data directory with a key, a store with one secret, and a
-    /// backup of it.
-    async fn cluster(dir: &Path) -> std::path::PathBuf {
-        let key = pki::encryption_key(dir).unwrap();
-        let store = Store::open(StoreConfig::new(dir.join("store"), key)).await.unwrap();
-        let draft = Draft { bytes: "secret".into(), revision_at: None, encrypted: true };
-        store.commit(Txn::default().write(Write::Put(Key::from("a"), draft))).await.unwrap();
-        let file: Vec<u8> =
-            store.backup().await.unwrap().flat_map(|piece| piece.unwrap()).collect();
-        store.close().await.unwrap();
-        let path = dir.join("backup");
-        std::fs::write(&path, file).unwrap();
-        path
-    }
-
-    fn args(file: &Path, data_dir: &Path, pki: Option<&Path>) -> RestoreArgs {
-        RestoreArgs {
-            file: file.to_path_buf(),
-            data_dir: data_dir.to_path_buf(),
-            pki: pki.map(Path::to_path_buf),
-        }
-    }
-
-    #[tokio::test]
-    async fn former_keys_may_be_in_the_copy_alone() {
-        let [old, master, copy] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let backup = cluster(old.path()).await;
-        pki::encryption_key(master.path()).unwrap();
-        for (from, to) in [(&master, "sealing.key"), (&old, "sealing.history")] {
-            std::fs::copy(from.path().join("pki/sealing.key"), copy.path().join(to)).unwrap();
-        }
-        run(&args(&backup, master.path(), Some(copy.path()))).unwrap();
-    }
-
-    #[tokio::test]
-    async fn keys_behind_links_are_copied() {
-        let [old, master, links] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let (backup, key) = (cluster(old.path()).await, old.path().join("pki/sealing.key"));
-        std::os::unix::fs::symlink(&key, links.path().join("sealing.key")).unwrap();
-        run(&args(&backup, master.path(), Some(links.path()))).unwrap();
-        let copy = master.path().join("pki/sealing.key");
-        assert!(!copy.is_symlink());
-        assert_eq!(std::fs::read(copy).unwrap(), std::fs::read(key).unwrap());
-    }
-
-    #[tokio::test]
-    async fn a_backup_needs_the_keys_of_its_cluster() {
-        let (old, new, other) = (
-            tempfile::tempdir().unwrap(),
-            tempfile::tempdir().unwrap(),
-            tempfile::tempdir().unwrap(),
-        );
-        let backup = cluster(old.path()).await;
-        cluster(other.path()).await;
-        let target = new.path().join("data");
-        let refused = |args: RestoreArgs, words: &str| {
-            let error = format!("{:#}", run(&args).unwrap_err());
-            assert!(error.contains(words) && !error.contains('\n'), "{words}: {error}");
-            assert!(!args.data_dir.join("pki").exists() || args.data_dir == old.path());
-        };
-        refused(args(Path::new("/nonexistent"), &target, None), "No such file");
-        refused(args(&old.path().join("pki/sealing.key"), &target, None), "not a backup of Skiff");
-        refused(args(&backup, &target, None), "--pki");
-        refused(args(&backup, &target, Some(new.path())), "holds no sealing.key");
-        let foreign = other.path().join("pki");
-        refused(args(&backup, &target, Some(&foreign)), "another sealing key");
-        refused(args(&backup, old.path(), None), "holds a store already");
-        skiff_files::remove_tree(&old.path().join("store")).unwrap();
-        refused(args(&backup, old.path(), Some(&foreign)), "exists already");
-        refused(args(&backup, old.path(), Some(&foreign)), "move it away and keep it");
-        assert!(!store_marker::has_cluster(&target));
-
-        run(&args(&backup, &target, Some(&old.path().join("pki")))).unwrap();
-        // As after an interruption: the keys are there, and the store is not.
-        skiff_files::remove_tree(&target.join("store")).unwrap();
-        run(&args(&backup, &target, Some(&old.path().join("pki")))).unwrap();
-        let mode = std::fs::metadata(target.join("pki/sealing.key")).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
-        let key = pki::encryption_key(&target).unwrap();
-        let store = Store::open(StoreConfig::new(target.join("store"), key)).await.unwrap();
-        assert_eq!(store.snapshot().get("a").unwrap().value, "secret");
-        store.close().await.unwrap();
-    }
+    let words = Vec::from_iter(install.get_args().map(quote));
+    println!("skiff: running skiff {}", words.join(" "));
+    Err(install.exec()).context("cannot run skiff install")
 }

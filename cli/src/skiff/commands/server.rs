@@ -1,22 +1,20 @@
 //! `skiff server`: runs a master, the first of a cluster or an additional one.
 
 use std::future::pending;
-use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::net::SocketAddr;
 
 use skiff_ip::{Family, Ips};
+use skiff_lifecycle::{advertised, disk};
 
-use crate::skiff::args::ServerArgs;
 use crate::skiff::args::master::{MasterOptions, warn_if_unbound};
-use crate::skiff::master::control_plane::{ControlPlane, Identity, own_ips};
-use crate::skiff::master::join::Membership;
-use crate::skiff::master::{advertised, api_only};
+use crate::skiff::args::{ServerArgs, api_only};
+use crate::skiff::master::{ControlPlane, Identity};
 use crate::skiff::node::ready;
 use crate::skiff::preflight::{self, overlaps};
 use crate::skiff::supervise::{Next, Supervisor};
 
 /// Runs a master until it is stopped.
-pub(crate) async fn run(mut args: ServerArgs, options: MasterOptions) -> anyhow::Result<Next> {
+pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<Next> {
     // All checks come before the first change.
     if options.is_api_only {
         api_only::check(&args)?;
@@ -29,11 +27,16 @@ pub(crate) async fn run(mut args: ServerArgs, options: MasterOptions) -> anyhow:
     }
     let name = args.master_name.clone().map_or_else(preflight::host_name, Ok)?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
-    let identity = join(&mut args, &data_dir.path, address, name, false).await?;
+    let identity = Identity { name, address, runs_node: false };
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, options, &mut supervisor).await?;
-    let ended = match control_plane.ready(&args.common, &mut supervisor).await {
+    let Some(control_plane) = control_plane else { return Ok(Next::Exit) };
+    let mut serving = control_plane.ready(&args.common, &mut supervisor).await;
+    if matches!(serving, Ok(Some(()))) {
+        serving = supervisor.wait_until(async { Ok(control_plane.api.obtain_vote().await?) }).await;
+    }
+    let ended = match serving {
         Ok(Some(())) => {
             ready::announce(&format!(
                 "serving on https://{}, kubeconfig {}",
@@ -43,13 +46,14 @@ pub(crate) async fn run(mut args: ServerArgs, options: MasterOptions) -> anyhow:
             supervisor.wait_until(pending::<anyhow::Result<()>>()).await.map(|_| Next::Exit)
         }
         Ok(None) => Ok(Next::Exit),
-        Err(error) => Err(error),
+        Err(error) => Err(control_plane.explain(error)),
     };
     let stopped = control_plane.stop(supervisor).await;
     ended?.unless(stopped)
 }
 
-/// Checks the ranges of a new cluster, and returns this master's addresses.
+/// Checks the ranges of a new cluster, and returns this master's addresses, that of the
+/// cluster's primary family first.
 pub(crate) async fn check_addresses(
     args: &ServerArgs,
     options: &MasterOptions,
@@ -58,31 +62,12 @@ pub(crate) async fn check_addresses(
         overlaps::check_founder(&args.common.data_dir, &args.cluster).await?;
     }
     let joins_by_ipv6 = args.join.as_ref().is_some_and(|url| url.contains('['));
-    let family = args.cluster.ranges.family().or(joins_by_ipv6.then_some(Family::V6));
-    let ips = own_ips(&args.common, family)?;
+    let family = args.cluster.ranges.wanted().family().or(joins_by_ipv6.then_some(Family::V6));
+    let family = family.unwrap_or(disk::family(&args.common.data_dir));
+    let ips = match args.common.node_ip {
+        Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
+        None => skiff_agent::address::own_in(family)?.into(),
+    };
     warn_if_unbound(options.bind, ips.primary());
     Ok(ips)
-}
-
-/// Joins the masters of `--join`, unless it has, and takes over their ranges.
-pub(crate) async fn join(
-    args: &mut ServerArgs,
-    data_dir: &Path,
-    address: IpAddr,
-    name: String,
-    runs_node: bool,
-) -> anyhow::Result<Identity> {
-    let serving = SocketAddr::new(address, args.cluster.api_port);
-    let membership = Membership::ensure(args, data_dir, &name, serving, runs_node).await?;
-    if let Some(membership) = &membership {
-        membership.adjust(&mut args.cluster);
-    }
-    Ok(Identity {
-        name,
-        address,
-        join: membership.as_ref().and_then(|membership| membership.flags(args)),
-        joined_as: membership.map(|membership| membership.id),
-        force_new_group: args.force_new_group,
-        moved: args.peer.clone(),
-    })
 }

@@ -6,25 +6,39 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::Client;
 use serde::Serialize;
 use skiff_apiserver::master_reports::{self, Backups, Report, SlowSync};
-use skiff_apiserver::members::Group;
+use skiff_apiserver::members::GroupStatus;
 use skiff_client::Api;
+use skiff_lifecycle::disk::former;
+use skiff_lifecycle::peers;
 
-use super::member::{self, TIMEOUT, is_in_etcd, table};
+use super::member::{TIMEOUT, is_in_etcd, table};
 use crate::skiff::access;
 use crate::skiff::args::StatusArgs;
 use crate::skiff::certificates::{self, Certificate, span};
 
 /// Prints the status of the masters.
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
-    let client = access::client(&args.master.data_dir)?;
-    let group = member::group(&args.master.data_dir).await?;
+    let former = former::list(&args.master.data_dir);
+    let aside =
+        String::from_iter(former.iter().map(|dir| format!("set aside {}\n", dir.display())));
+    let asked = async {
+        let client = access::client(&args.master.data_dir)?;
+        anyhow::Ok((peers::members(&client, "GET", "").await?, client))
+    };
+    // A master that does not start may need one of them.
+    let (status, client) = asked.await.inspect_err(|_| {
+        if args.output.is_none() {
+            print!("{aside}")
+        }
+    })?;
     let (created, masters) = tokio::join!(created(&client), reports(&client));
     let certificates = certificates::of(&args.master.data_dir);
     if args.output.is_some() {
-        let status = Status { group, created, certificates, masters };
+        let status = Status { status, former, created, certificates, masters };
         println!("{}", serde_json::to_string_pretty(&status)?);
         return Ok(());
     }
+    let GroupStatus { group, last_index, has_quorum, .. } = status;
     let now = Timestamp::now();
     if let Some(created) = created {
         println!("cluster   {} old", span(created, now));
@@ -32,10 +46,10 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     let certificates = certificate_table(&certificates, now);
     if is_in_etcd(&group) {
         println!("store     etcd\nterm      {}\nrevision  {}", group.term, group.revision);
-        print!("{}\n{certificates}", report_lines(&masters, now));
+        print!("{}{aside}\n{certificates}", report_lines(&masters, now));
         return Ok(());
     }
-    let leader = group.members.iter().find(|member| member.leader);
+    let leader = group.members.iter().find(|member| member.leader && has_quorum != Some(false));
     let leader = leader.map_or("none: there is no quorum".to_owned(), |member| {
         format!("{} ({})", member.id, member.name)
     });
@@ -43,12 +57,12 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     println!(
         "this      {}, log entry {}, log {} KiB, state {} KiB, sync {} µs",
         group.member,
-        group.applied_index,
+        last_index.unwrap_or(group.applied_index),
         group.log_bytes >> 10,
         group.state_bytes >> 10,
         group.sync_micros
     );
-    print!("{}\n{}\n{certificates}", report_lines(&masters, now), table(&group));
+    print!("{}{aside}\n{}\n{certificates}", report_lines(&masters, now), table(&group));
     Ok(())
 }
 
@@ -56,7 +70,9 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
 #[derive(Serialize)]
 struct Status {
     #[serde(flatten)]
-    group: Group,
+    status: GroupStatus,
+    /// States that repairs have set aside.
+    former: Vec<std::path::PathBuf>,
     /// Time at which the cluster was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     created: Option<Timestamp>,
@@ -83,19 +99,22 @@ async fn reports(client: &Client) -> Vec<Report> {
 /// A line for each slow disk, last backup and failed backup.
 fn report_lines(masters: &[Report], now: Timestamp) -> String {
     let mut text = String::new();
-    for Report { name, slow_sync, backups, .. } in masters {
+    for Report { name, slow_sync, backups, volume_backups, .. } in masters {
         if let Some(SlowSync { seconds, seconds_ago, .. }) = slow_sync {
             text += &format!(
                 "warning   {name} has a slow disk: a sync took {seconds:.1}s, {seconds_ago}s ago\n"
             );
         }
-        let Some(Backups { file, time, error, .. }) = backups else { continue };
-        text += &match file.as_ref().zip(*time) {
-            Some((file, time)) => format!("backup    {name}: {} ago, {file}\n", span(time, now)),
-            None => format!("backup    {name}: none yet\n"),
-        };
-        if let Some(error) = error {
-            text += &format!("warning   {name} has failed to make a backup: {error}\n");
+        for Backups { file, time, error, .. } in backups.iter().chain(volume_backups) {
+            text += &match file.as_ref().zip(*time) {
+                Some((file, time)) => {
+                    format!("backup    {name}: {} ago, {file}\n", span(time, now))
+                }
+                None => format!("backup    {name}: none yet\n"),
+            };
+            if let Some(error) = error {
+                text += &format!("warning   {name} has failed to make a backup: {error}\n");
+            }
         }
     }
     text

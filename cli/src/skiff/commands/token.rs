@@ -2,10 +2,10 @@
 
 use anyhow::bail;
 use skiff_apiserver::join::{self, JoinToken, Purpose};
+use skiff_lifecycle::advertised;
 
 use crate::skiff::access;
 use crate::skiff::args::{TokenArgs, TokenCommand};
-use crate::skiff::master::advertised;
 
 /// Runs a token command through the API.
 pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {

@@ -6,23 +6,18 @@ use anyhow::Context;
 use skiff_agent::address;
 use skiff_agent::config::ContainerOptions;
 use skiff_apiserver::user::UserInfo;
+use skiff_lifecycle::disk;
 
 use super::server;
 use crate::skiff::args::master::MasterOptions;
 use crate::skiff::args::{NodeArgs, ServerArgs};
 use crate::skiff::guidance;
 use crate::skiff::log::terminal;
-use crate::skiff::master::control_plane::ControlPlane;
-use crate::skiff::master::ranges::Ranges;
-use crate::skiff::master::recovery_hint::NeedsRepair;
+use crate::skiff::master::{ControlPlane, Identity};
 use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, control_plane_role, name, ready};
-use crate::skiff::preflight::{self, overlaps};
+use crate::skiff::preflight;
 use crate::skiff::supervise::{Next, Supervisor};
-
-/// Addition to the instructions for a master that cannot go on.
-const ALSO_A_NODE: &str = "This machine is also a node: use `skiff up` in place of `skiff server`, \
-    or `skiff agent --server URL --token TOKEN` to keep only the node";
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
@@ -36,14 +31,11 @@ pub(crate) async fn run(
     let slow_start = tokio::spawn(terminal::explain_slow_start());
     let ended = serve(args, node, master, options).await.inspect_err(|_| terminal::failed());
     slow_start.abort();
-    ended.map_err(|error| match error.is::<NeedsRepair>() {
-        true => NeedsRepair(format!("{error:#}. {ALSO_A_NODE}")).into(),
-        false => error,
-    })
+    ended
 }
 
 async fn serve(
-    mut args: ServerArgs,
+    args: ServerArgs,
     node: NodeArgs,
     master: MasterOptions,
     options: ContainerOptions,
@@ -66,23 +58,14 @@ async fn serve(
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
     terminal::waits_for("the store and a quorum of masters");
-    let identity = server::join(&mut args, &data_dir.path, address, name.clone(), true).await?;
-    let own_cluster = identity.joined_as.map(|_| NodeCluster::load(&data_dir.path)).transpose()?;
-    if let Some(id) = identity.joined_as {
-        // Before the store starts: a master that fails with a vote can cost the quorum.
-        let (ranges, used) =
-            (Ranges::plan(args.cluster.ranges, None, &[])?, overlaps::used().await?);
-        overlaps::check_node(&data_dir.path, ranges, &used).with_context(|| {
-            format!(
-                "this machine has joined as master {id}, which `skiff member remove {id}` undoes"
-            )
-        })?;
-    }
-    skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
-
+    let identity = Identity { name: name.clone(), address, runs_node: true };
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, master, &mut supervisor).await?;
+    let Some(control_plane) = control_plane else { return Ok(Next::Exit) };
+    let own_cluster =
+        disk::has_joined(&data_dir.path).then(|| NodeCluster::load(&data_dir.path)).transpose()?;
+    skiff_agent::name::keep(&data_dir.path, &name).context("cannot keep the node's name")?;
     let admin = control_plane.api.client(UserInfo::loopback());
     let mut serving = control_plane.ready(&args.common, &mut supervisor).await;
     if skiff_lab::is_machine() && matches!(serving, Ok(Some(()))) {
@@ -116,10 +99,12 @@ async fn serve(
         tokio::try_join!(ready::nodes(admin, &names), async {
             proxied.wait_for(|ready| *ready).await?;
             ready::dns(control_plane.info.cluster_dns, &control_plane.info.cluster_domain).await
-        })
+        })?;
+        // Last, because a voter that fails can cost the quorum.
+        Ok(control_plane.api.obtain_vote().await?)
     };
     let ended = match supervisor.wait_until(all_ready).await {
-        Ok(Some(_)) => {
+        Ok(Some(())) => {
             terminal::ready();
             let kubeconfig = data_dir.path.join("admin.kubeconfig");
             ready::announce(&format!(
@@ -132,7 +117,7 @@ async fn serve(
             supervisor.serve(Some(known), known.with(ips.iter()), || Ok(address)).await
         }
         Ok(None) => Ok(Next::Exit),
-        Err(error) => Err(error),
+        Err(error) => Err(control_plane.explain(error)),
     };
     let stopped = control_plane.stop(supervisor).await;
     ended?.unless(stopped)

@@ -20,6 +20,8 @@ const MOVED: &[(&str, &str)] = &[
     ("skiff_cli::skiff::cluster_info", "skiff_agent::cluster_settings"),
     ("skiff_cli::skiff::leader", "skiff_apiserver::masters::cluster_settings"),
     ("skiff_cli::skiff::scheduled_backups", "skiff_apiserver::additions::scheduled_backups"),
+    ("skiff_cli::skiff::volume_restore", "skiff_backup::deliver"),
+    ("skiff_cli::skiff::master::volume_restore", "skiff_backup::deliver"),
     ("skiff_gateway::policy", "skiff_gateway::filters"),
     ("skiff_gateway::proxy", "skiff_gateway::server"),
     ("skiff_proxy::dns::forward", "skiff_proxy::dns::upstream"),
@@ -32,14 +34,21 @@ const GROUPED: &[(&str, &str)] = &[
     ("skiff_apiserver::monitoring", "audit"),
     ("skiff_apiserver::registry::verbs", "delete"),
     ("skiff_cli::skiff::commands", "agent up"),
-    (
-        "skiff_cli::skiff::master",
-        "advertised control_plane join leader store_marker volume_restore",
-    ),
     ("skiff_cli::skiff::node", "ready"),
     ("skiff_cli::skiff::preflight", "overlaps"),
     ("skiff_controllers::framework", "cache runner"),
     ("skiff_controllers::workloads", "claim"),
+];
+
+/// Modules of a master that released versions have in `skiff_cli::skiff` or its `master`, and
+/// their paths in `skiff_lifecycle`.
+const OF_MASTER: &[(&str, &str)] = &[
+    ("advertised", "advertised"),
+    ("join", "start"),
+    ("stale_store", "start"),
+    ("control_plane", "start::settings"),
+    ("leader", "leader"),
+    ("store_marker", "disk::record"),
 ];
 
 /// Code that logs on behalf of many components. It is as verbose as the most verbose of them.
@@ -87,6 +96,12 @@ pub(crate) fn parse(filter: &str) -> Result<Targets, ParseError> {
 /// The old and the new path of each module that has moved.
 fn moves() -> Vec<(String, String)> {
     let mut moves = Vec::from_iter(MOVED.iter().map(|&(old, new)| (old.into(), new.into())));
+    for parent in ["skiff_cli::skiff", "skiff_cli::skiff::master"] {
+        let paths = |(old, new): &(&str, &str)| {
+            (format!("{parent}::{old}"), format!("skiff_lifecycle::{new}"))
+        };
+        moves.extend(OF_MASTER.iter().map(paths));
+    }
     for (group, names) in GROUPED {
         let parent = group.rsplit_once("::").map_or("", |(parent, _)| parent);
         let paths = |name| (format!("{parent}::{name}"), format!("{group}::{name}"));

@@ -9,11 +9,11 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use ipnet::IpNet;
 use skiff_hostnet::survey::{self, Used, overlap};
+use skiff_lifecycle::disk;
+use skiff_lifecycle::ranges::Ranges;
 use tracing::warn;
 
 use crate::skiff::args::ClusterArgs;
-use crate::skiff::master::ranges::Ranges;
-use crate::skiff::master::store_marker;
 
 /// A range of the cluster with something of the machine in it, or around it.
 #[derive(Debug)]
@@ -62,12 +62,11 @@ pub(crate) fn log(ranges: Ranges, used: &[Used]) {
 /// Refuses to create a cluster in ranges that the machine uses. Changes nothing.
 pub(crate) async fn check_founder(data_dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
     // An etcd may hold a cluster already.
-    let has_etcd = cluster.store.store.is_some() || store_marker::uses_etcd(data_dir);
-    if has_etcd || store_marker::has_store(data_dir) {
+    if cluster.store.store.is_some() || disk::has_cluster(data_dir) || disk::has_joined(data_dir) {
         return Ok(());
     }
     let used = used().await?;
-    let ranges = Ranges::plan(cluster.ranges, None, &used)?;
+    let ranges = Ranges::plan(cluster.ranges.wanted(), None, &used)?;
     if let Some(one) = find(ranges, &used).into_iter().find(Overlap::is_certain) {
         bail!("{one}; choose a free range with {}", one.flag);
     }

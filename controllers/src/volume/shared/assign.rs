@@ -33,6 +33,7 @@ use tracing::warn;
 
 use super::AgentError;
 use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
+use super::vanished::{self, Vanished};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Severity::Warning;
@@ -66,6 +67,8 @@ pub(crate) enum Task {
     Node(String),
     /// The time for an unmount is over.
     Left(Leaving),
+    /// The search for vanished pods, which precedes the first assignment.
+    Vanished,
 }
 
 /// The shared volume controller.
@@ -76,6 +79,8 @@ pub(crate) struct SharedVolumes {
     queue: Queue<Task>,
     answers: Mutex<Answers>,
     leaving: Arc<Mutex<HashSet<Leaving>>>,
+    /// `None` until the agents have been asked.
+    vanished: Mutex<Option<Vanished>>,
 }
 
 /// The claims that a pod needs on its node. The agent reports the end of a deleted pod, then
@@ -129,7 +134,17 @@ impl SharedVolumes {
         });
         let (context, answers) = (context.clone(), Mutex::default());
         let id = uuid::Uuid::new_v4().to_string();
-        (Arc::new(Self { context, id, queue: queue.clone(), answers, leaving }), queue)
+        (
+            Arc::new(Self {
+                context,
+                id,
+                queue: queue.clone(),
+                answers,
+                leaving,
+                vanished: Mutex::default(),
+            }),
+            queue,
+        )
     }
 
     /// The nodes that are machines, and have described themselves.
@@ -161,7 +176,11 @@ impl SharedVolumes {
             let leaving = self.leaving.lock();
             let late = leaving.iter().filter(|one| Some(&one.claim) == claim.as_ref());
             let users = pods.iter().map(|pod| pods::node_name(pod).to_owned());
-            let users = users.chain(late.map(|one| one.node.clone())).collect();
+            let vanished = self.vanished.lock();
+            let ending =
+                vanished.iter().flatten().filter(|one| one.0 == meta::name(&volume.metadata));
+            let users = users.chain(late.map(|one| one.node.clone()));
+            let users = users.chain(ending.map(|one| one.1.clone())).collect();
             (volume, users)
         };
         volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
@@ -198,12 +217,38 @@ impl SharedVolumes {
         self.context.patch(claim, patch, false).await.map(drop)
     }
 
+    async fn follow_vanished(&self) -> Next {
+        let before = self.vanished.lock().clone();
+        let nodes = match &before {
+            Some(known) => known.iter().map(|(_, node)| node.clone()).collect(),
+            None => self.nodes().iter().map(|node| meta::name(&node.metadata).to_owned()).collect(),
+        };
+        let now = vanished::find(&self.context, nodes).await;
+        for (volume, node) in before.iter().flat_map(|before| before.difference(&now)) {
+            let volume = self.context.caches.volumes.get(&Key::new("", volume));
+            if let Some(claim) = volume.and_then(|volume| claim_key(&volume)) {
+                let one = Leaving { claim, node: node.clone(), pod_uid: None };
+                self.leaving.lock().insert(one.clone());
+                self.queue.add_after(Task::Left(one), UNMOUNT);
+            }
+        }
+        if self.vanished.lock().replace(now.clone()).as_ref() != Some(&now) {
+            self.queue.add(Task::All);
+        }
+        if now.is_empty() { Next::OnChange } else { Next::After(vanished::PAUSE) }
+    }
+
     async fn assign(&self, name: &str) -> Next {
+        let Some(vanished) = self.vanished.lock().clone() else {
+            self.queue.add(Task::Vanished);
+            return Next::OnChange;
+        };
         let nodes = self.nodes();
         let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
         let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
         let volumes = self.in_use(self.context.caches.volumes.all());
-        let desired = plan(node, &nodes, &volumes, &self.answers.lock());
+        let mut desired = plan(node, &nodes, &volumes, &self.answers.lock());
+        vanished::hold_back(&mut desired, name, &vanished);
         let answer = self.send(node, desired).await.map_err(|error| error.to_string());
         let before = self.answers.lock().insert(name.to_owned(), answer.clone());
         if before.as_ref() != Some(&answer) {
@@ -277,6 +322,7 @@ impl Controller for SharedVolumes {
         let caches = &self.context.caches;
         match task {
             Task::Node(name) => return Ok(self.assign(name).await),
+            Task::Vanished => return Ok(self.follow_vanished().await),
             Task::Claim(key) => {
                 let volumes = self.in_use(caches.volumes.indexed(&by_claim(key)));
                 volumes.iter().for_each(|one| self.queue_nodes(one));

@@ -7,6 +7,7 @@
 mod assign;
 pub(super) mod nas;
 mod plan;
+mod vanished;
 
 use std::time::Duration;
 

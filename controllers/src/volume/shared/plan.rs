@@ -11,6 +11,7 @@ use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
 use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
 use skiff_sort::CollectByInsert;
 
+use crate::framework::indexes::claim_key;
 use crate::framework::meta;
 
 /// An agent's answer to its last assignment.
@@ -53,7 +54,11 @@ pub(super) fn plan(
             continue;
         }
         let refused = |state: &str| {
-            let why = format!("volume {name} is on node {home}, which {state}; bring it back");
+            let claim = claim_key(volume).map_or(format!("pv/{name}"), |key| key.to_string());
+            let why = format!(
+                "volume {name} is on node {home}, which {state}; bring it back, or if it is lost \
+                 run `skiff restore BACKUP --volume {claim} --node NODE`"
+            );
             Some(Access::Refused(why))
         };
         let access = match (holder, answers.get(home)) {

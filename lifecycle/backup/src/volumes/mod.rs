@@ -15,7 +15,8 @@ use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
 pub use agent::{Agent, Exported};
-pub use nodes::{choose, names, node_named};
+pub(crate) use nodes::elsewhere;
+pub use nodes::{names, node_named};
 pub use target::{check_room, targets};
 pub use users::{attempt, is_running, pods_of};
 
@@ -55,6 +56,14 @@ pub fn shown(volume: &PersistentVolume) -> String {
     match claim(volume) {
         Some((namespace, name)) => format!("claim {namespace}/{name}"),
         None => format!("volume {}", volume.name_any()),
+    }
+}
+
+/// The volume as commands take it: `NAMESPACE/CLAIM`, or else `pv/NAME`.
+pub fn argument(volume: &PersistentVolume) -> String {
+    match claim(volume) {
+        Some((namespace, name)) => format!("{namespace}/{name}"),
+        None => format!("pv/{}", volume.name_any()),
     }
 }
 

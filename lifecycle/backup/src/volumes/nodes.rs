@@ -3,20 +3,17 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::{Client, ResourceExt};
 use skiff_api::node::{is_hollow, is_ready, taints};
 use skiff_api::placement::NodeView;
 use skiff_api::pod::spec;
-use skiff_api::volume::LOCAL_VOLUMES_DIR;
+use skiff_api::volume::{LOCAL_VOLUMES_DIR, is_home};
+
+use super::Agent;
 
 /// Time for a node to list one directory.
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The first open node that all `pods` accept.
-pub fn choose<'a>(nodes: &'a [Node], except: Option<&str>, pods: &[Pod]) -> Option<&'a Node> {
-    nodes.iter().find(|node| node.metadata.name.as_deref() != except && is_open(node, pods))
-}
 
 /// Whether the node keeps volumes, takes new pods, and suits all `pods`.
 pub(super) fn is_open(node: &Node, pods: &[Pod]) -> bool {
@@ -42,6 +39,23 @@ pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
     }
     let path = format!("/api/v1/nodes/{}/proxy/localVolumes", node.name_any());
     serde_json::from_str(&ask(client, path).await?).ok()
+}
+
+/// Asks each ready node but the volume's own whether it has files of it.
+pub(crate) async fn elsewhere(
+    client: &Client,
+    volume: &PersistentVolume,
+    nodes: &[Node],
+) -> Vec<(String, anyhow::Result<bool>)> {
+    let mut questions = Vec::new();
+    for node in nodes.iter().filter(|node| !is_hollow(node) && !is_home(volume, node)) {
+        if node.annotations().contains_key(LOCAL_VOLUMES_DIR)
+            && let Ok(agent) = Agent::new(client, node, volume)
+        {
+            questions.push(async move { (node.name_any(), agent.has_files().await) });
+        }
+    }
+    futures::future::join_all(questions).await
 }
 
 pub(super) async fn ask(client: &Client, path: String) -> Option<String> {

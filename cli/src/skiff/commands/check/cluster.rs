@@ -67,7 +67,7 @@ pub(super) fn lost_quorum(group: &Group) -> Option<Finding> {
         Finding::error(
             "masters",
             format!("there is no quorum: {} of {voters} voters must run", voters / 2 + 1),
-            "start the other masters; if they are gone for good, start this one once with --force-new-group",
+            "start the other masters; if they are gone for good, run `skiff member recover`",
         )
     })
 }

@@ -3,6 +3,7 @@
 //! [`gather`] reads this machine, and [`machine`] judges it; [`firewall`] does both for its rules.
 //! With a master here, [`cluster`] judges the state of its API. Each problem has its fix.
 
+mod backups;
 mod cluster;
 mod finding;
 mod firewall;
@@ -27,13 +28,13 @@ use skiff_client::Api;
 use skiff_hostnet::local;
 use skiff_hostnet::survey::Used;
 use skiff_ip::{Cidrs, Family, Ips};
+use skiff_lifecycle::ranges::Ranges;
 use skiff_pod_network::{features, internal_ips};
 use skiff_sort::CollectByInsert;
 use tokio::time::timeout;
 
 use super::{agent, member};
 use crate::skiff::args::CheckArgs;
-use crate::skiff::master::ranges::Ranges;
 use crate::skiff::preflight::{overlaps, reachability};
 use crate::skiff::{access, certificates};
 use cluster::Cluster;
@@ -106,6 +107,9 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
         }
     }
     findings.extend(of_cluster);
+    if is_master {
+        findings.extend(backups::findings(&args.master.data_dir).await);
+    }
     match args.output {
         Some(_) => println!("{:#}", serde_json::json!({"findings": findings})),
         None => {

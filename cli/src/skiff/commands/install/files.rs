@@ -214,6 +214,11 @@ fn recorded(prefix: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
     Ok(text.lines().map(PathBuf::from).collect())
 }
 
+/// Whether [`ensure_files`] has listed files below `prefix`.
+pub(super) fn has_record(prefix: &Path) -> bool {
+    prefix.join(RECORD).exists()
+}
+
 /// Removes the files that [`ensure_files`] wrote below `prefix`, and then the
 /// directories that it created, if they are empty. Returns the number of files.
 pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {

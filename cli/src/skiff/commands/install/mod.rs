@@ -9,9 +9,11 @@
 //! change. If a service does not start, the former program, settings and states come back.
 
 mod files;
+mod installed;
 mod mounts;
+mod promotion;
 mod service;
-mod settings;
+pub(crate) mod settings;
 mod systemd;
 mod uninstall;
 
@@ -20,11 +22,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::CommandFactory;
 use skiff_files::Access;
+use skiff_lifecycle::{disk, join};
 
 use crate::skiff::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
-use crate::skiff::master::join;
 use crate::skiff::preflight::{self, overlaps};
+pub(crate) use installed::Installed;
 use service::Service;
+pub(crate) use systemd::START_TIMEOUT;
 pub(crate) use uninstall::run as uninstall;
 
 /// Prefix of a program that a package manager installed.
@@ -77,23 +81,42 @@ pub(crate) fn master_dir() -> Option<PathBuf> {
     data_dir(Service::Up).or_else(|| data_dir(Service::Server))
 }
 
+/// The installed master's value of a flag, from its settings or their config file.
+pub(crate) fn master_setting(flag: &str) -> Option<String> {
+    [Service::Up, Service::Server].into_iter().find_map(|service| Installed(service).flag(flag))
+}
+
 /// Data directory of the installed node.
 pub(crate) fn node_dir() -> Option<PathBuf> {
     data_dir(Service::Agent).or_else(|| data_dir(Service::Up))
 }
 
-/// Stops the services that use this data directory, also at boot. Their settings stay.
-pub(crate) async fn disable_services_in(dir: &Path) -> anyhow::Result<()> {
-    let is_same = |own: PathBuf| own == dir || skiff_files::is_same_place(&own, dir);
-    for service in Service::ALL {
-        let uses_it = systemd::is_running() && data_dir(service).is_some_and(is_same);
-        if uses_it && systemd::state(service).await?.enabled {
-            systemd::stop(service).await?;
-            let (unit, command) = (service.unit(), service.command());
-            eprintln!("skiff: disabled {unit}; `skiff install {command}` sets it up anew");
-        }
+/// Checks what the service of a restored master needs, before the restore changes anything.
+pub(crate) fn check_restored(command: &str, data_dir: &Path) -> anyhow::Result<()> {
+    let wanted = if command == "up" { Service::Up } else { Service::Server };
+    check_machine(wanted, true)?;
+    if let Some(other) =
+        master_dir().filter(|own| own != data_dir && !skiff_files::is_same_place(own, data_dir))
+    {
+        bail!("this machine's service uses {}; leave --data-dir or --install out", other.display());
     }
-    Ok(())
+    if wanted == Service::Up { preflight::need_nft() } else { Ok(()) }
+}
+
+/// Flags by name as arguments of a command, without those that it does not have.
+pub(crate) fn arguments(command: &str, flags: &[(String, String)]) -> Vec<String> {
+    let skiff = Cli::command();
+    let argument = |(name, value): &(String, String)| {
+        let flag = skiff
+            .find_subcommand(command)?
+            .get_arguments()
+            .find(|it| it.get_long() == Some(name))?;
+        match flag.get_action().takes_values() {
+            true => Some(format!("--{name}={value}")),
+            false => (value != "false").then(|| format!("--{name}")),
+        }
+    };
+    flags.iter().filter_map(argument).collect()
 }
 
 /// Data directory of a service that is installed; the default if its settings are unreadable.
@@ -108,9 +131,8 @@ fn read_settings(service: Service) -> anyhow::Result<Option<String>> {
     text.transpose().with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Checks what a service needs, before the first change.
-async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
-    let wanted = Service::from(command);
+/// Checks that this machine can have a service; see [`Service::conflict`].
+fn check_machine(wanted: Service, has_cluster: bool) -> anyhow::Result<()> {
     preflight::need_root("skiff install")?;
     if !systemd::is_running() {
         if let Some(name) = crate::published::container() {
@@ -124,13 +146,20 @@ async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
         );
     }
     let installed = Vec::from_iter(Service::ALL.into_iter().filter(|it| it.settings().exists()));
-    if let Some(conflict) = wanted.conflict(&installed, joins()) {
+    if let Some(conflict) = wanted.conflict(&installed, has_cluster) {
         bail!(conflict);
     }
     let by_hand = Path::new("/etc/systemd/system").join(wanted.unit());
     if by_hand.exists() {
         bail!("{} is not Skiff's and would be used instead; remove it first", by_hand.display());
     }
+    Ok(())
+}
+
+/// Checks what a service needs, before the first change.
+async fn check(command: &ServiceCommand) -> anyhow::Result<()> {
+    let wanted = Service::from(command);
+    check_machine(wanted, joins() || node_dir().is_some_and(|dir| disk::has_store(&dir)))?;
     let node = match command {
         ServiceCommand::Up(args) => Some((&args.node, &args.common.data_dir)),
         ServiceCommand::Agent(args) => Some((&args.node, &args.common.data_dir)),
@@ -167,9 +196,8 @@ fn joins() -> bool {
     up.is_some_and(|up| up.contains_id("join"))
 }
 
-/// Writes the flags of the command line to the service's file. Returns whether
-/// the service has to restart for them.
-fn ensure_settings(service: Service) -> anyhow::Result<bool> {
+/// The flags of the command line.
+fn given_settings(service: Service) -> anyhow::Result<Vec<settings::Variable>> {
     let mut skiff = Cli::command();
     let arguments =
         crate::skiff::args::config_file::join_lists(std::env::args_os().collect(), &skiff);
@@ -179,12 +207,15 @@ fn ensure_settings(service: Service) -> anyhow::Result<bool> {
         .find_subcommand("install")
         .and_then(|install| install.find_subcommand(service.command()));
     let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
-    let (Some(command), Some((_, given))) = (command, given) else { return Ok(false) };
-    let given = settings::given(command, given)?;
+    let (Some(command), Some((_, given))) = (command, given) else { return Ok(Vec::new()) };
+    settings::given(command, given)
+}
 
+/// Writes flags to the service's file. Returns whether the service has to restart for them.
+fn ensure_settings(service: Service, given: &[settings::Variable]) -> anyhow::Result<bool> {
     let path = service.settings();
     let present = read_settings(service)?;
-    let mut text = settings::merge(present.as_deref(), &given);
+    let mut text = settings::merge(present.as_deref(), given);
     if has_spent_token(service, &text) {
         text = settings::without(&text, TOKEN);
     }
@@ -203,7 +234,7 @@ fn ensure_settings(service: Service) -> anyhow::Result<bool> {
 /// with it as any other node, and read that node's Secrets, or fetch the keys as a master.
 fn has_spent_token(service: Service, text: &str) -> bool {
     let has_joined: fn(&Path, &str) -> bool =
-        if service == Service::Agent { skiff_agent::has_joined } else { join::has_joined };
+        if service == Service::Agent { skiff_agent::has_joined } else { join::is_spent };
     match (settings::value_in(text, TOKEN), settings::data_dir(text, DATA_DIR)) {
         (Some(token), Ok(data_dir)) => has_joined(Path::new(&data_dir), &token),
         _ => false,
@@ -211,6 +242,7 @@ fn has_spent_token(service: Service, text: &str) -> bool {
 }
 
 /// A service before this installation.
+#[derive(Clone)]
 struct FormerService {
     service: Service,
     settings: Option<String>,
@@ -243,21 +275,35 @@ async fn ensure_services(
         }
         let (settings, state) = (read_settings(service)?, systemd::state(service).await?);
         let is_first = settings.is_none() && !state.active;
+        let agent = if is_wanted { promotion::predecessor(service).await? } else { None };
+        let mut joining = None;
         let attempt = async {
-            let new_flags = is_wanted && ensure_settings(service)?;
-            acted |= read_settings(service)? != settings;
+            let given = if is_wanted { given_settings(service)? } else { Vec::new() };
             if is_wanted || state.active {
-                touched.push(FormerService { service, settings, state });
+                touched.push(FormerService { service, settings: settings.clone(), state });
             }
+            if let Some(agent) = &agent {
+                touched.push(agent.clone());
+                promotion::begin(agent, &given).await?;
+            }
+            let new_flags = is_wanted && ensure_settings(service, &given)?;
+            acted |= read_settings(service)? != settings;
+            joining = data_dir(service).filter(|dir| !disk::has_joined(dir));
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
+            joining = None;
             // The join makes the token needless. A restart takes it out of the environment.
-            if started && is_wanted && ensure_settings(service)? {
+            if started && is_wanted && ensure_settings(service, &given)? {
                 ensure_running(service, true, true).await?;
             }
             acted |= started;
-            anyhow::Ok(())
+            if agent.is_some() { promotion::finish().await } else { Ok(()) }
         };
-        let Err(error) = attempt.await else { continue };
+        let Err(mut error) = attempt.await else { continue };
+        if let Some(dir) = joining.filter(|dir| disk::has_joined(dir))
+            && let Err(stays) = promotion::undo_join(service, &dir).await
+        {
+            error = anyhow::anyhow!("{error:#}; {stays:#}");
+        }
         // A machine without services keeps the program, for `skiff check`.
         match undo(&touched, replaced.filter(|_| had_service || !is_first)).await {
             Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
@@ -294,7 +340,10 @@ async fn ensure_running(service: Service, is_wanted: bool, changed: bool) -> any
     ensure_mounts(service).await?;
     let steps = systemd::plan_steps(is_wanted, changed, systemd::state(service).await?);
     for step in &steps {
-        println!("skiff: {}", skiff_advice::complete(&systemd::apply(service, *step).await?));
+        println!(
+            "skiff: {}",
+            skiff_advice::complete(&systemd::apply(service, *step, START_TIMEOUT).await?)
+        );
     }
     Ok(!steps.is_empty())
 }

@@ -60,24 +60,22 @@ impl Service {
         self != other && (self == Self::Up || other == Self::Up)
     }
 
-    /// The reason why it cannot be added to the `installed` services, with the way out.
-    pub(super) fn conflict(self, installed: &[Self], joins: bool) -> Option<String> {
-        let other = installed.iter().find(|other| self.excludes(**other))?;
-        let unit = other.unit();
-        let mut text = format!(
-            "{unit} is installed on this machine; `skiff uninstall --keep-data` removes it and the \
-             program; without that flag it also erases the cluster and its volumes"
+    /// The reason why it cannot be added to the `installed` services, with the way out. `skiff up`
+    /// takes the agent's place if it `has_cluster` to join or to resume.
+    pub(super) fn conflict(self, installed: &[Self], has_cluster: bool) -> Option<String> {
+        let other = *installed.iter().find(|other| self.excludes(**other))?;
+        let text = format!(
+            "{} is installed on this machine; `skiff uninstall --keep-data` removes it and the \
+             program; without that flag it also erases the cluster and its volumes",
+            other.unit()
         );
-        // After any other change of role, the node or the master would be in another cluster.
-        if self == Self::Up && installed == [Self::Agent] && joins {
-            text += &format!(
-                ". To make this node a master of its cluster and keep its pods, run `systemctl \
-                 disable --now {unit}` and `mv {} {}` instead",
-                other.settings().display(),
-                self.settings().display()
-            );
+        match other {
+            Self::Agent if has_cluster => None,
+            Self::Agent => {
+                Some(format!("to make this node a master, add --join URL --token TOKEN: {text}"))
+            }
+            _ => Some(text),
         }
-        Some(text)
     }
 
     /// Text of its unit, for a program at `program`.
@@ -135,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_node_that_joins_the_masters_is_told_to_keep_its_settings() {
+    fn only_a_node_that_joins_the_masters_changes_its_service() {
         use Service::{Agent, Server, Up};
         assert_eq!(Server.conflict(&[Server, Agent], false), None);
         for (wanted, installed, joins, keeps) in [
@@ -145,8 +143,8 @@ mod tests {
             (Server, &[Up], true, false),
             (Agent, &[Up], false, false),
         ] {
-            let text = wanted.conflict(installed, joins).unwrap();
-            assert_eq!(text.contains("`mv "), keeps, "{wanted:?} beside {installed:?}: {text}");
+            let text = wanted.conflict(installed, joins);
+            assert_eq!(text.is_none(), keeps, "{wanted:?} beside {installed:?}: {text:?}");
         }
     }
 

@@ -24,7 +24,7 @@ pub(super) type Variable = (String, String);
 const HEADER: &str = "# Flags of the service, as variables (SKIFF_API_PORT for --api-port).\n";
 
 /// The flags that were given on the command line or by variables.
-pub(super) fn given(command: &Command, matches: &ArgMatches) -> anyhow::Result<Vec<Variable>> {
+pub(crate) fn given(command: &Command, matches: &ArgMatches) -> anyhow::Result<Vec<Variable>> {
     let mut variables = Vec::new();
     for flag in command.get_arguments() {
         let id = flag.get_id().as_str();
@@ -74,6 +74,11 @@ pub(super) fn merge(present: Option<&str>, given: &[Variable]) -> String {
         }
     }
     lines.iter().map(|line| format!("{line}\n")).collect()
+}
+
+/// The variable of a flag.
+pub(super) fn variable_of(flag: &str) -> String {
+    format!("SKIFF_{}", flag.to_uppercase().replace('-', "_"))
 }
 
 /// The file without a variable.

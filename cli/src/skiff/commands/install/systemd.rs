@@ -13,7 +13,7 @@ use super::service::Service;
 const RUNNING: &str = "/run/systemd/system";
 
 /// Time-out for a service to become ready.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct State {
@@ -76,7 +76,7 @@ pub(super) async fn prefix_of(service: Service) -> Option<PathBuf> {
 
 /// Executes a step. A start waits until the service is ready. Returns the outcome, with what
 /// the service says about itself.
-pub(super) async fn apply(service: Service, step: Step) -> anyhow::Result<String> {
+pub(super) async fn apply(service: Service, step: Step, limit: Duration) -> anyhow::Result<String> {
     let unit = service.unit();
     let verb = match step {
         Step::Enable => {
@@ -86,10 +86,10 @@ pub(super) async fn apply(service: Service, step: Step) -> anyhow::Result<String
         Step::Start => "start",
         Step::Restart => "restart",
     };
-    match timeout(START_TIMEOUT, systemctl(&[verb, unit])).await {
+    match timeout(limit, systemctl(&[verb, unit])).await {
         Err(_) => Ok(format!(
             "{unit} is still starting after {} s, and goes on; `journalctl -fu {unit}` shows why",
-            START_TIMEOUT.as_secs()
+            limit.as_secs()
         )),
         Ok(Ok(_)) => Ok(match property(service, "StatusText").await?.as_str() {
             "" => format!("{verb}ed {unit}"),
@@ -101,14 +101,13 @@ pub(super) async fn apply(service: Service, step: Step) -> anyhow::Result<String
 
 /// Returns a service to an earlier state. systemd goes on trying one that does not start.
 pub(super) async fn restore(service: Service, state: State) -> anyhow::Result<()> {
-    if !state.enabled {
-        systemctl(&["disable", "--quiet", service.unit()]).await?;
-    }
+    let verb = if state.enabled { "enable" } else { "disable" };
+    systemctl(&[verb, "--quiet", service.unit()]).await?;
     if state.active {
-        println!("skiff: {}", apply(service, Step::Restart).await?);
+        println!("skiff: {}", apply(service, Step::Restart, START_TIMEOUT).await?);
     } else {
-        systemctl(&["stop", service.unit()]).await?;
-        let _ = systemctl(&["reset-failed", service.unit()]).await;
+        pause(service).await?;
+        forget_failure(service).await;
     }
     Ok(())
 }
@@ -121,9 +120,23 @@ pub(super) async fn reenable(service: Service) -> anyhow::Result<()> {
 /// Stops a service, for good.
 pub(super) async fn stop(service: Service) -> anyhow::Result<()> {
     systemctl(&["disable", "--quiet", "--now", service.unit()]).await?;
-    // Forgets a failure; the unit may be unknown by now.
-    let _ = systemctl(&["reset-failed", service.unit()]).await;
+    forget_failure(service).await;
     Ok(())
+}
+
+/// Stops a service until its next start.
+pub(super) async fn pause(service: Service) -> anyhow::Result<()> {
+    systemctl(&["stop", service.unit()]).await.map(drop)
+}
+
+/// Starts a service, without waiting for it.
+pub(super) async fn resume(service: Service) -> anyhow::Result<()> {
+    systemctl(&["start", "--no-block", service.unit()]).await.map(drop)
+}
+
+pub(super) async fn forget_failure(service: Service) {
+    // The unit may be unknown by now.
+    let _ = systemctl(&["reset-failed", service.unit()]).await;
 }
 
 /// Lets systemd read changed units.

@@ -17,6 +17,9 @@ use crate::skiff::preflight;
 /// Removes everything. An interrupted removal can be repeated.
 pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let prefix = prefix(args.prefix.clone(), &own_program()?);
+    // Without a list of its own there, the files below /usr are a package's.
+    let prefix =
+        prefix.filter(|dir| !is_same_place(dir, Path::new(PACKAGED)) || files::has_record(dir));
     let is_named = args.prefix.is_some() || prefix.is_none();
     let own = prefix.clone().unwrap_or_else(|| PACKAGED.into());
     let (mut found, mut handed_over) = (false, Vec::new());
@@ -86,7 +89,8 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
         .with_context(|| format!("cannot read {}", path.display()))?;
     let data_dir = settings::data_dir(&text, DATA_DIR)?;
     let socket = settings::value_in(&text, "SKIFF_DOCKER_SOCKET");
-    if systemd::is_running() {
+    // A purge stops the service itself, once its master has left the group.
+    if systemd::is_running() && keep_data {
         systemd::stop(service).await?;
     }
     let down = DownArgs {
@@ -95,6 +99,7 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
         purge: !keep_data,
     };
     down::run_with(down, false).await?;
+    systemd::forget_failure(service).await;
     mounts::ensure(service, None)?;
     // Last, because this file tells that there is something to remove.
     files::put(&path, None, Access::Private)?;

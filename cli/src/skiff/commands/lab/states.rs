@@ -17,13 +17,13 @@ use skiff_apiserver::pki;
 use skiff_client::{Api, Change, Reflector};
 use skiff_lab::Lab;
 use skiff_lab::saved::{States, need_whole};
+use skiff_lifecycle::disk::{has_store, store_dir};
 use skiff_store::StoreConfig;
 use tokio::time::timeout;
 
 use super::{front, power, slow, up};
 use crate::skiff::args::lab::SaveArgs;
 use crate::skiff::certificates::span;
-use crate::skiff::master::store_marker::{has_store, store_dir};
 use crate::skiffctl::shared::output::columns;
 
 /// Time for which a reset waits for the pods that were ready.

@@ -10,6 +10,7 @@ use skiff_advice::quote;
 use skiff_apiserver::join::{self, Purpose};
 use skiff_apiserver::pki::merge::{Entries, Login};
 use skiff_lab::{Lab, LabError, Machine, Role, Size};
+use skiff_lifecycle::ranges::Ranges;
 use tokio::time::timeout;
 
 use super::masters::{is_at, is_healthy, serving};
@@ -17,7 +18,6 @@ use super::{front, hollow, slow};
 use crate::ports::{Front, Request};
 use crate::skiff::args::RangeArgs;
 use crate::skiff::commands::member;
-use crate::skiff::master::ranges::Ranges;
 use crate::skiff::node::ready;
 use crate::skiff::{access, preflight};
 
@@ -120,11 +120,13 @@ pub(super) fn grow(
 
 /// Notes the ranges that flags name. Without flags a lab keeps its own.
 fn choose_ranges(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
-    let Some(founder) = lab.founder().filter(|_| flags.family().is_some()) else { return Ok(()) };
+    let Some(founder) = lab.founder().filter(|_| flags.wanted().family().is_some()) else {
+        return Ok(());
+    };
     let noted =
         RangeArgs { cluster_cidr: lab.plan.cluster_cidr, service_cidr: lab.plan.service_cidr };
-    let kept = lab.has_joined(founder).then_some(Ranges::plan(noted, None, &[])?);
-    let ranges = Ranges::plan(flags, kept, &[])?;
+    let kept = lab.has_joined(founder).then_some(Ranges::plan(noted.wanted(), None, &[])?);
+    let ranges = Ranges::plan(flags.wanted(), kept, &[])?;
     lab.plan.set_ranges(ranges.cluster, ranges.service);
     Ok(lab.save()?)
 }

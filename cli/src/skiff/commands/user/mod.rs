@@ -99,7 +99,7 @@ struct AddArgs {
 
 pub(crate) async fn run(args: UserArgs) -> anyhow::Result<()> {
     // Scripts for a class rely on KUBECONFIG to keep a purge away from this machine's master.
-    let dir = args.data_dir.or_else(cluster_dir::of_shell).unwrap_or_else(cluster_dir::find);
+    let dir = args.data_dir.unwrap_or_else(cluster_dir::find_from_shell);
     run_in(&dir, args.action).await
 }
 

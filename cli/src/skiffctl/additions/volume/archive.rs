@@ -16,6 +16,7 @@ use skiff_api::volume::{SELECTED_NODE, is_built_in};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::Api;
 use skiff_files::output::Output;
+use skiff_files::room::Thresholds;
 
 use super::mark::{attempt, check_unused, is_running, pods_of, until_ctrl_c, with_mark};
 use super::on_disk::{in_backups, is_missing, living_home};
@@ -68,20 +69,26 @@ pub(super) async fn export(session: &Session, args: ExportArgs) -> anyhow::Resul
         ensure!(!std::io::stdout().is_terminal(), "name a file, or redirect standard output");
         return write(&agent, &mut std::io::stdout(), false).await.map(drop);
     }
-    let saved = until_ctrl_c(save(&agent, &args.file)).await;
+    // A laptop without a node has no pods to evict.
+    let thresholds = match skiff_advice::DATA_DIR.default_path() {
+        dir if dir.exists() => skiff_backup::thresholds(client, dir).await,
+        _ => Thresholds::default(),
+    };
+    let saved = until_ctrl_c(save(&agent, &args.file, &thresholds)).await;
     let bytes = saved.with_context(|| format!("{} was not written", args.file.display()))?;
     eprintln!("{} ({}) exported to {}", shown(&volume), size(bytes), args.file.display());
     Ok(())
 }
 
-async fn save(agent: &Agent, path: &Path) -> anyhow::Result<u64> {
+async fn save(agent: &Agent, path: &Path, thresholds: &Thresholds) -> anyhow::Result<u64> {
     let compress = path.extension().is_some_and(|end| end == "gz" || end == "tgz");
     let mut output = Output::open(path)?;
     if let Output::Stream(stream) = &mut output {
         return write(agent, stream, compress).await;
     }
     let mut part = output.part()?;
-    let bytes = write(agent, part.as_file_mut(), compress).await?;
+    let room = thresholds.room(path)?;
+    let bytes = write(agent, &mut room.guard(part.as_file_mut()), compress).await?;
     output.publish(part)?;
     Ok(bytes)
 }

@@ -7,11 +7,10 @@ use kube::{Client, ResourceExt};
 use skiff_api::volume::{home, is_home};
 use skiff_api::volume_transfer::{Transfer, copies};
 
-use super::moving::node_named;
 use super::on_disk::{is_missing, warn_of_orphans};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::columns;
-use crate::volumes::{self, Agent, claim, home_among, shown};
+use crate::volumes::{self, Agent, claim, home_among, node_named, shown};
 use skiff_files::progress::size;
 
 #[derive(Debug, Args)]

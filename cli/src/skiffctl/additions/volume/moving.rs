@@ -220,7 +220,10 @@ async fn redirect_restore(
     let redirect = |now: &mut PersistentVolume| {
         let waits = Transfer::of(now) == Some(Transfer::Restore);
         ensure!(waits, "it was restored meanwhile; try again");
-        now.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
+        // Only naming its present node chooses the backup over the files of another.
+        if is_home(now, target) {
+            now.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
+        }
         note_copy(now, &target.name_any(), false);
         relocate(now, target)
     };

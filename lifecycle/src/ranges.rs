@@ -13,7 +13,14 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_hostnet::survey::{Used, overlap};
 use skiff_ip::{Cidrs, Family};
 
-use crate::skiff::args::RangeArgs;
+/// The ranges that flags name.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Wanted {
+    /// `--cluster-cidr`.
+    pub cluster_cidr: Option<Cidrs>,
+    /// `--service-cidr`.
+    pub service_cidr: Option<Cidrs>,
+}
 
 /// Ranges for pods, the default first. The last ones serve machines that route all of 10.0.0.0/8.
 fn cluster_candidates(family: Family) -> Vec<IpNet> {
@@ -40,18 +47,21 @@ const fn net([a, b]: [u8; 2], prefix: u8) -> IpNet {
 
 /// The ranges of pods and services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ranges {
-    pub(crate) cluster: Cidrs,
-    pub(crate) service: Cidrs,
+pub struct Ranges {
+    /// Addresses of pods.
+    pub cluster: Cidrs,
+    /// Addresses of services.
+    pub service: Cidrs,
 }
 
 impl Ranges {
-    pub(crate) fn of(settings: &ClusterSettings) -> Self {
+    /// The ranges of a running cluster.
+    pub fn of(settings: &ClusterSettings) -> Self {
         Self { cluster: settings.cluster_cidr, service: settings.service_cidr }
     }
 
     /// Ranges of the cluster that has `kept`, or of a new one on a machine that has `used`.
-    pub(crate) fn plan(args: RangeArgs, kept: Option<Self>, used: &[Used]) -> anyhow::Result<Self> {
+    pub fn plan(args: Wanted, kept: Option<Self>, used: &[Used]) -> anyhow::Result<Self> {
         let flags = [args.service_cidr, args.cluster_cidr].into_iter().flatten();
         let taken: Vec<_> =
             used.iter().map(Used::net).chain(flags.clone().flat_map(Cidrs::iter)).collect();
@@ -79,7 +89,7 @@ impl Ranges {
     }
 
     /// The first ranges of a family beside `taken`; the defaults if none is free.
-    pub(crate) fn of_new_cluster(family: Family, taken: &[IpNet]) -> Self {
+    pub fn of_new_cluster(family: Family, taken: &[IpNet]) -> Self {
         let is_free = |range: &IpNet| !taken.iter().any(|net| overlap(*net, *range));
         let choose =
             |all: Vec<IpNet>| Cidrs::from(all.iter().copied().find(is_free).unwrap_or(all[0]));
@@ -90,34 +100,30 @@ impl Ranges {
     }
 }
 
-impl RangeArgs {
+impl Wanted {
     /// The primary family, if a flag names it.
-    pub(crate) fn family(self) -> Option<Family> {
+    pub fn family(self) -> Option<Family> {
         self.service_cidr.or(self.cluster_cidr).map(Cidrs::family)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
-    use crate::skiff::args::{Cli, Command};
 
     #[test]
     fn a_cluster_keeps_its_ranges_and_flags_take_precedence() {
         let plan = |flags: &[&str], kept: Option<&str>, network: &str| {
-            let typed = ["skiff", "up"].iter().chain(flags);
-            let Command::Up(args) = Cli::try_parse_from(typed).unwrap().command else { panic!() };
+            let flag = |name| flags.strip_prefix(&[name]).map(|value| value[0].parse().unwrap());
+            let wanted = Wanted {
+                cluster_cidr: flag("--cluster-cidr"),
+                service_cidr: flag("--service-cidr"),
+            };
             let kept = kept.map(|service| Ranges {
                 cluster: "10.1.0.0/16".parse().unwrap(),
                 service: service.parse().unwrap(),
             });
-            match Ranges::plan(
-                args.cluster.ranges,
-                kept,
-                &[Used::Network(network.parse().unwrap(), None)],
-            ) {
+            match Ranges::plan(wanted, kept, &[Used::Network(network.parse().unwrap(), None)]) {
                 Ok(ranges) => format!("{} {}", ranges.cluster, ranges.service),
                 Err(error) => error.to_string(),
             }

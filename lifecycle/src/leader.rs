@@ -20,15 +20,21 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 /// Tasks that run only on the leader.
-pub(crate) struct Leader {
-    pub(crate) api: Arc<ApiServer>,
-    pub(crate) info: ClusterSettings,
-    pub(crate) store: Store,
-    pub(crate) config: skiff_controllers::Config,
-    pub(crate) address: IpAddr,
-    pub(crate) without: Without,
+pub struct Leader {
+    /// The API server.
+    pub api: Arc<ApiServer>,
+    /// The settings for the nodes.
+    pub info: ClusterSettings,
+    /// The store.
+    pub store: Store,
+    /// The controllers' settings.
+    pub config: skiff_controllers::Config,
+    /// This master's address.
+    pub address: IpAddr,
+    /// The parts that are switched off.
+    pub without: Without,
     /// Time at which this master became ready.
-    pub(crate) ready_at: Instant,
+    pub ready_at: Instant,
 }
 
 impl Leader {
@@ -36,7 +42,7 @@ impl Leader {
     /// a change of leadership is handled, so two instances never run at once
     /// here. The store refuses their remaining writes, which carry the old
     /// term.
-    pub(crate) async fn lead(
+    pub async fn lead(
         self,
         mut leadership: watch::Receiver<Leadership>,
         cancel: CancellationToken,

@@ -13,7 +13,7 @@ use skiff_ip::Family;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Asks a master for its address.
-pub(crate) async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
+pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     let versions = tokio::time::timeout(TIMEOUT, client.list_core_api_versions()).await??;
     let first = versions.server_address_by_client_cidrs.first();
     Ok(first.context("it names no address")?.server_address.parse()?)
@@ -21,7 +21,7 @@ pub(crate) async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
 
 /// The command with which a new machine joins through this machine's master, then advice about
 /// the address in it.
-pub(crate) async fn join_command(client: &Client, purpose: Purpose, token: &str) -> String {
+pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> String {
     let command = match purpose {
         Purpose::Master => "skiff server --join",
         Purpose::Node => "skiff agent --server",
@@ -38,14 +38,14 @@ pub(crate) async fn join_command(client: &Client, purpose: Purpose, token: &str)
 }
 
 /// Logs that other machines cannot reach an address of this one.
-pub(crate) fn warn_if_useless(own: IpAddr) {
+pub fn warn_if_useless(own: IpAddr) {
     if let Some(problem) = problem(own) {
         tracing::warn!("{problem}");
     }
 }
 
 /// Whether an address leads each machine to itself.
-pub(crate) fn is_useless(own: IpAddr) -> bool {
+pub fn is_useless(own: IpAddr) -> bool {
     own.is_loopback() || address::is_shared(own)
 }
 

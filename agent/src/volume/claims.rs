@@ -1,0 +1,98 @@
+//! Names of the claims whose volumes lie on this node, for a purge that has no API to ask.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use skiff_client::Api;
+use tokio::sync::Notify;
+
+use super::{blocking, local, mounts, persistent};
+
+/// The claims by volume. Every release purges this directory whole.
+const DIR: &str = "agent/shared";
+const FILE: &str = "claims.json";
+
+/// The volumes that a purge of `data_dir` erases, as `NAMESPACE/CLAIM` or else `pv/NAME`.
+pub fn on_disk(data_dir: &Path) -> Vec<String> {
+    let (dir, claims) = (persistent::volumes_dir(data_dir), read(data_dir));
+    let mut erased = skiff_files::data_dir::entries(data_dir).unwrap_or_default();
+    erased.retain(|path| !path.is_symlink());
+    let names = local::list(&dir).unwrap_or_default().into_iter().filter(|name| {
+        erased.contains(&dir.join(name)) || erased.contains(&dir.join(format!("{name}.img")))
+    });
+    let shown = |name| claims.get(&name).cloned().unwrap_or_else(|| format!("pv/{name}"));
+    Vec::from_iter(names.map(shown).collect::<BTreeSet<_>>())
+}
+
+/// Notes the claims of all volumes, and then those of new ones whenever `changed` is notified.
+pub(super) async fn keep(client: &kube::Client, data_dir: &Path, changed: &Notify) {
+    let (api, mut asked) = (Api::all(client.clone()), BTreeSet::new());
+    loop {
+        if let Err(error) = ensure(&api, data_dir, &mut asked).await {
+            tracing::warn!(%error, "claims of the volumes not noted");
+        }
+        changed.notified().await;
+    }
+}
+
+/// The volume's claim as `NAMESPACE/CLAIM`.
+pub(super) fn of(volume: &PersistentVolume) -> Option<String> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?))
+}
+
+async fn ensure(
+    api: &Api<PersistentVolume>,
+    data_dir: &Path,
+    asked: &mut BTreeSet<String>,
+) -> io::Result<()> {
+    let (volumes, before) = (persistent::volumes_dir(data_dir), read(data_dir));
+    let names = blocking(move || local::list(&volumes)).await?;
+    asked.retain(|name| names.contains(name) && before.contains_key(name));
+    let mut claims = BTreeMap::new();
+    for name in names {
+        let volume = if asked.insert(name.clone()) { api.get(&name).await.ok() } else { None };
+        let claim = volume.as_ref().and_then(of).or_else(|| before.get(&name).cloned());
+        claims.extend(claim.map(|claim| (name, claim)));
+    }
+    if claims == before {
+        return Ok(());
+    }
+    let (dir, text) = (data_dir.join(DIR), serde_json::to_vec(&claims)?);
+    blocking(move || {
+        mounts::ensure_dir(&dir, 0o700)?;
+        skiff_files::replace(&dir.join(FILE), &text, skiff_files::Access::Private)
+    })
+    .await
+}
+
+fn read(data_dir: &Path) -> BTreeMap<String, String> {
+    let text = std::fs::read(data_dir.join(DIR).join(FILE)).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::pod::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_claim_is_remembered_without_its_object() {
+        let (dir, fake) = (tempfile::tempdir().unwrap(), FakeApi::new());
+        let [bound, orphan] = [1, 2].map(|end| format!("pvc-00000000-0000-0000-0000-{end:012}"));
+        for name in [&bound, &orphan, "photos"] {
+            std::fs::create_dir_all(dir.path().join("volumes").join(name)).unwrap();
+        }
+        let path = format!("/api/v1/persistentvolumes/{bound}");
+        fake.put(&path, json!({"spec": {"claimRef": {"namespace": "db", "name": "data"}}}));
+        for _start in 0..2 {
+            ensure(&Api::all(fake.client()), dir.path(), &mut BTreeSet::new()).await.unwrap();
+            assert_eq!(on_disk(dir.path()), ["db/data".to_owned(), format!("pv/{orphan}")]);
+            fake.remove(&path);
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The recovery key: one lasting key with which a backup alone restores a cluster.
+//!
+//! A master that has the key encrypts its other keys and its settings with it, and adds them to
+//! each backup. It reads all keys anew for each one, so neither a new recovery key nor a rotation
+//! needs a restart.
+//!
+//! The master's copy is outside `pki` and the store. Otherwise an old copy of those would open
+//! new backups, in spite of a rotation. So each master gets the key from its administrator.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::{Deserialize, Serialize};
+use skiff_store::{BackupError, Store, key_id};
+
+use super::members::{is_shared_key, shared_keys};
+use crate::pki::encryption_key::{self, decode};
+
+/// The master's copy of the key, in its data directory.
+pub const KEY_FILE: &str = "recovery.key";
+
+/// Bytes that are read of a key file, which may be a backup by mistake.
+const MAX_FILE: u64 = 16 << 10;
+
+/// An error with a recovery key or with the keys in a backup.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// A key file cannot be read.
+    #[error("cannot read the recovery key {}", .0.display())]
+    Read(PathBuf, #[source] io::Error),
+    /// A key file cannot be written.
+    #[error("cannot write the recovery key {}", .0.display())]
+    Write(PathBuf, #[source] io::Error),
+    /// The file has another content.
+    #[error("{} holds no recovery key, which is one line of 44 characters", .0.display())]
+    NotAKey(PathBuf),
+    /// The backup has no keys.
+    #[error(
+        "this backup was made without a recovery key; name a copy of its master's pki directory \
+         with --pki"
+    )]
+    Keyless,
+    /// The backup needs another key.
+    #[error(
+        "this backup needs the recovery key {needed}, not {given}; name that one with \
+         --recovery-key, or a copy of its master's pki directory with --pki"
+    )]
+    OtherKey {
+        /// The fingerprint in the backup.
+        needed: String,
+        /// That of the key.
+        given: String,
+    },
+    /// The backup is unreadable.
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+}
+
+/// The settings of a running master.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Settings {
+    /// `up` or `server`.
+    pub command: String,
+    /// Its name among the masters.
+    pub master_name: String,
+    /// The name of its node, if it runs one.
+    pub node_name: Option<String>,
+    /// Its flags as `SKIFF_` variables, without those that tie it to a machine or a group.
+    pub variables: Vec<(String, String)>,
+    /// The text of its audit policy.
+    pub audit_policy: Option<String>,
+}
+
+/// The keys and the settings in a backup.
+pub struct Bundle {
+    /// The files of `pki` that all masters share, by name.
+    pub pki: BTreeMap<String, Vec<u8>>,
+    /// The settings of the master that made the backup.
+    pub settings: Settings,
+}
+
+/// A [`Bundle`] as JSON.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    pki: Vec<(String, String)>,
+    settings: Settings,
+}
+
+/// A recovery key.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RecoveryKey([u8; 32]);
+
+/// Lets the backups of `store` carry the keys in `data_dir` and `settings`, whenever that
+/// directory has a recovery key.
+pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
+    let data_dir = data_dir.to_owned();
+    store.set_recovery_source(Arc::new(move |needed| {
+        // The objects alone are better than no backup, and the lack of the key is reported.
+        collect(&data_dir, &settings, needed).unwrap_or_else(|error| {
+            tracing::error!(error = skiff_client::chain(&error), "this backup holds no keys");
+            None
+        })
+    }));
+}
+
+impl RecoveryKey {
+    /// Creates a random key in a file that must not exist.
+    pub fn create(file: &Path) -> Result<Self, RecoveryError> {
+        let key = Self(rand::random());
+        let create = || {
+            let mut new = File::options().write(true).create_new(true).mode(0o600).open(file)?;
+            let written = new.write_all(key.text().as_bytes()).and_then(|()| new.sync_all());
+            written.inspect_err(|_| drop(std::fs::remove_file(file)))?;
+            skiff_files::sync_parent(file)
+        };
+        create().map_err(|error| RecoveryError::Write(file.into(), error))?;
+        Ok(key)
+    }
+
+    /// Reads a key file in UTF-8 or UTF-16. White space and comments after `#` are ignored.
+    pub fn read(file: &Path) -> Result<Self, RecoveryError> {
+        let mut bytes = Vec::new();
+        let read = File::open(file).and_then(|open| open.take(MAX_FILE).read_to_end(&mut bytes));
+        read.map_err(|error| RecoveryError::Read(file.into(), error))?;
+        let text = skiff_yaml::decode(&bytes).unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.split('#').next());
+        let key = decode(&String::from_iter(lines.flat_map(str::split_whitespace)));
+        key.map(Self).ok_or_else(|| RecoveryError::NotAKey(file.into()))
+    }
+
+    /// The key of the master in `data_dir`, if it has one.
+    pub fn of_master(data_dir: &Path) -> Result<Option<Self>, RecoveryError> {
+        match Self::read(&data_dir.join(KEY_FILE)) {
+            Err(RecoveryError::Read(_, error)) if error.kind() == ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    /// Makes this the key of the master in `data_dir`.
+    pub fn save(&self, data_dir: &Path) -> Result<(), RecoveryError> {
+        let file = data_dir.join(KEY_FILE);
+        let save = || {
+            skiff_files::replace(&file, self.text().as_bytes(), skiff_files::Access::Private)?;
+            // Root may act for a master that runs as another user.
+            let owner = crate::pki::dir(data_dir).metadata().ok().map(|keys| keys.uid());
+            std::os::unix::fs::lchown(&file, owner, None)
+        };
+        save().map_err(|error| RecoveryError::Write(file, error))
+    }
+
+    /// The key's fingerprint.
+    pub fn id(&self) -> String {
+        key_id(&self.0)
+    }
+
+    /// Reads the keys and the settings from a backup of objects.
+    pub fn open(&self, backup: &Path) -> Result<Bundle, RecoveryError> {
+        let Some(data) = skiff_store::recovery_data(backup, &self.0)? else {
+            let needed = skiff_store::recovery_key_id(backup)?.ok_or(RecoveryError::Keyless)?;
+            return Err(RecoveryError::OtherKey { needed, given: self.id() });
+        };
+        Ok(serde_json::from_slice::<Saved>(&data).map_err(|_| unreadable())?.into_bundle())
+    }
+
+    fn text(&self) -> String {
+        format!("{}\n", BASE64_STANDARD.encode(self.0))
+    }
+}
+
+impl Bundle {
+    /// The keys that encrypt Secrets, the current one first.
+    pub fn sealing_keys(&self) -> Result<Vec<[u8; 32]>, RecoveryError> {
+        let text = |name| str::from_utf8(self.pki.get(name)?).ok();
+        let history = text(encryption_key::HISTORY).unwrap_or_default().split_whitespace();
+        let all = [text(encryption_key::FILE).unwrap_or_default()].into_iter().chain(history);
+        all.map(|line| decode(line).ok_or_else(unreadable)).collect()
+    }
+}
+
+impl Saved {
+    fn into_bundle(self) -> Bundle {
+        let mut pki = BTreeMap::new();
+        let known = self.pki.into_iter().filter(|(name, _)| is_shared_key(name));
+        pki.extend(known.map(|(name, text)| (name, text.into_bytes())));
+        Bundle { pki, settings: self.settings }
+    }
+}
+
+/// The recovery key and the data for a backup whose Secrets need the key `needed`.
+fn collect(
+    data_dir: &Path,
+    settings: &Settings,
+    needed: &str,
+) -> io::Result<Option<([u8; 32], Vec<u8>)>> {
+    let Some(key) = RecoveryKey::of_master(data_dir).map_err(io::Error::other)? else {
+        return Ok(None);
+    };
+    let pki = shared_keys(data_dir).map_err(|error| io::Error::other(error.message.clone()))?;
+    let saved = Saved { pki, settings: settings.clone() };
+    let data = serde_json::to_vec(&saved)?;
+    if !saved.into_bundle().sealing_keys().iter().flatten().any(|key| key_id(key) == needed) {
+        return Err(io::Error::other(format!("pki lacks the key {needed}, which the store uses")));
+    }
+    Ok(Some((key.0, data)))
+}
+
+fn unreadable() -> RecoveryError {
+    BackupError::Damaged("its keys are unreadable".into()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Config, pki};
+
+    #[test]
+    fn a_key_file_is_read_as_people_save_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key");
+        let key = RecoveryKey::create(&file).unwrap();
+        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
+        assert!(RecoveryKey::create(&file).is_err());
+        let text = std::fs::read_to_string(&file).unwrap();
+        let (head, tail) = text.trim().split_at(20);
+        let edited = format!("\u{feff}# home\r\n  {head} \r\n\t{tail}\u{a0}\r\n\r\n");
+        for (bytes, is_key) in [
+            (Vec::from_iter(edited.encode_utf16().flat_map(u16::to_le_bytes)), true),
+            (edited.into(), true),
+            (text.trim().into(), true),
+            (text.repeat(2).into(), false),
+            (tail.into(), false),
+            (Vec::new(), false),
+        ] {
+            std::fs::write(&file, &bytes).unwrap();
+            let read = RecoveryKey::read(&file).ok();
+            assert_eq!(read.map(|key| key.id()), is_key.then(|| key.id()), "{bytes:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_backup_has_its_keys_at_each_step_of_a_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, file, keys) = (dir.path(), dir.path().join("backup"), pki::dir(dir.path()));
+        crate::open_pki(&Config::new(data, ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into()))
+            .unwrap();
+        let store = Store::memory().await.unwrap();
+        store.use_key(&pki::encryption_key(data).unwrap()).await.unwrap();
+        let settings = Settings { command: "up".into(), ..Settings::default() };
+        attach(&store, data, settings.clone());
+        let (key, other, new) = (RecoveryKey([1; 32]), RecoveryKey([2; 32]), [3; 32]);
+        let round_trip = async || {
+            let pieces = store.backup().await.unwrap().flat_map(Result::unwrap);
+            std::fs::write(&file, Vec::from_iter(pieces)).unwrap();
+            let bundle = key.open(&file)?;
+            skiff_store::verify(&file, &bundle.sealing_keys()?)?;
+            assert_eq!(bundle.settings, settings);
+            Ok(bundle.pki.len())
+        };
+        assert!(matches!(round_trip().await, Err(RecoveryError::Keyless)));
+        key.save(data).unwrap();
+        assert_eq!(round_trip().await.unwrap(), 4);
+        encryption_key::add(&keys, &new).unwrap();
+        assert_eq!(round_trip().await.unwrap(), 5);
+        encryption_key::switch(&keys, &key_id(&new)).unwrap();
+        assert_eq!(round_trip().await.unwrap(), 5);
+        store.use_key(&new).await.unwrap();
+        assert_eq!(round_trip().await.unwrap(), 5);
+        assert!(memchr::memmem::find(&std::fs::read(&file).unwrap(), b"PRIVATE").is_none());
+
+        let refusal = other.open(&file).err().unwrap().to_string();
+        assert!(refusal.contains(&key.id()) && refusal.contains(&other.id()), "{refusal}");
+        // A backup promises no keys that cannot open it.
+        store.use_key(&[4; 32]).await.unwrap();
+        assert!(matches!(round_trip().await, Err(RecoveryError::Keyless)));
+    }
+}

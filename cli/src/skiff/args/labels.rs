@@ -1,0 +1,33 @@
+//! Refuses `--node-labels` that no Node can have.
+
+use anyhow::bail;
+use skiff_api::validation::names::{label_value, qualified_name};
+
+/// Of two values for one key, only the last counts.
+pub(super) fn check(mut labels: &[(String, String)]) -> anyhow::Result<()> {
+    while let [(key, value), later @ ..] = labels {
+        if let Some(fault) = qualified_name(key).into_iter().chain(label_value(value)).next()
+            && later.iter().all(|(other, _)| other != key)
+        {
+            bail!("--node-labels: \"{key}={value}\" is invalid: {fault}");
+        }
+        labels = later;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_malformed_labels_are_refused() {
+        for (flag, is_valid) in [
+            ("room=living room", false),
+            ("a=1,b/c/d=2", false),
+            ("a=x y,a=", true),
+            ("node-role.kubernetes.io/worker=", true),
+        ] {
+            let labels = flag.split(',').map(|pair| super::super::key_value(pair).unwrap());
+            assert_eq!(super::check(&Vec::from_iter(labels)).is_ok(), is_valid, "{flag}");
+        }
+    }
+}

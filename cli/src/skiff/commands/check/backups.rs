@@ -1,0 +1,128 @@
+//! Checks of scheduled backups: missing, failed, and without a recovery key.
+
+use std::path::Path;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Event;
+use kube::api::ListParams;
+use skiff_apiserver::master_reports::{self, Report};
+use skiff_apiserver::recovery::RecoveryKey;
+use skiff_apiserver::scheduled_backups::FAILED;
+use skiff_client::Api;
+use tokio::time::timeout;
+
+use super::TIMEOUT;
+use super::finding::Finding;
+use crate::skiff::access;
+use crate::skiff::certificates::span;
+use crate::skiff::commands::install;
+
+const SUBJECT: &str = "backups";
+
+/// Asks the masters, through that of `dir`.
+pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
+    let asked = async {
+        let client = access::client(dir)?;
+        let request = http::Request::get(master_reports::PATH).body(Vec::new())?;
+        let reports: Vec<Report> =
+            serde_json::from_str(&timeout(TIMEOUT, client.request_text(request)).await??)?;
+        let failed =
+            ListParams::default().fields(&format!("reason={FAILED},involvedObject.kind=Node"));
+        // Unlike the reports, these need a quorum.
+        let events =
+            timeout(TIMEOUT, Api::<Event>::namespaced(client, "default").list(&failed)).await;
+        anyhow::Ok((reports, events.ok().and_then(Result::ok).unwrap_or_default()))
+    };
+    let Ok((reports, events)) = asked.await else { return Vec::from_iter(of_stopped_master(dir)) };
+    let has_key = RecoveryKey::of_master(dir).is_ok_and(|key| key.is_some());
+    judge(&reports, &events, has_key, Timestamp::now())
+}
+
+/// The first report is that of this machine, to which `has_key` refers.
+fn judge(reports: &[Report], failures: &[Event], has_key: bool, now: Timestamp) -> Vec<Finding> {
+    let (mut found, mut keyless) = (Vec::new(), Vec::new());
+    for (place, Report { name, backups, volume_backups, .. }) in reports.iter().enumerate() {
+        for (kind, backups) in [("objects", backups), ("volumes", volume_backups)] {
+            let Some(backups) = backups else { continue };
+            let last = match backups.time {
+                Some(time) => format!("{name} saved the {kind} {} ago", span(time, now)),
+                None => format!("{name} has no complete backup of the {kind}"),
+            };
+            let fix = "remove that cause; the master tries again at the next scheduled time";
+            found.push(match &backups.error {
+                Some(error) => {
+                    Finding::error(SUBJECT, format!("{last}, and has failed: {error}"), fix)
+                }
+                None => Finding::ok(SUBJECT, last),
+            });
+        }
+        let lacks_key = |it: &master_reports::Backups| match place {
+            0 => !has_key,
+            _ => it.time.is_some() && it.recovery_key.is_none(),
+        };
+        keyless.extend(backups.as_ref().is_some_and(lacks_key).then_some(name.as_str()));
+    }
+    if found.is_empty() {
+        let fix = "give a master --backup-dir DIR, and --backup-volumes N for the files of volumes";
+        found.push(Finding::warning(SUBJECT, "no running master has a schedule for them", fix));
+        keyless.extend((!has_key).then_some("this master"));
+    }
+    for name in keyless {
+        let problem =
+            format!("those of {name} have no recovery key, so they need a copy of its pki");
+        found.push(Finding::warning(
+            SUBJECT,
+            problem,
+            format!("`skiff key recovery KEY` on {name}"),
+        ));
+    }
+    let is_silent = |name: &&str| reports.iter().all(|report| report.name != *name);
+    let of_silent = |event: &Event| {
+        let name = event.involved_object.name.as_deref().filter(is_silent)?;
+        Some(format!("{name} does not answer, and had failed: {}", event.message.as_ref()?))
+    };
+    let last = failures.iter().rev().find_map(of_silent);
+    found.extend(last.map(|problem| Finding::error(SUBJECT, problem, "`skiff check` there")));
+    found
+}
+
+/// Only the files tell about an installed master that does not run.
+fn of_stopped_master(dir: &Path) -> Option<Finding> {
+    install::master_dir().filter(|installed| installed == dir)?;
+    let backups = install::master_setting("backup-dir")?;
+    let files = std::fs::read_dir(&backups).into_iter().flatten().flatten().map(|file| file.path());
+    let newest = files
+        .filter(|file| file.extension().is_some_and(|end| end == "backup" || end == "tar"))
+        .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?.try_into().ok()?, file)))
+        .max();
+    let newest = newest.map_or(format!("{backups} has none"), |(time, file)| {
+        format!("the newest is {} old, {}", span(time, Timestamp::now()), file.display())
+    });
+    Some(Finding::error(SUBJECT, format!("none are made; {newest}"), "start this master"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::super::finding::Level::{Error, Ok, Warning};
+    use super::*;
+
+    #[test]
+    fn only_a_failure_is_an_error() {
+        let made = json!({"time": "2020-01-01T00:00:00Z"});
+        let failure = json!({"metadata": {}, "involvedObject": {"name": "a"}, "message": "full"});
+        for (report, has_key, expected) in [
+            (json!({"name": "a"}), false, &[Warning, Warning][..]),
+            (json!({"name": "a", "backups": made}), false, &[Ok, Warning]),
+            (json!({"name": "a", "backups": made}), true, &[Ok]),
+            (json!({"name": "a", "volumeBackups": {"error": "full"}}), true, &[Error]),
+            (json!({"name": "b", "backups": made}), true, &[Ok, Error]),
+        ] {
+            let (reports, events) =
+                ([from_value(report).unwrap()], [from_value(failure.clone()).unwrap()]);
+            let found = judge(&reports, &events, has_key, Timestamp::now());
+            assert_eq!(Vec::from_iter(found.iter().map(|it| it.level)), expected, "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! `skiff member rejoin`, `recover` and `set-address`, and the frame of every repair: check, stop
+//! the service, change the locked directory, and start the service.
+
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
+use skiff_ip::{Family, Ips};
+use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
+
+use super::install::{Installed, START_TIMEOUT};
+use crate::skiff::{access, cluster_dir, preflight};
+
+/// Wait for a master whose peers may still need their own repair.
+const BRIEF_START: Duration = Duration::from_secs(15);
+
+/// These are no variants of `MemberCommand`, which other crates match exhaustively.
+#[derive(Debug, Subcommand)]
+enum Repair {
+    /// Set this master's state aside, and get that of the other masters
+    Rejoin {
+        /// A master to join, as https://HOST:PORT [default: the masters that this one knows]
+        #[arg(value_name = "URL")]
+        urls: Option<String>,
+        /// Token from `skiff token create --master`, for a cluster whose keys this master lacks
+        #[arg(long, value_name = "TOKEN", requires = "urls")]
+        token: Option<String>,
+    },
+    /// Continue with this master alone, after most masters are lost for good
+    Recover,
+    /// Tell this master the new addresses, after most masters have changed theirs at once
+    SetAddress {
+        /// Id and new address of a master, with a port if that has changed
+        #[arg(value_name = "ID=ADDRESS", required = true, value_parser = parse_address)]
+        addresses: Vec<(u64, IpAddr, Option<u16>)>,
+    },
+}
+
+pub(crate) fn commands() -> Vec<Command> {
+    Repair::augment_subcommands(Command::new("member")).get_subcommands().cloned().collect()
+}
+
+/// Whether a command of `skiff member` is a repair.
+pub(crate) fn is_given(member: &ArgMatches) -> bool {
+    member.subcommand_name().is_some_and(Repair::has_subcommand)
+}
+
+pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
+    let dir = &data_dir(member)?;
+    ensure!(
+        dir.try_exists()?,
+        "{} holds no master; run this on a master, or give its --data-dir",
+        dir.display()
+    );
+    let installed = Installed::at(dir)?;
+    let flag = |name| installed.and_then(|service| service.flag(name));
+    let (mut changes, mut timeout) = (Vec::new(), START_TIMEOUT);
+    let has_stopped = match Repair::from_arg_matches(member)? {
+        Repair::Rejoin { urls, token } => {
+            let mut rejoin = Rejoin::default();
+            (rejoin.urls, rejoin.token) = (urls, token);
+            rejoin.name = flag("master-name").map_or_else(preflight::host_name, Ok)?;
+            let ips =
+                flag("node-ip").or(flag("bind-address")).and_then(|it| it.parse::<Ips>().ok());
+            let ip =
+                ips.map(|ips| ips.get(skiff_lifecycle::disk::family(dir)).unwrap_or(ips.primary()));
+            rejoin.ip = ip.filter(|ip| !ip.is_unspecified());
+            rejoin.port = flag("api-port").and_then(|port| port.parse().ok());
+            changes.extend(Installed::NO_JOIN);
+            apply(dir, installed, async |master| rejoin.run(master).await).await?
+        }
+        Repair::Recover => apply(dir, installed, repair::recover).await?,
+        Repair::SetAddress { addresses } => {
+            timeout = BRIEF_START;
+            changes.push(("peer", None));
+            let own = addresses.iter().find(|(id, ..)| Some(*id) == repair::own_id(dir));
+            for name in ["node-ip", "bind-address"] {
+                let new = own.and_then(|(_, ip, _)| with_address(&flag(name)?, *ip));
+                changes.extend(new.map(|new| (name, Some(new))));
+            }
+            changes
+                .extend(own.and_then(|own| own.2).map(|port| ("api-port", Some(port.to_string()))));
+            apply(dir, installed, async |master| repair::set_addresses(master, &addresses).await)
+                .await?
+        }
+    };
+    match installed {
+        _ if !has_stopped => {}
+        Some(service) => service.set(&changes)?.start(timeout).await?,
+        None => println!("skiff: start this master as usual"),
+    }
+    Ok(())
+}
+
+/// The directory to repair: the given one, or this machine's. For a lab's master, the command
+/// starts again on that machine, because only there can it reach the others.
+pub(super) fn data_dir(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
+    let given = flags.get_one::<PathBuf>("data_dir").filter(|_| !cluster_dir::is_default(flags));
+    let dir = std::path::absolute(given.cloned().unwrap_or_else(cluster_dir::of_machine))?;
+    // Without the rights, every file would look damaged.
+    dir.join("pki").try_exists().with_context(|| format!("cannot read {}", dir.display()))?;
+    let Some(lab) = access::lab(&dir)? else { return Ok(dir) };
+    let master =
+        lab.plan.masters().find(|it| skiff_files::is_same_place(&dir, &lab.plan.data_dir(it)));
+    let master = master.with_context(|| {
+        format!(
+            "{0} is a lab; name one of its masters, as with --data-dir {0}/master-1",
+            dir.display()
+        )
+    })?;
+    let program = std::env::current_exe()?;
+    let mut again = std::process::Command::new(&program);
+    again.args(["lab", "--dir"]).arg(&lab.plan.dir).args(["exec", &master.name, "--"]);
+    Err(again.arg(program).args(std::env::args_os().skip(1)).exec().into())
+}
+
+/// Runs a repair. Returns whether the master is stopped now; after a failure, its service runs as
+/// before.
+pub(super) async fn apply(
+    data_dir: &Path,
+    installed: Option<Installed>,
+    repair: impl AsyncFn(Master<'_>) -> anyhow::Result<Outcome>,
+) -> anyhow::Result<bool> {
+    if preflight::holder(data_dir).is_some()
+        && report(repair(Master { data_dir, is_running: true }).await?)
+    {
+        return Ok(false);
+    }
+    let stopped = match installed {
+        Some(service) => service.pause().await?.then_some(service),
+        None => None,
+    };
+    let repaired = async {
+        ensure!(
+            preflight::holder(data_dir).is_none(),
+            "{} is in use by a running skiff; stop that, and repeat this command",
+            data_dir.display()
+        );
+        let _locked = preflight::DataDir::take(data_dir)?;
+        repair(Master { data_dir, is_running: false }).await
+    };
+    let outcome = repaired.await;
+    if let Some(service) = stopped.filter(|_| outcome.is_err()) {
+        // The repair's error is the useful one.
+        let _ = service.resume().await;
+    }
+    outcome.map(report)
+}
+
+/// Prints the lines of a repair that is done.
+fn report(outcome: Outcome) -> bool {
+    let Outcome::Done(lines) = outcome else { return false };
+    lines.iter().for_each(|line| println!("skiff: {}", skiff_advice::complete(line)));
+    true
+}
+
+/// A flag's addresses with `new` in place of that of its family. `None` if it names none.
+fn with_address(flag: &str, new: IpAddr) -> Option<String> {
+    let old = flag.parse::<Ips>().ok().filter(|old| !old.primary().is_unspecified())?;
+    let others = old.iter().filter(|ip| Family::of(*ip) != Family::of(new));
+    Some(Ips::from(new).with(others).to_string())
+}
+
+fn parse_address(text: &str) -> anyhow::Result<(u64, IpAddr, Option<u16>)> {
+    let parse = || {
+        let (id, address) = text.split_once('=')?;
+        let (id, address) = (id.parse().ok()?, address.trim_start_matches("https://"));
+        Some(match address.parse::<SocketAddr>() {
+            Ok(address) => (id, address.ip(), Some(address.port())),
+            Err(_) => (id, address.trim_matches(['[', ']']).parse().ok()?, None),
+        })
+    };
+    parse()
+        .context("expected an id from `skiff member list` and an IP address, as in 2=192.168.8.11")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_and_replace_those_of_their_family() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        assert_eq!(parse_address("2=10.0.0.2").unwrap(), (2, ip("10.0.0.2"), None));
+        assert_eq!(parse_address("3=[fd00::3]:7443").unwrap(), (3, ip("fd00::3"), Some(7443)));
+        assert!(parse_address("two=10.0.0.2").is_err() && parse_address("2=").is_err());
+        assert_eq!(with_address("10.0.0.1,fd00::1", ip("10.1.0.1")).unwrap(), "10.1.0.1,fd00::1");
+        assert_eq!(with_address("0.0.0.0", ip("10.1.0.1")), None);
+    }
+}

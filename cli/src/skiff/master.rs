@@ -1,0 +1,244 @@
+//! Wires a master's store, API server and tasks to the flags and the supervisor of its daemon.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow};
+use futures::FutureExt as _;
+use skiff_agent::address;
+use skiff_api::cluster_settings::ClusterSettings;
+use skiff_apiserver::pki::Pki;
+use skiff_apiserver::{ApiServer, recovery};
+use skiff_backup::{Generations, deliver};
+use skiff_ip::Family;
+use skiff_lifecycle::decision::Refused;
+use skiff_lifecycle::disk::{self, store_dir};
+use skiff_lifecycle::join::NotJoined;
+use skiff_lifecycle::leader::Leader;
+use skiff_lifecycle::ranges::Ranges;
+use skiff_lifecycle::start::{self, Opened, Settings};
+use skiff_store::Store;
+use tracing::warn;
+
+use super::args::master::MasterOptions;
+use super::args::{CommonArgs, ServerArgs, etcd_url};
+use super::commands::agent::server_addresses;
+use super::preflight::{overlaps, reachability};
+use super::supervise::Supervisor;
+
+/// Bytes of a small store's quota for each ended pod that it keeps.
+const QUOTA_PER_ENDED_POD: u64 = 64 << 10;
+
+/// A running control plane.
+pub(crate) struct ControlPlane {
+    pub(crate) api: Arc<ApiServer>,
+    /// Settings that it publishes to the nodes.
+    pub(crate) info: ClusterSettings,
+    store: Store,
+    data_dir: PathBuf,
+    address: IpAddr,
+    name: String,
+    options: MasterOptions,
+}
+
+/// Identity of this master among the others.
+pub(crate) struct Identity {
+    pub(crate) name: String,
+    pub(crate) address: IpAddr,
+    /// Whether it also runs the node of its name.
+    pub(crate) runs_node: bool,
+}
+
+impl ControlPlane {
+    /// Opens the store and serves the API. Requests may fail until there is a quorum; see
+    /// [`ControlPlane::ready`]. `None` if a signal arrives first.
+    pub(crate) async fn start(
+        data_dir: &Path,
+        identity: Identity,
+        args: &ServerArgs,
+        options: MasterOptions,
+        supervisor: &mut Supervisor,
+    ) -> anyhow::Result<Option<Self>> {
+        let settings = settings(data_dir, &identity, args, &options).await?;
+        let Identity { name, address, runs_node } = identity;
+        // With a wrong address a master may never get a quorum, so the watch begins first.
+        if args.common.node_ip.is_none() {
+            supervisor.watch_address(address, address::own_moved(address));
+        }
+        let Some(opened) = supervisor.wait_until(open(&settings)).await? else { return Ok(None) };
+        let Opened { api: mut config, pki, store, info, .. } = opened;
+        if runs_node && disk::has_joined(data_dir) {
+            // Before the API serves: a leader of an earlier release gives the vote at once.
+            overlaps::check_node(data_dir, Ranges::of(&info), &settings.used)
+                .map_err(|error| with_membership(&store, error))?;
+        } else {
+            overlaps::log(Ranges::of(&info), &settings.used);
+        }
+        let follow = follow_addresses(pki.clone(), settings.addresses);
+        supervisor.spawn_cancellable("certificate's address watch", follow);
+        deliver::hold(data_dir, &store).await?;
+        let mut saved = options.recovery.clone();
+        (saved.master_name, saved.node_name) = (name.clone(), runs_node.then(|| name.clone()));
+        recovery::attach(&store, data_dir, saved);
+
+        let api = if options.is_api_only {
+            skiff_apiserver::serve_alone(config, options.limits, pki, store.clone()).await?
+        } else {
+            config.bundled = skiff_gateway_control::bundled;
+            skiff_apiserver::serve_with(config, options.limits, pki, store.clone()).await?
+        };
+        if skiff_lab::is_machine() {
+            api.allow_slow_motion(skiff_controllers::current_pass);
+            api.warn_of_host_paths();
+        }
+        let (api, data_dir) = (Arc::new(api), data_dir.to_owned());
+        let watch = start::watch(data_dir.clone(), store.clone(), api.successor());
+        supervisor.spawn_cancellable("store", watch.map(Err));
+        Ok(Some(Self { api, info, store, data_dir, address, name, options }))
+    }
+
+    /// Waits until the cluster's initial objects exist, which needs a quorum.
+    /// Then runs the leader's tasks whenever this master leads. `None` if a
+    /// signal arrives first.
+    pub(crate) async fn ready(
+        &self,
+        common: &CommonArgs,
+        supervisor: &mut Supervisor,
+    ) -> anyhow::Result<Option<()>> {
+        let bootstrap = async { Ok(self.api.bootstrap().await?) };
+        if supervisor.wait_until(bootstrap).await?.is_none() {
+            return Ok(None);
+        }
+        start::record(&self.data_dir, &self.store)?;
+        self.api.register();
+        let client = self.api.unreviewed_client(skiff_apiserver::user::UserInfo::loopback());
+        if let Some((settings, generations)) = self.options.backups.clone() {
+            let nodes = Generations::new(client.clone(), self.data_dir.clone(), generations);
+            let (dir, name, api) = (store_dir(&self.data_dir), self.name.clone(), self.api.clone());
+            supervisor.spawn_cancellable("scheduled backups", async move {
+                api.back_up_with(settings, &name, dir, Some(&nodes)).await;
+                Ok(())
+            });
+        }
+        if self.options.is_api_only {
+            return Ok(Some(()));
+        }
+        if deliver::is_due(&self.data_dir) {
+            let (dir, tunnels) =
+                (self.data_dir.clone(), crate::skiff::access::client(&self.data_dir)?);
+            supervisor.spawn_cancellable("restore of volumes", async move {
+                deliver::run(&dir, client, tunnels).await?;
+                std::future::pending().await
+            });
+        }
+        let default = skiff_controllers::Config::default();
+        let fitting = self.api.fixed_quota().map_or(u64::MAX, |bytes| bytes / QUOTA_PER_ENDED_POD);
+        let leader = Leader {
+            api: self.api.clone(),
+            info: self.info.clone(),
+            store: self.store.clone(),
+            address: self.address,
+            without: self.options.without.clone(),
+            ready_at: Instant::now(),
+            config: skiff_controllers::Config {
+                cluster_cidr: self.info.cluster_cidr,
+                ca_pem: self.api.pki().ca_pem().to_owned(),
+                node_monitor_grace: Duration::from_secs(common.node_lease_seconds.into()),
+                terminated_pods_kept: default.terminated_pods_kept.min(fitting as usize),
+                ..default
+            },
+        };
+        let lead = leader.lead(self.store.leadership(), supervisor.cancel.clone());
+        supervisor.spawn("leader's tasks", lead);
+        Ok(Some(()))
+    }
+
+    /// Names the membership in the failure of a master that has joined and has no vote yet.
+    pub(crate) fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        match error.is::<Refused>() {
+            true => error,
+            false => with_membership(&self.store, error),
+        }
+    }
+
+    /// Stops the daemon's tasks and the API server, and closes the store; all acknowledged
+    /// writes are on disk. If this master leads, it transfers the leadership first.
+    pub(crate) async fn stop(self, supervisor: Supervisor) -> anyhow::Result<()> {
+        let stopped = supervisor.stop().await;
+        // A failed store cannot transfer its leadership.
+        let _ = self.store.hand_over().await;
+        match Arc::try_unwrap(self.api) {
+            Ok(api) => api.shutdown().await,
+            Err(_) => warn!("a task still holds the API server"),
+        }
+        if !self.store.is_etcd() {
+            // The record of the start guards, too, if this fails.
+            let _ = start::record(&self.data_dir, &self.store);
+        }
+        stopped.and(self.store.close().await.context("the store did not close cleanly"))
+    }
+}
+
+/// Translates the flags.
+async fn settings(
+    data_dir: &Path,
+    identity: &Identity,
+    args: &ServerArgs,
+    options: &MasterOptions,
+) -> anyhow::Result<Settings> {
+    let (address, cluster) = (identity.address, &args.cluster);
+    let bind = options.bind.unwrap_or(Family::of(address).unspecified());
+    let api = skiff_apiserver::Config {
+        names: cluster.tls_san.clone(),
+        deny_service_external_ips: cluster.deny_service_external_ips,
+        audit_policy_file: cluster.audit_policy_file.clone(),
+        audit_log_path: cluster.audit_log_path.clone(),
+        otlp_endpoint: cluster.otlp_endpoint.clone(),
+        ..skiff_apiserver::Config::new(data_dir, SocketAddr::new(bind, cluster.api_port), address)
+    };
+    let mut settings = Settings::new(api, identity.name.clone());
+    (settings.runs_node, settings.is_api_only) = (identity.runs_node, options.is_api_only);
+    (settings.join, settings.token) = (args.join.clone(), args.token.clone());
+    (settings.forces, settings.moved) = (args.force_new_group, args.peer.clone());
+    (settings.etcd, settings.ranges) = (etcd_url::read(&cluster.store)?, cluster.ranges.wanted());
+    settings.memory_bytes = options.limits.memory_bytes;
+    settings.election_timeout = options.election_timeout;
+    if !options.is_api_only {
+        settings.used = overlaps::used().await?;
+    }
+    Ok(settings)
+}
+
+/// Opens the store. After a failed join, also examines the network.
+async fn open(settings: &Settings) -> anyhow::Result<Opened> {
+    match (start::open(settings).await, &settings.join) {
+        (Err(error), Some(urls)) if error.is::<NotJoined>() => {
+            let problems = reachability::explain(&server_addresses(urls).unwrap_or_default()).await;
+            Err(if problems.is_empty() { error } else { anyhow!("{error}; {problems}") })
+        }
+        (opened, _) => opened,
+    }
+}
+
+fn with_membership(store: &Store, error: anyhow::Error) -> anyhow::Error {
+    let id = store.stats().member;
+    if store.is_etcd() || store.members().iter().any(|member| member.id == id && member.voter) {
+        return error;
+    }
+    error.context(format!(
+        "this machine has joined as master {id}, which has no vote until it starts"
+    ))
+}
+
+/// Keeps the machine's addresses in the server's certificate.
+async fn follow_addresses(pki: Arc<Pki>, mut known: Vec<IpAddr>) -> anyhow::Result<()> {
+    loop {
+        let addresses = address::all_changed(&known).await?;
+        if let Err(error) = pki.set_addresses(addresses.clone()) {
+            warn!(%error, ?addresses, "the certificate gets these addresses at its next check");
+        }
+        known = addresses;
+    }
+}

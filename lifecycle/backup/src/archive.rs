@@ -1,0 +1,139 @@
+//! Reads a backup in place.
+//!
+//! One with volumes is a tar:
+//!
+//! | member | content |
+//! |---|---|
+//! | `volumes/NAME.tar.gz` | the files of a PersistentVolume; gzip has the checksum; no bytes mean no files |
+//! | `objects` | a plain backup; it comes last, so a truncated file lacks it |
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Take};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use flate2::read::GzDecoder;
+use skiff_files::room::Thresholds;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio_util::either::Either;
+
+pub(crate) const OBJECTS: &str = "objects";
+/// End of the name of a volume's archive.
+pub(crate) const SUFFIX: &str = ".tar.gz";
+/// A tar without members: the archive of a volume that has no directory.
+pub(crate) const EMPTY_TAR: &[u8] = &[0; 1024];
+const BLOCK: u64 = 512;
+
+/// Whether a file is a backup with volumes, and no plain one.
+pub fn has_volumes(file: &Path) -> bool {
+    let mut start = [0; 8];
+    let is_read = file.is_file()
+        && File::open(file).and_then(|file| file.read_exact_at(&mut start, 0)).is_ok();
+    is_read && matches!(&start, b"volumes/" | b"objects\0")
+}
+
+/// The members of a backup. A plain one has none.
+#[derive(Default)]
+pub(crate) struct Archive {
+    pub(crate) volumes: BTreeMap<String, Member>,
+    objects: Option<Member>,
+    /// Whether a damaged header hides a member.
+    pub(crate) has_gap: bool,
+}
+
+impl Archive {
+    /// Reads only the headers. After a damaged one it searches for the next.
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        let (mut found, mut at) = (Self::default(), 0);
+        let mut file = File::open(path)?;
+        let end = if has_volumes(path) { file.metadata()?.len() } else { 0 };
+        while at < end {
+            file.seek(SeekFrom::Start(at))?;
+            let mut tar = tar::Archive::new(&file);
+            let Some(Ok(entry)) = tar.entries()?.next() else {
+                found.has_gap |= found.objects.is_none();
+                at += BLOCK;
+                continue;
+            };
+            let (start, length) = (at + entry.raw_file_position(), entry.size());
+            if length > end.saturating_sub(start) {
+                break;
+            }
+            let (member, name) = (Member { path: path.into(), start, length }, entry.path()?);
+            let name = name.file_name().unwrap_or_default().to_string_lossy();
+            if let Some(volume) = name.strip_suffix(SUFFIX) {
+                found.volumes.insert(volume.into(), member);
+            } else if name == OBJECTS {
+                found.objects = Some(member);
+            }
+            at = start + length.next_multiple_of(BLOCK);
+        }
+        Ok(found)
+    }
+
+    /// The plain backup in the file `path`. It has no name, so no interruption leaves it behind.
+    pub(crate) fn objects(&self, path: &Path) -> anyhow::Result<File> {
+        if !has_volumes(path) {
+            return Ok(File::open(path)?);
+        }
+        let member = self.objects.as_ref().context("this backup is truncated: use another one")?;
+        let copy_to = |dir: &Path| {
+            Thresholds::around(dir).room(dir)?.check(member.length)?;
+            let mut copy = tempfile::tempfile_in(dir)?;
+            io::copy(&mut member.open()?, &mut copy).map(|_| copy)
+        };
+        let dir = std::env::temp_dir();
+        let beside = |error| copy_to(&std::path::absolute(path)?.with_file_name("")).or(Err(error));
+        let copy = copy_to(&dir).or_else(beside);
+        copy.with_context(|| format!("cannot unpack its objects in $TMPDIR, {}", dir.display()))
+    }
+}
+
+/// A path of an open file, for this process.
+pub(crate) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// A range of a file.
+#[derive(Clone)]
+pub(crate) struct Member {
+    pub(crate) path: PathBuf,
+    pub(crate) start: u64,
+    pub(crate) length: u64,
+}
+
+impl Member {
+    pub(crate) fn open(&self) -> io::Result<Take<File>> {
+        let mut file = File::open(&self.path)?;
+        file.seek(SeekFrom::Start(self.start))?;
+        Ok(file.take(self.length))
+    }
+
+    /// A volume's archive as an agent takes it.
+    pub(crate) fn content(&self) -> io::Result<impl AsyncRead + Unpin + use<>> {
+        let file = tokio::fs::File::from_std(self.open()?.into_inner()).take(self.length);
+        Ok(if self.length == 0 { Either::Left(EMPTY_TAR) } else { Either::Right(file) })
+    }
+
+    /// Compares a volume's archive with its checksum. Returns its unpacked size.
+    pub(crate) fn verify(&self, progress: &dyn Fn(u64)) -> io::Result<u64> {
+        let (mut tar, mut buffer, mut size) = (GzDecoder::new(self.open()?), vec![0; 256 << 10], 0);
+        while self.length > 0
+            && let count @ 1.. = tar.read(&mut buffer)?
+        {
+            size += count as u64;
+            progress(self.length - tar.get_ref().limit());
+        }
+        Ok(size)
+    }
+
+    /// Whether a volume's archive has no member besides the volume's own directory.
+    pub(crate) fn lacks_files(&self) -> io::Result<bool> {
+        let mut tar = tar::Archive::new(GzDecoder::new(self.open()?));
+        Ok(self.length == 0
+            || tar.entries()?.all(|one| one.is_ok_and(|one| matches!(&*one.path_bytes(), b"./"))))
+    }
+}

@@ -1,0 +1,201 @@
+//! Writes and verifies a backup, and gives it its name only if it lacks nothing.
+//!
+//! It stops before its disk reaches the eviction threshold, and keeps a predecessor that has the
+//! last copy of a volume.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::AsyncReadExt;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+use kube::{Client, ResourceExt};
+use serde_json::Value;
+use skiff_api::node::{is_hollow, is_ready};
+use skiff_apiserver::scheduled_backups::INCOMPLETE;
+use skiff_files::output::{Output, readable};
+use skiff_files::progress::Progress;
+use skiff_files::room::Thresholds;
+use skiff_store::Contents;
+use tempfile::NamedTempFile;
+
+use crate::archive::{Archive, has_volumes};
+use crate::writer::Writer;
+use crate::{Messages, volumes};
+
+/// Time for a node on this machine to name its thresholds.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A backup that is about to be written.
+pub struct Backup {
+    client: Client,
+    output: Output,
+    objects: NamedTempFile,
+    /// The tar, and the volumes to leave out of it.
+    volumes: Option<(NamedTempFile, Vec<String>)>,
+    messages: Messages,
+}
+
+/// A finished backup.
+#[non_exhaustive]
+pub struct Written {
+    /// Its objects.
+    pub contents: Contents,
+    /// Its length.
+    pub bytes: u64,
+    /// The fingerprint of the recovery key that opens it.
+    pub recovery_key: Option<String>,
+    /// The failures of the bound volumes that it lacks.
+    pub failures: Vec<anyhow::Error>,
+    /// Its file, whose name ends with `.incomplete` after failures; `None` for a stream.
+    pub file: Option<PathBuf>,
+}
+
+impl Backup {
+    /// Prepares a backup of the objects.
+    pub fn open(client: Client, file: &Path, messages: Messages) -> io::Result<Self> {
+        let output = Output::open(file)?;
+        Ok(Self { client, objects: output.part()?, output, volumes: None, messages })
+    }
+
+    /// Includes the files of all volumes but these, given as `NAMESPACE/CLAIM` or `pv/NAME`.
+    pub fn with_volumes(self, skipped: Vec<String>) -> io::Result<Self> {
+        Ok(Self { volumes: Some((self.output.part()?, skipped)), ..self })
+    }
+
+    /// The temporary files, for a process that a signal ends.
+    pub fn parts(&self) -> Vec<PathBuf> {
+        let parts = self.volumes.iter().map(|(tar, _)| tar).chain([&self.objects]);
+        parts.map(|part| part.path().to_owned()).collect()
+    }
+
+    /// Writes the file. Blocks its thread while it does.
+    pub async fn write(self, thresholds: &Thresholds) -> anyhow::Result<Written> {
+        let filled = self.fill(thresholds).await;
+        let mut written = filled.map_err(|error| self.advise(error))?;
+        let Self { client, mut output, objects, volumes, messages } = self;
+        let part = volumes.map_or(objects, |(tar, _)| tar);
+        written.bytes += part.as_file().metadata()?.len();
+        if let Output::File(path) = &mut output {
+            part.as_file().sync_all()?;
+            let saved = Archive::open(readable(&part))?;
+            let progress = messages.shows_progress.then(|| Progress::on_terminal(written.bytes));
+            for (name, member) in &saved.volumes {
+                let show = |bytes| progress.iter().for_each(|it| it.show(member.start + bytes));
+                member
+                    .verify(&show)
+                    .with_context(|| format!("the disk has damaged volume {name}"))?;
+            }
+            drop(progress);
+            if !written.failures.is_empty() {
+                path.as_mut_os_string().push(INCOMPLETE);
+            }
+            if has_volumes(path) {
+                spare(&client, path, &saved, messages).await?;
+            }
+            written.file = Some(path.clone());
+        }
+        output.publish(part)?;
+        Ok(written)
+    }
+
+    async fn fill(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
+        let Some((tar, skipped)) = &self.volumes else { return self.fetch(thresholds).await };
+        let room = thresholds.room(tar.path())?;
+        let mut writer =
+            Writer::new(&self.client, tar.as_file(), room, &self.output, skipped, self.messages);
+        // The objects follow the files, so they know of the moves and deletions meanwhile.
+        writer.add_volumes().await?;
+        let written = self.fetch(thresholds).await?;
+        // They may also have new volumes. Those that failed get another try.
+        let failures = writer.add_volumes().await?;
+        Ok(Written { bytes: writer.finish(self.objects.reopen()?)?, failures, ..written })
+    }
+
+    /// Writes the server's backup of the objects, and verifies it.
+    async fn fetch(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
+        let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
+        let answer = self.client.request_stream(request).await;
+        let mut answer = answer.context("the master gave no backup")?;
+        let mut out = thresholds.room(self.objects.path())?.guard(self.objects.as_file());
+        let mut buffer = vec![0; 64 << 10];
+        let broke = "the connection to the master broke";
+        while let count @ 1.. = answer.read(&mut buffer).await.context(broke)? {
+            out.write_all(&buffer[..count])?;
+        }
+        let file = readable(&self.objects);
+        let contents = skiff_store::inspect(file).context("the backup did not arrive whole")?;
+        let recovery_key = skiff_store::recovery_key_id(file)?;
+        Ok(Written { contents, bytes: 0, recovery_key, failures: Vec::new(), file: None })
+    }
+
+    fn advise(&self, error: anyhow::Error) -> anyhow::Error {
+        let fix = match self.output {
+            _ if kind(&error) != ErrorKind::StorageFull => return error,
+            Output::File(_) => "make room, or write the backup to another disk",
+            Output::Stream(_) => "its parts pass through $TMPDIR, so set that to a larger disk",
+        };
+        io::Error::new(ErrorKind::StorageFull, format!("{error:#}; {fix}")).into()
+    }
+}
+
+/// The eviction thresholds of the nodes on this machine, or else the defaults.
+pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let ask = |node: Node| {
+        let info = node.status.as_ref()?.node_info.as_ref()?;
+        let is_here = info.boot_id == boot.trim() && is_ready(&node) && !is_hollow(&node);
+        let path = format!("/api/v1/nodes/{}/proxy/diskThresholds", node.name_any());
+        let request = http::Request::get(path).body(Vec::new()).ok()?;
+        is_here.then(|| tokio::time::timeout(TIMEOUT, client.request_text(request)))
+    };
+    let nodes = tokio::time::timeout(TIMEOUT, volumes::nodes(client)).await;
+    let asked = Vec::from_iter(nodes.into_iter().flatten().flatten().filter_map(ask));
+    let mut all = Thresholds::around(data_dir);
+    for answer in futures::future::join_all(asked).await.into_iter().flatten().flatten() {
+        let Ok(Value::Object(disks)) = serde_json::from_str(&answer) else { continue };
+        for (dir, bytes) in disks.iter().filter(|(dir, _)| Path::new(dir).exists()) {
+            all = all.with(Path::new(dir), bytes.as_u64().unwrap_or(0));
+        }
+    }
+    all
+}
+
+pub(crate) fn kind(error: &anyhow::Error) -> ErrorKind {
+    error.downcast_ref().map_or(ErrorKind::Other, io::Error::kind)
+}
+
+/// Keeps `file` as `FILE.TIME` if it has an existing volume that its successor lacks.
+async fn spare(
+    client: &Client,
+    file: &Path,
+    new: &Archive,
+    messages: Messages,
+) -> anyhow::Result<()> {
+    let mut lost = BTreeSet::new();
+    lost.extend(
+        Archive::open(file)?.volumes.into_keys().filter(|it| !new.volumes.contains_key(it)),
+    );
+    let mut existing = if lost.is_empty() { Vec::new() } else { volumes::list(client).await? };
+    existing.retain(|volume| lost.contains(&volume.name_any()));
+    if existing.is_empty() {
+        return Ok(());
+    }
+    let time = Timestamp::try_from(file.metadata()?.modified()?)?;
+    let mut kept = file.with_added_extension(time.strftime("%Y%m%dT%H%M%SZ").to_string());
+    while kept.exists() {
+        kept.add_extension("1");
+    }
+    // Not every file system has links, which leave no moment without `file`.
+    std::fs::hard_link(file, &kept).or_else(|_| std::fs::rename(file, &kept))?;
+    skiff_files::sync_parent(&kept)?;
+    let names = Vec::from_iter(existing.iter().map(volumes::shown)).join(", ");
+    (messages.warn)(&format!(
+        "the former backup stays as {}, because the new one lacks {names}",
+        kept.display()
+    ));
+    Ok(())
+}

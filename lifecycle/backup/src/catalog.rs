@@ -1,0 +1,83 @@
+//! The claims and volumes in a backup. Their objects are not encrypted, so this needs no key.
+
+use std::fs::File;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use kube::ResourceExt;
+use skiff_api::volume::home;
+use skiff_apiserver::object_keys;
+
+use crate::archive::{Archive, path_of};
+
+/// A backup of either form whose objects are intact.
+pub struct Catalog {
+    pub(crate) archive: Archive,
+    pub(crate) objects: File,
+    pub(crate) namespaces: Vec<Namespace>,
+    pub(crate) claims: Vec<PersistentVolumeClaim>,
+    pub(crate) volumes: Vec<PersistentVolume>,
+}
+
+/// A claim, or a volume without one.
+#[non_exhaustive]
+pub struct Row {
+    /// `NAMESPACE/CLAIM`, or else `pv/NAME`.
+    pub name: String,
+    /// The name of the PersistentVolume.
+    pub volume: Option<String>,
+    /// The node that had the files.
+    pub node: Option<String>,
+    /// The compressed size of the files, if the backup has them.
+    pub bytes: Option<u64>,
+}
+
+impl Catalog {
+    /// Reads and verifies the objects, but no volume.
+    pub fn open(file: &Path) -> anyhow::Result<Self> {
+        let archive = Archive::open(file)?;
+        let objects = archive.objects(file)?;
+        let (mut namespaces, mut claims, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
+        skiff_store::plain_entries(
+            &path_of(&objects),
+            &mut |key, value| match object_keys::split(key) {
+                Some(("", "namespaces", ..)) => namespaces.extend(decode(value)),
+                Some(("", "persistentvolumeclaims", ..)) => claims.extend(decode(value)),
+                Some(("", "persistentvolumes", ..)) => volumes.extend(decode(value)),
+                _ => {}
+            },
+        )?;
+        Ok(Self { archive, objects, namespaces, claims, volumes })
+    }
+
+    /// All claims, and then the volumes without one.
+    pub fn rows(&self) -> Vec<Row> {
+        let row = |name, volume: Option<&str>| Row {
+            name,
+            volume: volume.map(str::to_owned),
+            node: volume.and_then(|name| home(self.volume(name)?)).map(str::to_owned),
+            bytes: volume.and_then(|name| Some(self.archive.volumes.get(name)?.length)),
+        };
+        let is_free = |name: &String| self.claims.iter().all(|it| volume_of(it) != Some(name));
+        let free = self.volumes.iter().map(ResourceExt::name_any).filter(is_free);
+        let claims = self.claims.iter().map(|claim| row(name_of(claim), volume_of(claim)));
+        claims.chain(free.map(|name| row(format!("pv/{name}"), Some(&name)))).collect()
+    }
+
+    pub(crate) fn volume(&self, name: &str) -> Option<&PersistentVolume> {
+        self.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name))
+    }
+}
+
+/// `NAMESPACE/CLAIM`.
+pub(crate) fn name_of(claim: &PersistentVolumeClaim) -> String {
+    format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any())
+}
+
+pub(crate) fn volume_of(claim: &PersistentVolumeClaim) -> Option<&str> {
+    claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
+}
+
+fn decode<K: serde::de::DeserializeOwned>(stored: &[u8]) -> Option<K> {
+    skiff_codec::decode(&serde_json::from_slice(stored).ok()?).ok()
+}

@@ -1,0 +1,158 @@
+//! Restores one claim from a backup into a running cluster.
+//!
+//! After its checks, it marks the volume as being imported, so that no pod starts on it. Then it
+//! creates the missing `objects`, replaces the claim's `pods`, sends the files and removes the
+//! mark. The mark outlives an interruption, and the same command takes it over.
+
+mod objects;
+mod place;
+mod pods;
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::runtime::watcher::Config;
+use kube::{Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
+use skiff_api::volume::CREATED;
+use skiff_api::volume_transfer::{COPIES, Transfer};
+use skiff_client::{Api, Change, Delays, Reflector};
+use skiff_files::progress::Progress;
+
+use crate::Messages;
+use crate::archive::Member;
+use crate::catalog::Catalog;
+use crate::volumes::{Agent, attempt, relocate, unmark, update};
+use objects::Objects;
+use place::Place;
+
+/// Time for a controller or a node to react.
+const REACTION: Duration = Duration::from_secs(60);
+
+const HAS_FILES: &str = "has files of it; --overwrite replaces them with those of the backup";
+
+/// Restores `NAMESPACE/CLAIM` or `pv/NAME`: on `node`, else on its own node if that is ready.
+pub async fn restore(
+    client: &Client,
+    backup: &Catalog,
+    name: &str,
+    node: Option<&str>,
+    overwrite: bool,
+    messages: Messages,
+) -> anyhow::Result<()> {
+    // Check the backup, the objects, the nodes and the pods.
+    let (saved, archive) = find(backup, name)?;
+    let progress = Progress::on_terminal(archive.length);
+    let bytes = archive.verify(&move |bytes| progress.show(bytes));
+    let bytes =
+        bytes.map_err(|error| anyhow!("its files are damaged ({error}): use another backup"))?;
+    let mut objects = Objects::read(client, backup, saved).await?;
+    let place = Place::find(client, &objects, node, overwrite, bytes).await?;
+    pods::in_the_way(client, &objects.volume, &place).await?;
+
+    let transfer = Transfer::Import { attempt: attempt() };
+    objects.ensure_marked(client, &place.node, &transfer, messages).await?;
+    let (volume, to) = (objects.volume.name_any(), place.node.name_any());
+    let is_filled = async {
+        if place.keeps_files {
+            return Ok(false);
+        }
+        pods::replace(client, &objects.volume, &place, messages).await?;
+        let switch = |now: &mut PersistentVolume| {
+            unmark(&mut now.clone(), &transfer)?;
+            // Even without the mark, no pod may take it for a new volume.
+            now.annotations_mut().entry(CREATED.into()).or_insert("true".into());
+            now.annotations_mut().remove(COPIES);
+            relocate(now, &place.node)
+        };
+        let agent = Agent::new(client, &place.node, &update(client, &volume, switch).await?)?;
+        send(&agent, &transfer, overwrite, archive)
+            .await?
+            .with_context(|| format!("node {to} {HAS_FILES}"))?;
+        anyhow::Ok(true)
+    };
+    let is_filled = is_filled.await.map_err(|error| {
+        anyhow!("{error:#}; its pods wait until you repeat the command or run `skiffctl volume cancel pv/{volume}`")
+    })?;
+    update(client, &volume, |now| unmark(now, &transfer)).await?;
+    (messages.say)(&match is_filled {
+        true => format!("restored {name} on node {to}"),
+        false => {
+            format!("{name} is back with the files that node {to} has; --overwrite replaces them")
+        }
+    });
+    if let Some(former) = place.former.as_ref().filter(|_| objects.existed)
+        && place.remove_former(client, &objects.volume).await.is_err()
+    {
+        (messages.warn)(&format!(
+            "files that node {former} may still have stay there unused; `skiffctl volume ls -A` \
+             names them if it returns"
+        ));
+    }
+    Ok(())
+}
+
+fn find<'a>(backup: &'a Catalog, name: &str) -> anyhow::Result<(&'a PersistentVolume, &'a Member)> {
+    let of_claim = backup.rows().into_iter().find(|row| row.name == name).map(|row| row.volume);
+    let volume = match (&of_claim, name.strip_prefix("pv/")) {
+        (Some(volume), _) => volume.as_deref().unwrap_or_default(),
+        (None, Some(volume)) => volume,
+        (None, None) => bail!("the backup has no such claim; --list shows its NAMESPACE/CLAIM"),
+    };
+    let archives = &backup.archive.volumes;
+    ensure!(!archives.is_empty(), "the backup has only objects; use one made with --volumes");
+    let found = backup.volume(volume).zip(archives.get(volume));
+    found.context("the backup lacks its files; use another one, whose --list shows their size")
+}
+
+async fn send(
+    agent: &Agent,
+    transfer: &Transfer,
+    overwrite: bool,
+    archive: &Member,
+) -> anyhow::Result<Option<u64>> {
+    // An agent refuses an archive without `./` for a volume that has existed.
+    let (mut empty, mut root) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+    root.set_entry_type(tar::EntryType::Directory);
+    root.set_mode(0o777);
+    root.set_uid(0);
+    root.set_gid(0);
+    root.set_size(0);
+    empty.append_data(&mut root, "./", std::io::empty())?;
+    let empty = empty.into_inner()?;
+    let was_unused = archive.lacks_files()? && archive.verify(&|_| {})? < empty.len() as u64;
+
+    let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
+    loop {
+        let progress = Progress::on_terminal(archive.length);
+        let content: Box<dyn tokio::io::AsyncRead + Unpin> =
+            if was_unused { Box::new(&empty[..]) } else { Box::new(archive.content()?) };
+        let sent = agent.import(transfer, overwrite, content, &|bytes| progress.show(bytes)).await;
+        match (sent, pauses.next()) {
+            // A pod's mounts outlast its object for a moment.
+            (Err(error), Some(pause)) if error.to_string().contains("still uses") => {
+                tokio::time::sleep(pause).await;
+            }
+            (sent, _) => return sent,
+        }
+    }
+}
+
+/// Waits until an object is done or gone. Returns whether that happened in time.
+async fn wait<K>(api: Api<K>, name: &str, limit: Duration, is_done: &dyn Fn(&K) -> bool) -> bool
+where
+    K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
+{
+    let mut changes =
+        Reflector::new(api, Config::default().fields(&format!("metadata.name={name}")));
+    let done = async {
+        while !match changes.next().await {
+            Change::Listing => false,
+            Change::Put(object) => is_done(&object),
+            Change::Delete(_) => true,
+            Change::Listed(keys) => keys.is_empty(),
+        } {}
+    };
+    tokio::time::timeout(limit, done).await.is_ok()
+}

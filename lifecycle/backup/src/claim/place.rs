@@ -1,0 +1,124 @@
+//! Chooses the node for a restored volume, and checks that no files are lost by it.
+
+use anyhow::{Context, bail, ensure};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::{Client, ResourceExt};
+use skiff_api::node::is_ready;
+use skiff_api::pod::spec;
+use skiff_api::volume::{claim_name, class_of_volume, home, is_home, is_shared};
+use skiff_api::volume_transfer::COPIES;
+use skiff_client::Api;
+
+use super::objects::Objects;
+use super::{HAS_FILES, REACTION, wait};
+use crate::volumes::{self, Agent, home_among, node_named, pods_of, relocate, update};
+
+pub(super) struct Place {
+    pub(super) node: Node,
+    /// The nodes that are ready.
+    pub(super) ready: Vec<Node>,
+    /// The volume's node so far, if that is another one.
+    pub(super) former: Option<String>,
+    /// Whether the node has files that stay, so that only the objects need a repair.
+    pub(super) keeps_files: bool,
+}
+
+impl Place {
+    pub(super) async fn find(
+        client: &Client,
+        objects: &Objects,
+        asked: Option<&str>,
+        overwrite: bool,
+        bytes: u64,
+    ) -> anyhow::Result<Self> {
+        let (volume, mut ready) = (&objects.volume, volumes::nodes(client).await?);
+        let asked = asked.map(|name| node_named(&ready, name).cloned()).transpose()?;
+        ready.retain(is_ready);
+        if let Ok(home) = home_among(volume, &ready)
+            && volumes::names(client, home).await.is_none()
+        {
+            // A node that has just died counts as ready for a while.
+            let name = home.name_any();
+            if wait(Api::all(client.clone()), &name, REACTION, &|node| !is_ready(node)).await {
+                ready.retain(|node| node.name_any() != name);
+            }
+        }
+        let own = home_among(volume, &ready).ok();
+        let has_files = async |node| Agent::new(client, node, volume)?.has_files().await;
+        let is_at_home = match own {
+            Some(own) => has_files(own).await.unwrap_or(true),
+            None => false,
+        };
+        let node = match asked.as_ref().or(own.filter(|_| objects.existed || is_at_home)) {
+            Some(node) => node,
+            None => choose(client, volume, &ready).await?,
+        };
+        relocate(&mut volume.clone(), node)?;
+        Agent::new(client, node, volume)?;
+        let (name, to, stays) = (volume.name_any(), node.name_any(), is_home(volume, node));
+        let former = home(volume).filter(|_| !stays).map(str::to_owned);
+
+        let keeps_files = !overwrite && has_files(node).await? && (stays || !objects.existed);
+        ensure!(!(keeps_files && objects.are_in_order()), "node {to} {HAS_FILES}");
+        if !overwrite && !keeps_files {
+            ensure!(!is_at_home, "node {} {HAS_FILES}", home(volume).unwrap_or_default());
+            for (other, has_files) in volumes::elsewhere(client, volume, &ready).await {
+                if has_files.unwrap_or(false) && (asked.is_none() || other == to) {
+                    let keep = match objects.existed {
+                        true => format!("`skiffctl volume move pv/{name} --to {other} --adopt`"),
+                        false => format!("--node {other}"),
+                    };
+                    bail!("node {other} {HAS_FILES}, and {keep} uses them");
+                }
+            }
+        }
+        if !keeps_files {
+            volumes::check_room(client, node, &name, bytes).await?;
+        }
+        Ok(Self { node: node.clone(), ready, former, keeps_files })
+    }
+
+    /// Deletes the directory on the node of `before`, which was empty or is to be overwritten.
+    pub(super) async fn remove_former(
+        &self,
+        client: &Client,
+        before: &PersistentVolume,
+    ) -> anyhow::Result<()> {
+        let (name, node) = (before.name_any(), home_among(before, &self.ready)?);
+        let note = |copy: Option<String>| {
+            update(client, &name, move |now| {
+                now.annotations_mut().remove(COPIES);
+                now.annotations_mut().extend(copy.clone().map(|node| (COPIES.into(), node)));
+                Ok(())
+            })
+        };
+        note(Some(node.name_any())).await?;
+        Agent::new(client, node, before)?.remove_copy().await?;
+        note(None).await.map(drop)
+    }
+}
+
+/// The node with the other volumes of its pods, else its node in the backup, else any open one.
+async fn choose<'a>(
+    client: &Client,
+    volume: &PersistentVolume,
+    ready: &'a [Node],
+) -> anyhow::Result<&'a Node> {
+    let pods = if is_shared(volume) { Vec::new() } else { pods_of(client, volume).await? };
+    let is_sibling = |other: &&PersistentVolume| {
+        let Some((namespace, name)) = volumes::claim(other) else { return false };
+        let mut pods = pods.iter().filter(|pod| pod.namespace().as_deref() == Some(namespace));
+        pods.any(|pod| {
+            let mut all = spec(pod).volumes.iter().flatten();
+            all.any(|one| claim_name(&pod.name_any(), one).as_deref() == Some(name))
+        })
+    };
+    let all = volumes::list(client).await?;
+    let mut siblings = all.iter().filter(|other| !is_shared(other)).filter(is_sibling);
+    if let Some(node) = siblings.find_map(|other| home_among(other, ready).ok()) {
+        return Ok(node);
+    }
+    let open = volumes::targets(client, ready, &[class_of_volume(volume)], &pods).await?;
+    let open = open.iter().find(|node| is_home(volume, node)).or(open.first()).copied();
+    open.context("no node is ready and open to its pods; name one with --node")
+}

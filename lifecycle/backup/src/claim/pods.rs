@@ -1,0 +1,90 @@
+//! Replaces the pods that have a volume's former directory, or are bound to a dead node.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use kube::api::{DeleteParams, ObjectMeta, PostParams, Preconditions};
+use kube::{Client, ResourceExt};
+use skiff_api::pod::spec;
+use skiff_client::Api;
+
+use super::place::Place;
+use super::{REACTION, wait};
+use crate::Messages;
+use crate::volumes::{self, is_running, pods_of};
+
+/// The pods that have to go, and whether each has containers that need their grace period.
+/// Refuses to stop a pod that nothing would create again.
+pub(super) async fn in_the_way(
+    client: &Client,
+    volume: &PersistentVolume,
+    place: &Place,
+) -> anyhow::Result<Vec<(Pod, bool)>> {
+    let on_disk = volumes::names(client, &place.node).await;
+    let is_lost = on_disk.is_some_and(|names| !names.contains(&volume.name_any()));
+    let mut found = Vec::new();
+    for pod in pods_of(client, volume).await?.into_iter().filter(|_| !place.keeps_files) {
+        let Some(node) = spec(&pod).node_name.clone().filter(|it| !it.is_empty()) else { continue };
+        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        let has_started = is_running(&pod) || phase != Some("Pending");
+        let is_alive = has_started && place.ready.iter().any(|it| it.name_any() == node);
+        let (name, space) = (pod.name_any(), pod.namespace().unwrap_or_default());
+        ensure!(
+            !(is_alive && is_unmanaged(&pod)),
+            "pod {name} uses it, and no controller would create that pod again; end it with \
+             `skiffctl delete pod {name} -n {space}`, and repeat this"
+        );
+        // A pod that waits for the lost volume starts when it is back.
+        if has_started || !is_lost || node != place.node.name_any() {
+            found.push((pod, is_alive));
+        }
+    }
+    Ok(found)
+}
+
+/// Deletes those pods and waits for their end. The volume's mark keeps their successors waiting.
+pub(super) async fn replace(
+    client: &Client,
+    volume: &PersistentVolume,
+    place: &Place,
+    messages: Messages,
+) -> anyhow::Result<()> {
+    let replace = async |(pod, is_alive): (Pod, bool)| {
+        let (name, space) = (pod.name_any(), pod.namespace().unwrap_or_default());
+        (messages.say)(&format!("replacing pod {space}/{name}"));
+        let api = || Api::<Pod>::namespaced(client.clone(), &space);
+        let params = DeleteParams {
+            grace_period_seconds: (!is_alive).then_some(0),
+            preconditions: Some(Preconditions { uid: pod.uid(), resource_version: None }),
+            ..DeleteParams::default()
+        };
+        match api().delete(&name, &params).await {
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => return Ok(()),
+            deleted => deleted?,
+        }
+        let grace = spec(&pod).termination_grace_period_seconds.unwrap_or(0).unsigned_abs();
+        let limit = REACTION.saturating_add(Duration::from_secs(grace));
+        let has_ended = wait(api(), &name, limit, &|now| now.uid() != pod.uid()).await;
+        ensure!(has_ended, "pod {name} does not end");
+        if is_unmanaged(&pod) {
+            let created = api().create(&PostParams::default(), &successor(pod)).await;
+            created.with_context(|| format!("cannot create pod {name} again"))?;
+        }
+        Ok(())
+    };
+    let pods = in_the_way(client, volume, place).await?;
+    futures::future::join_all(pods.into_iter().map(replace)).await.into_iter().collect()
+}
+
+fn is_unmanaged(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_none()
+        && pod.owner_references().iter().all(|owner| owner.controller != Some(true))
+}
+
+fn successor(pod: Pod) -> Pod {
+    let mut spec = pod.spec.unwrap_or_default();
+    (spec.node_name, spec.ephemeral_containers) = (None, None);
+    let metadata = ObjectMeta { uid: None, resource_version: None, ..pod.metadata };
+    Pod { metadata, spec: Some(spec), status: None }
+}

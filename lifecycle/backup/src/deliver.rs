@@ -1,0 +1,190 @@
+//! Brings the volumes of a restored cluster back to their nodes.
+//!
+//! Before the master serves, it marks the staged volumes, so that no pod starts on them, and
+//! renames their directory. Then it sends each archive as soon as its node answers, removes the
+//! mark, and deletes the archive. A volume that has files keeps them, and one whose files are on
+//! another node waits for the user's choice.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use futures::future::{join, join_all};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::{Client, Resource, ResourceExt};
+use skiff_api::volume::is_home;
+use skiff_api::volume_transfer::{RESTORE_ON, Transfer};
+use skiff_client::{Api, Delays, Recorder, RecorderOptions, Severity};
+use skiff_store::Store;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{info, warn};
+
+use crate::stage::{self, dirs};
+use crate::volumes::{self, Agent, argument, home_among, relocate, unmark, update};
+
+/// Time for nodes that joined after the backup to register again. They may have newer files.
+const REGISTRATION: Duration = Duration::from_secs(10);
+/// Time after which a node that counts as ready, but does not answer, delays no other's volume.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Marks the volumes at the first start after a restore, and ends the backup's own transfers.
+pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
+    let [new, marked] = dirs(data_dir);
+    if !new.exists() {
+        return Ok(());
+    }
+    // The only member of a restored group elects itself.
+    store.leadership().wait_for(|now| now.is_leader).await?;
+    let held = skiff_apiserver::backup::reset_volumes(store, &stage::names(&new)?).await;
+    held.context("cannot mark the volumes for their restore")?;
+    skiff_files::rename(&new, &marked)?;
+    Ok(skiff_files::data_dir::remove_if_empty(&marked)?)
+}
+
+/// Whether [`run`] has work.
+pub fn is_due(data_dir: &Path) -> bool {
+    dirs(data_dir)[1].exists()
+}
+
+/// Sends the archives. `objects` has to bypass webhooks, whose pods may be waiting for these
+/// volumes. `tunnels` needs real connections, which can be upgraded.
+pub async fn run(data_dir: &Path, objects: Client, tunnels: Client) -> std::io::Result<()> {
+    let [_, dir] = dirs(data_dir);
+    let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
+    let (events, write_events) = Recorder::new(objects.clone(), options);
+    let names = stage::names(&dir)?;
+    let (start, looks, lanes) = (Instant::now(), Semaphore::new(16), Default::default());
+    let sender = Sender { dir, objects, tunnels, events, start, looks, lanes };
+    join(sender.run(names), write_events).await;
+    Ok(())
+}
+
+struct Sender {
+    dir: PathBuf,
+    objects: Client,
+    tunnels: Client,
+    events: Recorder,
+    start: Instant,
+    /// Limits the questions to nodes.
+    looks: Semaphore,
+    /// One transfer for each power of ten, so that none waits for a much larger one.
+    lanes: [Mutex<()>; 20],
+}
+
+impl Sender {
+    async fn run(self, names: Vec<String>) {
+        join_all(Vec::from_iter(names.iter().map(|name| self.keep_trying(name)))).await;
+        if let Err(error) = skiff_files::remove_tree(&self.dir) {
+            warn!(%error, dir = %self.dir.display(), "cannot remove the rest of a restore");
+        }
+    }
+
+    async fn keep_trying(&self, name: &str) {
+        for pause in Delays::new(Duration::from_millis(500), Duration::from_secs(15)) {
+            sleep(pause).await;
+            let Err(error) = self.restore(name).await else { return };
+            warn!(volume = name, error = format!("{error:#}"), "volume not restored yet");
+        }
+    }
+
+    /// Sends an archive, unless its volume is gone or waits no longer, and deletes it.
+    async fn restore(&self, name: &str) -> anyhow::Result<()> {
+        let volume = Api::<PersistentVolume>::all(self.objects.clone()).get_opt(name).await?;
+        if let Some(volume) = volume.filter(|it| Transfer::of(it) == Some(Transfer::Restore)) {
+            let sent = self.send(&volume).await;
+            let replace =
+                format!("`skiff restore BACKUP --volume {} --overwrite`", argument(&volume));
+            let (severity, reason, message) = match &sent {
+                Ok(true) => {
+                    (Severity::Normal, "VolumeRestored", "has its data from the backup".into())
+                }
+                Ok(false) => (
+                    Severity::Warning,
+                    "VolumeKept",
+                    format!("keeps its files; {replace} replaces them"),
+                ),
+                Err(error) => {
+                    (Severity::Warning, "VolumeRestoreFailed", format!("waits: {error:#}"))
+                }
+            };
+            let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
+            let regarding = claim.unwrap_or_else(|| volume.object_ref(&()));
+            let message = format!("volume {name} {message}");
+            self.events.record("skiff-restore", &regarding, severity, reason, message.clone());
+            sent?;
+            info!("{message}");
+        }
+        Ok(stage::remove(&self.dir, name)?)
+    }
+
+    /// Returns whether the node took the archive.
+    async fn send(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
+        let look = self.looks.acquire().await?;
+        let agent = self.agent(volume, &volumes::nodes(&self.objects).await?);
+        let has_files = match agent {
+            Ok(agent) => agent.has_files().await?,
+            // Another node may have the files.
+            Err(_) => false,
+        };
+        drop(look);
+        let is_taken = !has_files && self.fill(volume).await?;
+        // The node may have registered another data directory than that of the backup.
+        let nodes = volumes::nodes(&self.objects).await?;
+        let home = home_among(volume, &nodes)?;
+        let release = |now: &mut PersistentVolume| {
+            ensure!(is_home(now, home), "it has got another node meanwhile");
+            unmark(now, &Transfer::Restore).and_then(|()| relocate(now, home))
+        };
+        update(&self.objects, &volume.name_any(), release).await?;
+        Ok(is_taken)
+    }
+
+    async fn fill(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
+        sleep_until(self.start + REGISTRATION).await;
+        let look = self.looks.acquire().await?;
+        let nodes = volumes::nodes(&self.objects).await?;
+        self.check_others(volume, &nodes).await?;
+        let agent = self.agent(volume, &nodes)?;
+        let (dir, name) = (self.dir.clone(), volume.name_any());
+        let found = tokio::task::spawn_blocking(move || stage::find(&dir, &name)).await?;
+        let archive = found.map_err(|error| {
+            anyhow!("{error:#}; run `skiff restore BACKUP --volume {}`", argument(volume))
+        })?;
+        // A volume that is still empty needs no import, which would wait for the end of its pods.
+        // A lost or moved one has no usage.
+        if archive.lacks_files()? && agent.usage().await.is_ok_and(|bytes| bytes == 0) {
+            return Ok(true);
+        }
+        drop(look);
+        let _lane = self.lanes[archive.length.max(1).ilog10() as usize].lock().await;
+        Ok(agent.import(&Transfer::Restore, false, archive.content()?, &|_| {}).await?.is_some())
+    }
+
+    /// Refuses a volume that has moved since the backup, unless the user has chosen the backup.
+    async fn check_others(&self, volume: &PersistentVolume, nodes: &[Node]) -> anyhow::Result<()> {
+        let (name, home) = (volume.name_any(), home_among(volume, nodes).map(Node::name_any).ok());
+        if home.is_some() && volume.annotations().get(RESTORE_ON) == home.as_ref() {
+            return Ok(());
+        }
+        for (node, has_files) in volumes::elsewhere(&self.tunnels, volume, nodes).await {
+            match has_files {
+                Ok(true) => bail!(
+                    "node {node} has files of it, which may be newer; keep them with `skiffctl \
+                     volume move pv/{name} --to {node} --adopt`, or take the backup's with \
+                     `skiffctl volume move pv/{name} --to {}`",
+                    home.as_deref().unwrap_or("NODE")
+                ),
+                Err(_) if self.start.elapsed() < PATIENCE => {
+                    bail!("node {node} has not said yet whether it has newer files")
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn agent(&self, volume: &PersistentVolume, nodes: &[Node]) -> anyhow::Result<Agent> {
+        Agent::new(&self.tunnels, home_among(volume, nodes)?, volume)
+    }
+}

@@ -1,0 +1,228 @@
+//! Verifies a backup, and leaves its volumes beside the new store for the master to deliver.
+//!
+//! | file in `DIR/store/volumes.new` | content |
+//! |---|---|
+//! | `NAME.tar.gz` | a copy of the volume's archive |
+//! | `NAME.link` | a link to the backup, because the disk has no room for copies |
+//! | `NAME.damaged` | nothing; the volume waits for another backup unless it still has files |
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use skiff_files::progress::{Progress, size};
+use skiff_files::room::Thresholds;
+
+use crate::archive::{Archive, Member, SUFFIX, has_volumes, path_of};
+use crate::catalog::Catalog;
+
+const LINK: &str = ".link";
+const DAMAGED: &str = ".damaged";
+const SUFFIXES: [&str; 3] = [SUFFIX, LINK, DAMAGED];
+
+/// A backup of either form whose checksums were compared. Only its objects have to be intact.
+pub struct Verified {
+    file: PathBuf,
+    objects: PathBuf,
+    /// Keeps `objects` open.
+    _catalog: Catalog,
+    /// The volumes by name; `None` for a damaged one.
+    volumes: Vec<(String, Option<Member>)>,
+    unpacked_bytes: u64,
+    warnings: Vec<String>,
+}
+
+impl Verified {
+    /// Reads the whole file, and changes nothing.
+    pub fn open(file: &Path) -> anyhow::Result<Self> {
+        let file = file.canonicalize()?;
+        let catalog = Catalog::open(&file)?;
+        let progress =
+            Progress::on_terminal(catalog.archive.volumes.values().map(|it| it.length).sum());
+        let (mut volumes, mut warnings, mut read, mut unpacked_bytes) = (vec![], vec![], 0, 0);
+        for row in catalog.rows().into_iter().filter(|row| row.node.is_some() && has_volumes(&file))
+        {
+            let (name, volume) = (row.name, row.volume.unwrap_or_default());
+            let member = catalog.archive.volumes.get(&volume);
+            let size = member.and_then(|it| it.verify(&|bytes| progress.show(read + bytes)).ok());
+            read += row.bytes.unwrap_or(0);
+            unpacked_bytes += size.unwrap_or(0);
+            let is_saved = member.is_some() || catalog.archive.has_gap;
+            if size.is_none() {
+                let state = if is_saved { "damaged" } else { "not" };
+                warnings.push(format!(
+                    "the files of {name} are {state} in this backup; if its node has lost them, \
+                     take another one: `skiff restore BACKUP --volume {name}`"
+                ));
+            }
+            volumes.extend(is_saved.then(|| (volume, size.and(member.cloned()))));
+        }
+        let objects = path_of(&catalog.objects);
+        Ok(Self { file, objects, _catalog: catalog, volumes, unpacked_bytes, warnings })
+    }
+
+    /// The plain backup. The path is valid in this process, while `self` lives.
+    pub fn objects(&self) -> &Path {
+        &self.objects
+    }
+
+    /// Checks that the new store fits. The volumes need no room.
+    pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
+        let (dir, bytes) = (data_dir.join("store"), self.objects.metadata()?.len());
+        let fits = thresholds.room(&dir)?.check(bytes);
+        fits.with_context(|| format!("make room for {} in {}", size(bytes), dir.display()))
+    }
+
+    /// Leaves the volumes for the master. This precedes the store, which would otherwise start
+    /// pods on empty ones. Returns lines for the user.
+    pub fn stage(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<Vec<String>> {
+        unstage(data_dir)?;
+        let [dir, _] = dirs(data_dir);
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        let intact = || self.volumes.iter().filter_map(|(_, member)| member.as_ref());
+        let packed: u64 = intact().map(|member| member.length).sum();
+        // A node on this machine may unpack all of them onto the same disk.
+        let needed = packed + self.unpacked_bytes + 3 * self.objects.metadata()?.len();
+        let fits = packed == 0 || thresholds.room(&dir)?.check(needed).is_ok();
+        let (progress, mut copied) = (Progress::on_terminal(packed), 0);
+        let mut copy = |member: &Member, path: PathBuf| {
+            let (mut from, mut to) = (member.open()?, File::create(path)?);
+            while let count @ 1.. = io::copy(&mut (&mut from).take(8 << 20), &mut to)? {
+                copied += count;
+                progress.show(copied);
+            }
+            to.sync_all()
+        };
+        for (name, member) in &self.volumes {
+            let path = |suffix| dir.join(format!("{name}{suffix}"));
+            let staged = match member {
+                Some(member) if fits => copy(member, path(SUFFIX)),
+                Some(_) => symlink(&self.file, path(LINK)),
+                None => File::create(path(DAMAGED)).map(drop),
+            };
+            staged.with_context(|| format!("cannot write volume {name} to {}", dir.display()))?;
+        }
+        File::open(&dir)?.sync_all().and_then(|()| skiff_files::sync_parent(&dir))?;
+
+        let mut lines = self.warnings.clone();
+        if let count @ 1.. = intact().count() {
+            lines.push(format!(
+                "{count} volumes go back to their nodes once the cluster runs; one that still has \
+                 files keeps them. `skiffctl volume ls -A` shows which ones wait"
+            ));
+        }
+        if !fits {
+            let file = self.file.display();
+            lines
+                .push(format!("keep {file} in place until then: this disk has no room for a copy"));
+        }
+        Ok(lines)
+    }
+}
+
+/// Removes the volumes that a restore has left in a data directory.
+pub fn unstage(data_dir: &Path) -> io::Result<()> {
+    dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
+}
+
+/// The directories of volumes that are not marked yet, and of those that are.
+pub(crate) fn dirs(data_dir: &Path) -> [PathBuf; 2] {
+    ["store/volumes.new", "store/volumes"].map(|name| data_dir.join(name))
+}
+
+/// The names of the volumes in `dir`.
+pub(crate) fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let files = std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
+    let name = |file: &std::fs::DirEntry| {
+        let name = file.file_name().into_string().ok()?;
+        SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix)).map(str::to_owned)
+    };
+    Ok(files.iter().filter_map(name).collect())
+}
+
+/// The archive of a volume in `dir`.
+pub(crate) fn find(dir: &Path, name: &str) -> anyhow::Result<Member> {
+    let [path, link, damaged] = SUFFIXES.map(|suffix| dir.join(format!("{name}{suffix}")));
+    ensure!(!damaged.exists(), "its files are damaged in the backup");
+    let Ok(file) = link.read_link() else {
+        return Ok(Member { start: 0, length: path.metadata()?.len(), path });
+    };
+    let member = Archive::open(&file)
+        .and_then(|mut archive| archive.volumes.remove(name).ok_or(ErrorKind::NotFound.into()));
+    member.with_context(|| format!("cannot read its files in {}", file.display()))
+}
+
+/// Removes a volume from `dir`.
+pub(crate) fn remove(dir: &Path, name: &str) -> io::Result<()> {
+    SUFFIXES.iter().try_for_each(|end| skiff_files::remove_tree(&dir.join(format!("{name}{end}"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use serde_json::json;
+    use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+    use skiff_store::{Draft, Store, Txn};
+
+    use super::*;
+
+    /// A backup of the volumes `a` and `b`.
+    async fn backup() -> Vec<u8> {
+        let (store, mut tar) = (Store::memory().await.unwrap(), tar::Builder::new(Vec::new()));
+        let mut add = |name: &str, content: Vec<u8>| {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            tar.append_data(&mut header, name, &content[..]).unwrap();
+        };
+        for name in ["a", "b"] {
+            let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "node"});
+            let volume = json!({"metadata": {"name": name, "annotations": annotations}});
+            let draft =
+                Draft { bytes: volume.to_string().into(), revision_at: None, encrypted: false };
+            let key = format!("/core/persistentvolumes/{name}").as_str().into();
+            store.commit(Txn::default().write(skiff_store::Write::Put(key, draft))).await.unwrap();
+            let mut files = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+            files.write_all(&[7; 2000]).unwrap();
+            add(&format!("volumes/{name}{SUFFIX}"), files.finish().unwrap());
+        }
+        add("objects", store.backup().await.unwrap().flat_map(|piece| piece.unwrap()).collect());
+        tar.into_inner().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_damaged_volume_is_named_and_blocks_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, [staged, _]) = (dir.path().join("backup"), dirs(dir.path()));
+        for (part, at) in [("header", 130), ("content", 1000)] {
+            let mut bytes = backup().await;
+            bytes[at] ^= 1;
+            std::fs::write(&file, &bytes).unwrap();
+            let backup = Verified::open(&file).unwrap();
+            let lines = backup.stage(dir.path(), &Thresholds::default()).unwrap();
+            assert!(lines[0].contains("pv/a are damaged"), "{part}: {lines:?}");
+            std::fs::write(&file, &bytes[..4000]).unwrap();
+            assert!(Verified::open(&file).is_err(), "truncated");
+            assert_eq!(skiff_store::inspect(backup.objects()).unwrap().keys, 2);
+            assert_eq!(names(&staged).unwrap().len(), 2, "both are held");
+            assert!(find(&staged, "a").is_err());
+            assert_eq!(find(&staged, "b").unwrap().verify(&|_| {}).unwrap(), 2000);
+        }
+    }
+
+    #[tokio::test]
+    async fn volumes_without_room_stay_in_the_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, [staged, _]) = (dir.path().join("backup"), dirs(dir.path()));
+        std::fs::write(&file, backup().await).unwrap();
+        let backup = Verified { unpacked_bytes: 1 << 60, ..Verified::open(&file).unwrap() };
+        let lines = backup.stage(dir.path(), &Thresholds::default()).unwrap();
+        assert!(lines[1].contains("in place"), "{lines:?}");
+        let archive = find(&staged, "b").unwrap();
+        assert_eq!((archive.verify(&|_| {}).unwrap(), &archive.path), (2000, &backup.file));
+        remove(&staged, "b").unwrap();
+        assert!(file.exists() && names(&staged).unwrap() == ["a"]);
+    }
+}

@@ -1,0 +1,176 @@
+//! Decides whether a master founds a cluster, joins one, resumes its store or refuses.
+//!
+//! A master with the wrong store makes the nodes remove their pods, or votes twice. So a store
+//! that was there once and is missing now is an error, and only a repair replaces a store.
+//! Silent peers stop no start: the real cluster must outlive them.
+
+mod facts;
+mod refusal;
+#[cfg(test)]
+mod tests;
+
+pub use facts::{Facts, Flags, Intent, Join, Peers, Recorded, Store};
+pub(crate) use refusal::Names;
+pub use refusal::{Advice, Problem, Refusal, Refused};
+
+/// The action of a start or a repair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Plan {
+    /// Create a store, or use an etcd for the first time.
+    Found,
+    /// Ask another master for an id and the keys. Former state is set aside.
+    Join,
+    /// Go on with the store as it is.
+    Resume,
+    /// Make the store the only member of a new group.
+    Force,
+    /// Create a store from a backup. Former state is set aside.
+    Restore,
+}
+
+/// Chooses the plan, or explains the refusal.
+pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
+    let plan = match intent {
+        Intent::Start(flags) => start(flags, facts),
+        Intent::Rejoin => rejoin(facts),
+        Intent::Recover => recover(facts),
+        Intent::Restore { replaces } => restore(replaces, facts),
+    };
+    plan.map_err(|problem| Refusal { problem, advice: advise(problem, intent, facts) })
+}
+
+fn start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
+    let Facts { recorded, store, peers, .. } = facts;
+    if store == Store::Unfinished {
+        return Err(Problem::Unfinished);
+    }
+    // A first join needs no former store, and replaces none.
+    if flags.join != Join::No && !facts.has_joined {
+        return match flags.join {
+            _ if flags.uses_etcd || recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
+            _ if store != Store::Absent => Err(Problem::OwnCluster),
+            Join::WithoutToken => Err(Problem::NoToken),
+            _ => Ok(Plan::Join),
+        };
+    }
+    // A join that the leader has never answered may have had a wrong address.
+    let has_token = matches!(flags.join, Join::Leftover | Join::New) && !flags.uses_etcd;
+    let finish_join = if has_token { Plan::Join } else { Plan::Resume };
+    match (recorded, store) {
+        (Recorded::Etcd, _) if !flags.uses_etcd => return Err(Problem::InEtcd),
+        (Recorded::BuiltIn, _) if flags.uses_etcd => return Err(Problem::NotInEtcd),
+        (_, Store::Joining) => return Ok(finish_join),
+        (Recorded::Nothing, Store::Absent) => {
+            return match facts {
+                Facts { has_joined: true, .. } => Ok(finish_join),
+                Facts { has_pods: true, has_keys: false, .. } => Err(Problem::NodeOfCluster),
+                _ => Ok(Plan::Found),
+            };
+        }
+        _ => need_store(facts)?,
+    }
+    match (store, peers) {
+        (Store::Outdated, _) | (_, Peers::Successor) => Err(Problem::Outdated),
+        (_, Peers::Foreign) if flags.join == Join::New => Err(Problem::OtherGroup),
+        _ if flags.forces && !flags.uses_etcd => force(peers),
+        (Store::Older, _) => Err(Problem::Older),
+        _ => Ok(Plan::Resume),
+    }
+}
+
+fn rejoin(facts: Facts) -> Result<Plan, Problem> {
+    match (facts.store, facts.peers) {
+        _ if facts.recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
+        _ if facts.is_copy => Err(Problem::Copy),
+        (_, Peers::Successor | Peers::Foreign) => Ok(Plan::Join),
+        (Store::Serving, _) => Ok(Plan::Resume),
+        (_, Peers::Quorum) => Ok(Plan::Join),
+        (_, Peers::Minority | Peers::Waiting | Peers::Ahead) => Err(Problem::NoQuorum),
+        (_, Peers::None | Peers::Unknown | Peers::Silent) => Err(Problem::NoAnswer),
+    }
+}
+
+fn recover(facts: Facts) -> Result<Plan, Problem> {
+    if facts.recorded == Recorded::Etcd {
+        return Err(Problem::JoinOnEtcd);
+    }
+    need_store(facts)?;
+    match (facts.store, facts.peers) {
+        (_, Peers::Successor) => Err(Problem::Outdated),
+        (Store::Serving | Store::Member, Peers::Waiting) => Err(Problem::LivingQuorum),
+        (Store::Serving | Store::Alone, peers) if peers < Peers::Quorum => Ok(Plan::Resume),
+        (_, peers) => force(peers),
+    }
+}
+
+fn restore(replaces: bool, facts: Facts) -> Result<Plan, Problem> {
+    match facts.store {
+        _ if facts.peers >= Peers::Quorum => Err(Problem::LivingQuorum),
+        Store::Absent | Store::Unfinished => Ok(Plan::Restore),
+        _ if replaces => Ok(Plan::Restore),
+        _ => Err(Problem::Occupied),
+    }
+}
+
+/// A new group stops the old one, so it must have the latest state that is left.
+fn force(peers: Peers) -> Result<Plan, Problem> {
+    match peers {
+        Peers::Quorum | Peers::Foreign | Peers::Successor => Err(Problem::LivingQuorum),
+        Peers::Ahead => Err(Problem::PeerAhead),
+        _ => Ok(Plan::Force),
+    }
+}
+
+/// Requires a store with a state of this master's cluster.
+fn need_store(facts: Facts) -> Result<(), Problem> {
+    match facts.store {
+        Store::Unfinished => Err(Problem::Unfinished),
+        Store::Absent | Store::Joining => Err(Problem::Missing),
+        _ if !facts.has_keys => Err(Problem::NoKeys),
+        Store::Unreadable => Err(Problem::Unreadable),
+        Store::Damaged => Err(Problem::Damaged),
+        Store::Removed => Err(Problem::Removed),
+        Store::Foreign => Err(Problem::Foreign),
+        Store::Older | Store::Outdated | Store::Alone | Store::Member | Store::Serving => Ok(()),
+    }
+}
+
+fn advise(problem: Problem, intent: Intent, facts: Facts) -> Advice {
+    let has_state = need_store(facts).is_ok();
+    let is_sound = matches!(facts.store, Store::Member | Store::Serving);
+    // Other masters have later data than any backup.
+    let replace_store = match facts.peers {
+        _ if facts.recorded == Recorded::Etcd => Advice::RepairEtcd,
+        _ if !facts.has_keys => Advice::GetKeys,
+        Peers::None => Advice::Restore,
+        Peers::Unknown => Advice::RejoinOrRestore,
+        _ => Advice::Rejoin,
+    };
+    match problem {
+        Problem::Unfinished
+        | Problem::Missing
+        | Problem::NoKeys
+        | Problem::Unreadable
+        | Problem::Damaged
+        | Problem::Foreign => replace_store,
+        Problem::Older if facts.peers < Peers::Silent => Advice::Recover,
+        Problem::Older | Problem::Removed | Problem::Outdated => Advice::Rejoin,
+        Problem::OwnCluster | Problem::OtherGroup => Advice::RejoinWithToken,
+        Problem::LivingQuorum if matches!(intent, Intent::Restore { .. }) => Advice::StopOthers,
+        Problem::LivingQuorum if is_sound => Advice::Start,
+        Problem::LivingQuorum => Advice::Rejoin,
+        Problem::NoQuorum if is_sound && facts.peers == Peers::Waiting => Advice::Start,
+        Problem::NoQuorum if has_state && facts.peers != Peers::Ahead => Advice::Recover,
+        Problem::NoQuorum | Problem::PeerAhead => Advice::RecoverThere,
+        Problem::NoAnswer if has_state => Advice::RejoinOrRecover,
+        Problem::NoAnswer if facts.has_keys => Advice::RejoinOrRestore,
+        Problem::NoAnswer => Advice::GetKeys,
+        Problem::Occupied => Advice::Restore,
+        Problem::InEtcd
+        | Problem::NotInEtcd
+        | Problem::JoinOnEtcd
+        | Problem::NoToken
+        | Problem::NodeOfCluster
+        | Problem::Copy => Advice::CorrectFlags,
+    }
+}

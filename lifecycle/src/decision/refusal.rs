@@ -1,0 +1,213 @@
+//! Refusals of the decision, and their messages.
+
+use std::path::Path;
+
+use skiff_advice::DATA_DIR;
+
+/// A refusal, with the way out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Refusal {
+    /// The cause.
+    pub problem: Problem,
+    /// The way out.
+    pub advice: Advice,
+}
+
+/// The cause of a refusal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`Problem::text` describes each one")]
+pub enum Problem {
+    Unfinished,
+    Missing,
+    NoKeys,
+    Unreadable,
+    Damaged,
+    Removed,
+    Foreign,
+    Older,
+    Outdated,
+    InEtcd,
+    NotInEtcd,
+    JoinOnEtcd,
+    NoToken,
+    OwnCluster,
+    OtherGroup,
+    NodeOfCluster,
+    LivingQuorum,
+    PeerAhead,
+    NoQuorum,
+    NoAnswer,
+    Occupied,
+    Copy,
+}
+
+/// The way out of a refusal. Its commands destroy nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`Advice::text` describes each one")]
+pub enum Advice {
+    /// The problem's own text names the flags.
+    CorrectFlags,
+    Start,
+    Rejoin,
+    RejoinWithToken,
+    RejoinOrRestore,
+    RejoinOrRecover,
+    Recover,
+    RecoverThere,
+    Restore,
+    StopOthers,
+    GetKeys,
+    RepairEtcd,
+}
+
+/// A refusal as an error, in words.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct Refused {
+    problem: Problem,
+    text: String,
+}
+
+/// The objects that a message names.
+pub(crate) struct Names<'a> {
+    pub(crate) data_dir: &'a Path,
+    pub(crate) uses_etcd: bool,
+    pub(crate) has_keys: bool,
+    /// The store's own error, or its revisions.
+    pub(crate) detail: &'a str,
+    /// The master whose answer counts, or all that are silent.
+    pub(crate) peer: &'a str,
+    /// The arguments of `skiff restore`, as far as they are known.
+    pub(crate) backup: &'a str,
+}
+
+impl Refused {
+    /// Whether every further start would fail, too.
+    pub fn needs_repair(&self) -> bool {
+        matches!(self.problem, Problem::Damaged | Problem::Removed | Problem::Outdated)
+    }
+}
+
+impl Refusal {
+    pub(crate) fn explain(self, names: &Names) -> Refused {
+        let (problem, advice) = (self.problem.text(names), self.advice.text(names));
+        let text = if advice.is_empty() { problem } else { format!("{problem}. {advice}") };
+        Refused { problem: self.problem, text }
+    }
+}
+
+impl Problem {
+    fn text(self, names: &Names) -> String {
+        let Names { detail, peer, uses_etcd, .. } = *names;
+        let dir = names.data_dir.display();
+        let store = if uses_etcd { "etcd".to_owned() } else { format!("{dir}/store") };
+        let record = format!("{dir}/store.json");
+        match self {
+            Self::Unfinished => format!("the restore or rejoin into {store} did not finish"),
+            Self::Missing if uses_etcd => {
+                format!("etcd holds no cluster, and {record} records one")
+            }
+            Self::Missing => format!(
+                "{store} is missing or empty, and this master needs its state. If it lies on a disk \
+                 of its own, mount that"
+            ),
+            Self::NoKeys => format!("{dir}/pki/sealing.key is missing, and {store} needs it"),
+            Self::Unreadable | Self::Damaged | Self::Removed => detail.to_owned(),
+            Self::Foreign => format!("{store} holds another cluster than {record} records"),
+            Self::Older => format!("{store} {detail}. If it lies on a disk of its own, mount that"),
+            Self::Outdated => format!(
+                "{store} is outdated: the master at {peer} has continued this cluster without it, \
+                 or in another group"
+            ),
+            Self::InEtcd => {
+                format!(
+                    "this master has its state in etcd, as {record} records; name that with --store"
+                )
+            }
+            Self::NotInEtcd => format!(
+                "this master has its state in {dir}/store, as {record} records; leave --store out"
+            ),
+            Self::JoinOnEtcd => format!(
+                "the master of {dir} uses etcd, where masters need only the same `pki` and --store; \
+                 --join and the repairs of members are for the built-in store"
+            ),
+            Self::NoToken => {
+                "--join needs a token; make one on a master with `skiff token create --master`"
+                    .into()
+            }
+            Self::OwnCluster => {
+                format!("{store} holds a cluster of its own; to keep it, leave --join out")
+            }
+            Self::OtherGroup => format!(
+                "the master at {peer} serves another cluster or group than that in {store}; to keep \
+                 this one, leave --join out"
+            ),
+            Self::NodeOfCluster => format!(
+                "the node of {dir} has pods of a cluster, which a new cluster would delete. To make \
+                 it a master of its cluster, add --join URL --token TOKEN; for a new cluster, give \
+                 another --data-dir"
+            ),
+            Self::LivingQuorum => format!(
+                "the master at {peer} answers, and enough masters run for a quorum; a new group \
+                 would stop them and lose their writes"
+            ),
+            Self::PeerAhead => {
+                format!("the master at {peer} has no quorum either, but has later writes")
+            }
+            Self::NoQuorum => format!(
+                "the master at {peer} has no quorum without this one; start the masters that are down"
+            ),
+            Self::NoAnswer if peer.is_empty() => format!("{dir} knows no other master"),
+            Self::NoAnswer => format!("no master of this cluster answers at {peer}"),
+            Self::Occupied => format!("{store} holds a store already"),
+            Self::Copy => format!(
+                "{dir} is a copy of another master's directory, whose place it would take; repair \
+                 the original, or join with an empty --data-dir"
+            ),
+        }
+    }
+}
+
+impl Advice {
+    fn text(self, names: &Names) -> String {
+        let Names { peer, backup, .. } = *names;
+        let here = |command: &str| format!("`skiff {command}{}`", DATA_DIR.with(names.data_dir));
+        let (rejoin, recover) = (here("member rejoin"), here("member recover"));
+        let restore = here(&format!("restore {backup} --replace"));
+        let rejoin_at = format!("If another master runs, run {}", here("member rejoin URL"));
+        let with_token = format!(
+            "{} with a token from `skiff token create --master` there",
+            here("member rejoin URL --token TOKEN")
+        );
+        match self {
+            Self::CorrectFlags => String::new(),
+            Self::Start => "This master needs no repair, only its usual start".into(),
+            Self::Rejoin => format!("To get the state from the other masters, run {rejoin}"),
+            Self::RejoinWithToken => {
+                format!("To set it aside and join the other one, run {with_token}")
+            }
+            Self::RejoinOrRestore => format!("{rejoin_at}. If none is left, run {restore}"),
+            Self::RejoinOrRecover => format!("{rejoin_at}. If none is left, run {recover}"),
+            Self::Recover => format!("To go on alone with this store, run {recover}"),
+            Self::RecoverThere => format!(
+                "If the quorum is lost for good, run `skiff member recover` on the master at {peer}, \
+                 and then {rejoin} here"
+            ),
+            Self::Restore => format!("To set it aside and go back to a backup, run {restore}"),
+            Self::StopOthers => format!(
+                "To repair only this master, run {}. To set the whole cluster back, stop the other \
+                 masters with `systemctl stop 'skiff*'`, and repeat this command",
+                if names.has_keys { rejoin } else { here("install up --join URL --token TOKEN") }
+            ),
+            Self::GetKeys => format!(
+                "If another master runs, run {with_token}. If none is left, run {}",
+                here("restore BACKUP --recovery-key KEY --replace")
+            ),
+            Self::RepairEtcd => {
+                "Correct --store, or restore etcd's data and this master's keys".into()
+            }
+        }
+    }
+}

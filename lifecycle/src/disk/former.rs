@@ -1,0 +1,132 @@
+//! `DATA/former/TIME`: a store that a repair has replaced, with its keys and records.
+//!
+//! Keys and records are copied first. `RESTORING` then blocks starts, and names the directory
+//! while the store's files move there, so that the next repair can finish the move. A store on a
+//! disk of its own stays on it, in `DATA/store/former/TIME`, behind a link.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use skiff_apiserver::recovery;
+
+use super::{PRIMARY_IPV6, RESTORING, membership, record, store_dir};
+
+const DIR: &str = "former";
+
+/// The files of a store from which it can be opened.
+const STATE: [&str; 4] = ["FORMAT", "MEMBER", "log", "snapshot"];
+/// Its other files.
+const REST: &str =
+    "state state.sums state.busy state.tmp volumes volumes.new FORCED REPLACED API-ONLY";
+
+/// The states that are set aside, oldest first.
+pub fn list(data_dir: &Path) -> Vec<PathBuf> {
+    let all = fs::read_dir(data_dir.join(DIR)).into_iter().flatten().flatten();
+    let complete = all.map(|entry| entry.path()).filter(|path| path.extension().is_none());
+    Vec::from_iter(std::collections::BTreeSet::from_iter(complete))
+}
+
+/// Blocks starts and empties the store's directory. Returns the place of the former state, if
+/// there was a store or the caller `replaces_keys`.
+pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<Option<PathBuf>> {
+    let (store, mark) = (store_dir(data_dir), data_dir.join(RESTORING));
+    if let Some(former) = finish(data_dir)? {
+        return Ok(Some(former));
+    }
+    // The files beside the mark are those of an interrupted restore.
+    let has_store = !mark.exists() && STATE.iter().any(|name| super::may_exist(&store.join(name)));
+    let former = (has_store || replaces_keys).then(|| create(data_dir, false)).transpose()?;
+    make_dir(&store).with_context(|| format!("cannot create {}", store.display()))?;
+    let name = former.as_ref().filter(|_| has_store).and_then(|dir| dir.file_name());
+    super::write(&mark, name.unwrap_or_default().as_encoded_bytes())?;
+    finish(data_dir)?;
+    store_files().try_for_each(|name| super::remove(&store.join(name)))?;
+    Ok(former)
+}
+
+/// Keeps a copy of a closed store that is about to change.
+pub(crate) fn keep_copy(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    create(data_dir, true)
+}
+
+/// Finishes the move of a store, if one is under way, and returns its new place.
+pub(crate) fn finish(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let mark = data_dir.join(RESTORING);
+    let Some(name) = super::read(&mark)?.filter(|name| !name.is_empty()) else { return Ok(None) };
+    let (store, former) = (store_dir(data_dir), data_dir.join(DIR).join(&name));
+    move_store(&store, &store_dir(&former), &name)
+        .with_context(|| format!("cannot move {} to {}", store.display(), former.display()))?;
+    super::write(&mark, b"")?;
+    Ok(Some(former))
+}
+
+/// Copies the files from which a closed store can be opened.
+pub(crate) fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
+    copy(from, to, &STATE)
+}
+
+fn create(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
+    let (all, now) = (data_dir.join(DIR), skiff_clock::now().strftime("%Y%m%dT%H%M%SZ"));
+    let names = std::iter::once(now.to_string()).chain((2..).map(|count| format!("{now}-{count}")));
+    let former = names.map(|name| all.join(name)).find(|dir| !dir.exists()).unwrap_or_default();
+    let fill = || {
+        let part = all.join("next.part");
+        skiff_files::remove_tree(&part)?;
+        make_dir(&all)?;
+        let files = ["pki", record::FILE, membership::FILE, PRIMARY_IPV6, recovery::KEY_FILE];
+        copy(data_dir, &part, &files)?;
+        if with_store {
+            copy_store(&store_dir(data_dir), &store_dir(&part))?;
+        }
+        skiff_files::rename(&part, &former)
+    };
+    fill().with_context(|| format!("cannot keep the present state in {}", former.display()))?;
+    Ok(former)
+}
+
+fn store_files() -> impl Iterator<Item = &'static str> {
+    STATE.into_iter().chain(REST.split(' '))
+}
+
+fn move_store(from: &Path, to: &Path, time: &str) -> io::Result<()> {
+    make_dir(to)?;
+    for name in store_files().filter(|name| from.join(name).symlink_metadata().is_ok()) {
+        let rename = || skiff_files::rename(&from.join(name), &to.join(name));
+        match rename() {
+            Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+                make_dir(&from.join(DIR).join(time))?;
+                fs::remove_dir(to)?;
+                symlink(Path::new("../../store").join(DIR).join(time), to)?;
+                skiff_files::sync_parent(to)?;
+                rename()?;
+            }
+            renamed => renamed?,
+        }
+    }
+    Ok(())
+}
+
+/// Copies those of the named files and flat directories that exist, durably and with their modes.
+fn copy(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<()> {
+    make_dir(to)?;
+    for name in names {
+        let (from, to) = (from.join(name), to.join(name));
+        if from.is_dir() {
+            let entries = fs::read_dir(&from)?.collect::<io::Result<Vec<_>>>()?;
+            let files = entries.iter().filter(|entry| !entry.path().is_dir());
+            copy(&from, &to, &Vec::from_iter(files.map(fs::DirEntry::file_name)))?;
+        } else if from.try_exists()? {
+            fs::copy(&from, &to)?;
+            File::open(to)?.sync_all()?;
+        }
+    }
+    File::open(to)?.sync_all()
+}
+
+fn make_dir(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    skiff_files::sync_parent(dir)
+}

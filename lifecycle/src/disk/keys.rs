@@ -1,0 +1,90 @@
+//! The keys of a cluster, from a directory `pki` or from a backup.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::Context;
+use skiff_apiserver::pki::{self, CertificateAuthority};
+use skiff_files::Access;
+use skiff_store::{Store, StoreConfig, StoreError};
+
+/// The files without which a cluster or its backups are lost.
+const SECRETS: [&str; 4] = ["sealing.key", "sealing.history", "ca.key", "sa.key"];
+
+pub(crate) type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Clone)]
+pub(crate) struct Keys {
+    pub(crate) files: Files,
+    /// The key that encrypts Secrets.
+    pub(crate) current: [u8; 32],
+    /// The keys of its rotations.
+    pub(crate) others: Vec<[u8; 32]>,
+}
+
+impl Keys {
+    /// `None` if the directory lacks the key that encrypts Secrets.
+    pub(crate) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
+        let Some(current) = pki::read_encryption_key(dir)? else { return Ok(None) };
+        Ok(Some(Self { files: read_files(dir)?, current, others: pki::read_key_history(dir)? }))
+    }
+
+    /// All keys that encrypt Secrets.
+    pub(crate) fn sealing(&self) -> Vec<[u8; 32]> {
+        [&[self.current], &self.others[..]].concat()
+    }
+
+    pub(crate) fn authority(&self) -> Option<CertificateAuthority> {
+        let text = |name: &str| std::str::from_utf8(self.files.get(name)?).ok();
+        CertificateAuthority::from_pem(text("ca.crt")?, text("ca.key")?).ok()
+    }
+
+    /// Opens a store without a connection to its peers.
+    pub(crate) async fn open(
+        &self,
+        dir: &Path,
+        force_new_group: bool,
+    ) -> Result<Store, StoreError> {
+        let config = StoreConfig { force_new_group, ..StoreConfig::new(dir, self.current) };
+        Store::open_with_keys(config, &self.others).await
+    }
+}
+
+/// Whether `files` would replace a secret in `dir` by another one.
+pub(crate) fn would_replace(dir: &Path, files: &Files) -> bool {
+    SECRETS.iter().any(|name| {
+        let path = dir.join(name);
+        super::may_exist(&path) && std::fs::read(path).ok().as_ref() != files.get(*name)
+    })
+}
+
+/// Gives `dir` these keys. It may be a link or a mount, and the caller keeps masters from starting.
+pub(crate) fn install(dir: &Path, files: &Files) -> anyhow::Result<()> {
+    pki::files::ensure_dir(dir)?;
+    // The keys count as present only with `sealing.key`, so that comes last, and goes first if
+    // they change to another cluster's. Keys of the same cluster stay usable for a repetition.
+    let is_foreign = std::fs::read(dir.join("ca.key")).ok().as_ref() != files.get("ca.key");
+    let mut stale = SECRETS.iter().filter(|name| is_foreign || !files.contains_key(**name));
+    stale.try_for_each(|name| super::remove(&dir.join(name)))?;
+    let (last, first): (Vec<_>, Vec<_>) =
+        files.iter().partition(|(name, _)| *name == "sealing.key");
+    for (name, content) in first.into_iter().chain(last) {
+        let access = if name.ends_with(".crt") { Access::Public } else { Access::Private };
+        pki::files::write(&dir.join(name), content, access)?;
+    }
+    Ok(())
+}
+
+/// A key may be a link, as in a mounted Secret.
+fn read_files(dir: &Path) -> anyhow::Result<Files> {
+    let mut files = Files::new();
+    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
+        let path = entry?.path();
+        if let Some(name) = path.file_name().filter(|_| path.is_file()) {
+            let content = std::fs::read(&path);
+            let content = content.with_context(|| format!("cannot read {}", path.display()))?;
+            files.insert(name.display().to_string(), content);
+        }
+    }
+    Ok(files)
+}

@@ -1,0 +1,128 @@
+//! `DATA/store.json`: records a master's store and group, so that their loss is noticed and can
+//! be repaired.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use skiff_apiserver::cluster_id::Stamp;
+use skiff_store::Store;
+
+use super::{has_cluster, has_joined, write};
+
+pub(crate) const FILE: &str = "store.json";
+
+/// File that tells a record that was removed on purpose from one that never existed.
+pub(crate) const KNOWN: &str = "store.known";
+
+/// Place of a cluster's state.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Backend {
+    BuiltIn,
+    Etcd,
+}
+
+/// The record. Earlier releases write only some of its fields.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    pub(crate) member: u64,
+    /// The group's number, in hexadecimal digits.
+    pub(crate) group: String,
+    pub(crate) backend: Option<Backend>,
+    /// See [`Stamp::cluster`].
+    pub(crate) cluster: Option<String>,
+    /// Revision at the last start, clean stop or change of members.
+    pub(crate) revision: u64,
+    /// The data directory, which a copy does not have.
+    pub(crate) path: Option<String>,
+    /// This master's address at its last start.
+    pub(crate) address: Option<SocketAddr>,
+    /// Addresses of the group's members by id, with this master's own.
+    pub(crate) members: BTreeMap<u64, String>,
+    /// Addresses from `skiff member set-address`, until the group records a change.
+    pub(crate) moved: BTreeMap<u64, String>,
+}
+
+impl Record {
+    /// `None` if this master has never had a cluster. An unreadable record, or a store without
+    /// one, still tells of a cluster.
+    pub(crate) fn read(data_dir: &Path) -> Option<Self> {
+        if has_cluster(data_dir) {
+            let text = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
+            return Some(serde_json::from_slice(&text).unwrap_or_default());
+        }
+        // Early releases wrote no record for etcd. Such a master has served without a store.
+        let has = |name| data_dir.join(name).symlink_metadata().is_ok();
+        (has("admin.kubeconfig") && !has(KNOWN) && !has("store") && !has_joined(data_dir))
+            .then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
+    }
+
+    /// Takes over the identity and the members of an open store.
+    pub(crate) fn follow(&mut self, store: &Store) {
+        self.member = store.stats().member;
+        self.group = format!("{:016x}", store.group());
+        self.backend = Some(if store.is_etcd() { Backend::Etcd } else { Backend::BuiltIn });
+        self.cluster = Stamp::of(store).map(|stamp| stamp.cluster).or(self.cluster.take());
+        self.revision = self.revision.max(store.revision().0);
+        let members = store.members().into_iter().map(|one| (one.id, one.contact.address));
+        let members = BTreeMap::from_iter(members);
+        self.moved.retain(|id, _| members.get(id) == self.members.get(id));
+        self.members = members;
+    }
+
+    /// Records the store of a running master, and its address at a start.
+    pub(crate) fn update(
+        data_dir: &Path,
+        store: &Store,
+        address: Option<SocketAddr>,
+    ) -> anyhow::Result<()> {
+        let known = Self::read(data_dir);
+        let mut record = known.clone().unwrap_or_default();
+        record.follow(store);
+        record.address = address.or(record.address);
+        record.path = data_dir.canonicalize().ok().map(|path| path.display().to_string());
+        match record.save(data_dir) {
+            // The old record still guards, and a master must start on a nearly full disk.
+            Err(error) if known.is_some() => {
+                tracing::warn!(error = format!("{error:#}"), "the store's marker is outdated");
+                Ok(())
+            }
+            saved => saved,
+        }
+    }
+
+    pub(crate) fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
+        write(&data_dir.join(FILE), &serde_json::to_vec_pretty(self)?)?;
+        write(&data_dir.join(KNOWN), b"")
+    }
+
+    /// Whether a master with this stamp is of the recorded group.
+    pub(crate) fn has_group_of(&self, stamp: &Stamp) -> bool {
+        self.group == format!("{:016x}", stamp.group()) && self.has_cluster_of(stamp)
+    }
+
+    /// Whether a master with this stamp may be of the recorded cluster.
+    pub(crate) fn has_cluster_of(&self, stamp: &Stamp) -> bool {
+        self.cluster.as_ref().is_none_or(|own| *own == stamp.cluster)
+    }
+
+    /// The address of this master.
+    pub(crate) fn address(&self) -> Option<SocketAddr> {
+        self.address.or_else(|| self.members.get(&self.member)?.parse().ok())
+    }
+
+    /// The addresses of the other masters.
+    pub(crate) fn others(&self) -> impl Iterator<Item = String> {
+        let others = self.members.iter().filter(|(id, _)| **id != self.member);
+        others.map(|(id, address)| self.moved.get(id).unwrap_or(address).clone())
+    }
+
+    /// Whether the recorded directory is another one, and still has a cluster.
+    pub(crate) fn is_copy(&self, data_dir: &Path) -> bool {
+        let home = self.path.as_ref().map(PathBuf::from);
+        home.is_some_and(|home| has_cluster(&home) && !skiff_files::is_same_place(&home, data_dir))
+    }
+}

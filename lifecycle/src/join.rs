@@ -1,0 +1,175 @@
+//! Joins a master to a cluster: another master gives it an id, the keys and the address ranges.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use kube::Client;
+use skiff_apiserver::members::{
+    JOIN_PATH, JoinAnswer, JoinAttempt, JoinRequest, MasterJoin, NodeJoin,
+};
+use skiff_apiserver::pki;
+use tokio::time::timeout;
+
+use crate::disk::membership::{Membership, hash};
+use crate::disk::{self, RESTORING, former, keys, record, store_dir};
+
+/// Default port of a master.
+pub(crate) const PORT: u16 = 6443;
+
+/// Time for which a refusal may come from a master that is still starting, and
+/// pause between attempts.
+const WARM_UP: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(200);
+
+/// Time-out for an answer: more than a master's own for a request, which slow disks can reach.
+const TIMEOUT: Duration = Duration::from_secs(70);
+
+/// The failure of a join at each of its URLs.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+pub struct NotJoined(Vec<String>);
+
+/// Whether the master in `data_dir` has joined with this token, and the leader has reached it.
+pub fn is_spent(data_dir: &Path, token: &str) -> bool {
+    let used = Membership::read(data_dir).ok().flatten().and_then(|saved| saved.token_hash);
+    used == Some(hash(token))
+        && disk::has_store(data_dir)
+        && !skiff_store::awaits_group(&store_dir(data_dir))
+}
+
+/// The URLs in a list with commas. One without a port stands for 443, and then for the default.
+pub(crate) fn urls(list: &str) -> Vec<String> {
+    let with_ports = |url: &str| {
+        let parsed = url.parse::<http::Uri>().ok().filter(|it| it.port().is_none());
+        let default =
+            parsed.and_then(|it| Some(format!("{}://{}:{PORT}", it.scheme()?, it.host()?)));
+        std::iter::once(url.to_owned()).chain(default)
+    };
+    list.split(',').map(str::trim).flat_map(with_ports).collect()
+}
+
+pub(crate) fn request(
+    name: &str,
+    address: SocketAddr,
+    runs_node: bool,
+    replaces: Option<u64>,
+) -> MasterJoin {
+    let request = JoinRequest { name: name.to_owned(), address: address.to_string() };
+    MasterJoin::new(NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node })
+}
+
+/// Tries the masters in `list` in turn, until one agrees.
+pub(crate) async fn try_each<T>(
+    list: &str,
+    attempt: impl AsyncFn(&str) -> anyhow::Result<T>,
+) -> Result<(String, T), NotJoined> {
+    let mut refusals = Vec::new();
+    for url in urls(list) {
+        match attempt(&url).await {
+            Ok(answer) => return Ok((url, answer)),
+            Err(error) => refusals.push(format!("{url} does not let us join: {error:#}")),
+        }
+    }
+    Err(NotJoined(refusals))
+}
+
+/// Sends the request. A master that has just started or lags may refuse it until it has the
+/// token, its permissions and a leader.
+pub(crate) async fn ask(client: &Client, request: &MasterJoin) -> anyhow::Result<JoinAnswer> {
+    let give_up = skiff_clock::after(Instant::now(), WARM_UP);
+    loop {
+        let request = http::Request::post(JOIN_PATH)
+            .header(http::header::CONTENT_TYPE, "application/json")
+            .body(serde_json::to_vec(request)?)?;
+        match timeout(TIMEOUT, client.request(request)).await.context("no answer")? {
+            Err(kube::Error::Api(status)) => match status.code {
+                401 | 403 | 503 | 504 if Instant::now() < give_up => {
+                    tokio::time::sleep(RETRY).await
+                }
+                401 | 403 => bail!(
+                    "the token has expired or is for nodes ({}); make one with `skiff token create --master`",
+                    status.message
+                ),
+                503 | 504 => bail!(
+                    "{}; if its quorum is lost for good, run `skiff member recover` there first",
+                    status.message
+                ),
+                _ => bail!(status.message),
+            },
+            answer => return Ok(answer?),
+        }
+    }
+}
+
+/// Saves the answer of the master at `url`, so that the next start receives the state. Returns
+/// the place of a former store or former keys.
+pub(crate) fn save(
+    data_dir: &Path,
+    url: &str,
+    token: Option<&str>,
+    answer: JoinAnswer,
+) -> anyhow::Result<Option<PathBuf>> {
+    let JoinAnswer { id, keys, cluster_cidr, service_cidr } = answer;
+    let ours =
+        keys.into_iter().filter(|(name, _)| skiff_files::data_dir::is_ours(&format!("pki/{name}")));
+    let files = keys::Files::from_iter(ours.map(|(name, text)| (name, text.into_bytes())));
+    let (dir, store) = (pki::dir(data_dir), store_dir(data_dir));
+    let replaces_keys = keys::would_replace(&dir, &files);
+    let mut former = None;
+    // A store that has received nothing only needs the new id.
+    if replaces_keys
+        || data_dir.join(RESTORING).exists()
+        || disk::has_store(data_dir) && !skiff_store::awaits_group(&store)
+    {
+        former = former::set_aside(data_dir, replaces_keys)?;
+    }
+    skiff_store::renumber(&store, id)?;
+    keys::install(&dir, &files)?;
+    disk::set_family(data_dir, service_cidr.family())?;
+    let former_hash = Membership::read(data_dir).ok().flatten().and_then(|saved| saved.token_hash);
+    let (token_hash, url) = (token.map(hash).or(former_hash), Some(url.to_owned()));
+    Membership { id, cluster_cidr, service_cidr, token_hash, url }.save(data_dir)?;
+    disk::write(&data_dir.join(record::KNOWN), b"")?;
+    disk::remove(&data_dir.join(record::FILE))?;
+    disk::remove(&data_dir.join(RESTORING))?;
+    Ok(former)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_without_a_port_stands_for_two() {
+        let expected = ["https://[::1]/", "https://[::1]:6443", "https://a:443"];
+        assert_eq!(urls("https://[::1]/, https://a:443"), expected);
+    }
+
+    #[test]
+    fn a_join_keeps_other_keys_and_spends_its_token_with_the_first_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, ranges) = (dir.path(), "10.1.0.0/16".parse().unwrap());
+        let own = pki::encryption_key(dir).unwrap();
+        let join = || {
+            let keys = vec![("sealing.key".into(), "new".into()), ("../other".into(), "".into())];
+            let answer = JoinAnswer { id: 2, keys, cluster_cidr: ranges, service_cidr: ranges };
+            save(dir, "https://a", Some("a"), answer).unwrap()
+        };
+        let former = join().unwrap();
+        assert_eq!(pki::read_encryption_key(&pki::dir(&former)).unwrap(), Some(own));
+        assert_eq!(join(), None, "the keys are the same");
+        assert!(!dir.join("other").exists());
+
+        assert!(!is_spent(dir, "a"), "no store");
+        let store = store_dir(dir);
+        std::fs::create_dir_all(store.join("log")).unwrap();
+        std::fs::create_dir_all(store.join("snapshot")).unwrap();
+        std::fs::write(store.join("MEMBER"), "2\n").unwrap();
+        assert!(!is_spent(dir, "a"), "nothing received");
+        std::fs::write(store.join("snapshot").join("1"), "").unwrap();
+        assert!(is_spent(dir, "a"));
+        assert!(!is_spent(dir, "b"), "a new token asks for a new join");
+    }
+}

@@ -1,0 +1,130 @@
+//! Takes a master out of its group before it is erased, so that its vote is not missed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use kube::Client;
+use skiff_apiserver::{Config, pki};
+use tokio::time::{sleep, timeout};
+
+use super::{Master, Outcome, is_local};
+use crate::decision::{Peers, Recorded, Store};
+use crate::disk::membership::{self, Membership};
+use crate::disk::{self, RESTORING, former, record};
+use crate::peers::{self, Answer};
+use crate::start::{self, Settings};
+use crate::survey::Survey;
+
+/// Time for a removal, which may have to wait for an election or for another master that leaves.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY: Duration = Duration::from_millis(300);
+
+const NOTHING: Outcome = Outcome::Done(Vec::new());
+
+/// Leaves the group, if this master has one with others. The
+/// error has the command for the survivors. A copy never leaves; a record of an earlier release
+/// cannot tell one, so it needs the caller's word that the directory `is_original`.
+pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outcome> {
+    let Master { data_dir, is_running } = master;
+    let Survey { facts, own, .. } = Survey::of_files(data_dir, false);
+    let is_master =
+        facts.has_joined || matches!(facts.recorded, Recorded::BuiltIn | Recorded::Unknown);
+    if !is_master || facts.is_copy || own.members.keys().eq([&own.member]) && !is_running {
+        return Ok(NOTHING);
+    }
+    let survey = Survey::of_master(data_dir, is_running).await;
+    let Some(mut survey) = survey else { return Ok(Outcome::NeedsStop) };
+    let is_joining = survey.own.cluster.is_none() && survey.own.members.is_empty();
+    if let Some(saved) = Membership::read(data_dir).ok().flatten().filter(|_| is_joining) {
+        survey.own.member = saved.id;
+    }
+    let id = survey.own.member;
+    if survey.facts.store == Store::Outdated || survey.places.is_empty() && id <= membership::FIRST
+    {
+        return Ok(NOTHING);
+    }
+    let stays = |why: String| {
+        anyhow!(
+            "master {id} has not left its group: {why}. On another master, run `skiff member remove {id}`, \
+             or `skiff member recover` if the others have no quorum"
+        )
+    };
+    let is_here = survey.own.address().is_none_or(|own| is_local(own.ip()));
+    if !is_running && !(is_here && (is_original || is_joining || own.path.is_some())) {
+        bail!(
+            "{} may be a copy. If it is not, {}",
+            data_dir.display(),
+            stays("it is not where it ran".into())
+        );
+    }
+    survey.ask_peers(true).await;
+    if survey.facts.is_copy
+        || survey.facts.peers == Peers::Successor
+        || survey.own.members.keys().eq([&id])
+    {
+        return Ok(NOTHING);
+    }
+    // A master that has received nothing does not know its group, and has no vote there.
+    let is_ours = |it: &Answer| if is_joining { !it.counts_on(id) } else { it.is_in(&survey.own) };
+    let others = Vec::from_iter(survey.answers.iter().filter(|it| is_ours(it)).cloned());
+    remove(&survey, &others).await.map_err(|error| stays(format!("{error:#}")))?;
+    Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
+}
+
+/// Leaves the group after a join that has failed, and sets the master's files aside. A node in the
+/// directory stays as it was. The directory is locked.
+pub async fn undo_join(data_dir: &Path) -> anyhow::Result<()> {
+    leave(Master { data_dir, is_running: false }, true).await?;
+    former::set_aside(data_dir, true)?;
+    let files = ["pki", pki::URL_FILE, membership::FILE, record::FILE, RESTORING];
+    files.iter().try_for_each(|name| disk::remove(&data_dir.join(name)))?;
+    Ok(())
+}
+
+async fn remove(survey: &Survey<'_>, others: &[Answer]) -> anyhow::Result<()> {
+    let id = survey.own.member;
+    let missing = others.iter().map(|it| it.missing_votes(others, Some(id))).min();
+    let missing = missing.context("no other master answers")?;
+    let clients = Vec::from_iter(others.iter().map(|other| &other.client));
+    if missing == 0 || survey.running.is_some() {
+        return ask_for_removal(&clients, id).await;
+    }
+    // The others need this master's vote for its removal, and reach its store through its API server.
+    let address = survey.own.address().context("its address is unknown")?;
+    let members = others.iter().flat_map(|it| &it.status).flat_map(|it| &it.group.members);
+    let name = members.into_iter().find(|member| member.id == id).map(|own| own.name.clone());
+    let settings = Settings::new(
+        Config::new(survey.data_dir, address, address.ip()),
+        name.unwrap_or_default(),
+    );
+    let opened = start::open(&settings).await.ok().context("its store does not open")?;
+    let api = skiff_apiserver::serve(opened.api, opened.pki, opened.store.clone()).await?;
+    let removed = ask_for_removal(&clients, id).await;
+    api.shutdown().await;
+    // The store of a removed member ends with an error.
+    let _ = opened.store.close().await;
+    removed
+}
+
+/// Asks the survivors in turn, until one of them has applied the removal.
+async fn ask_for_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
+    let mut last = anyhow!("no answer");
+    let attempts = async {
+        let mut silent = 0;
+        for client in survivors.iter().cycle() {
+            if let Err(error) = peers::members(client, "DELETE", &format!("/{id}")).await {
+                last = error;
+            }
+            match peers::members(client, "GET", "").await {
+                Ok(status) if status.group.members.iter().all(|it| it.id != id) => return true,
+                Ok(_) => silent = 0,
+                Err(_) if silent == survivors.len() => break,
+                Err(_) => silent += 1,
+            }
+            sleep(RETRY).await;
+        }
+        false
+    };
+    if timeout(TIMEOUT, attempts).await == Ok(true) { Ok(()) } else { Err(last) }
+}

@@ -1,0 +1,191 @@
+//! Starts a master: decides on its role, and opens its keys and its store.
+
+mod settings;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use futures::future::join_all;
+use skiff_store::{Store, StoreError};
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::decision::{Flags, Intent, Join, Peers, Plan};
+use crate::disk::membership::{Membership, hash};
+use crate::disk::record::Record;
+use crate::disk::{self, FORCED, store_dir};
+use crate::survey::Survey;
+use crate::{join, peers};
+pub use settings::{Opened, Settings};
+
+/// Founds, joins or resumes a cluster. A directory that is refused gets no new keys.
+pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
+    let data_dir = &settings.api.data_dir;
+    let flags = flags(settings);
+
+    // The open store can reach no quorum yet, because peers answer through the API server.
+    let mut survey = Survey::of_files(data_dir, flags.uses_etcd);
+    let mut pods = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten();
+    survey.facts.has_pods =
+        settings.runs_node && data_dir.join("agent/pki").exists() && pods.next().is_some();
+    let mut examined = None;
+    if survey.can_open {
+        match settings.open_store(settings.forces && !flags.forces).await {
+            Ok((pki, store)) => {
+                survey.examine(Ok(&store));
+                examined = Some((pki, store));
+                ask_peers(&mut survey, settings, flags).await;
+            }
+            Err(error) if flags.uses_etcd => return Err(error),
+            Err(error) => survey.examine(Err(&repairable(error, data_dir)?)),
+        }
+    }
+
+    let plan = survey.decide(Intent::Start(flags));
+    if let Some((_, store)) = examined.take_if(|_| !matches!(plan, Ok(Plan::Resume))) {
+        // A refusal is the useful error, and another plan opens the store again.
+        let _ = store.close().await;
+    }
+    match plan? {
+        Plan::Join => join(settings).await?,
+        Plan::Found if settings.token.is_some() => {
+            warn!("creating a new cluster: --token has no effect without --join");
+        }
+        _ => {}
+    }
+    let (pki, store) = match examined {
+        Some(opened) => opened,
+        None => {
+            settings.open_store(settings.forces).await.map_err(|error| explain(error, data_dir))?
+        }
+    };
+    settings.accept(pki, store)
+}
+
+/// Records the store of a master that has reached its cluster, or stops.
+pub fn record(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
+    Record::update(data_dir, store, None)
+}
+
+/// Records each change of the members. Returns the error that ends the master: a failure of its
+/// store, or the successor that the leader's health checks have found.
+pub async fn watch(
+    data_dir: PathBuf,
+    store: Store,
+    mut successor_rx: watch::Receiver<Option<SocketAddr>>,
+) -> anyhow::Error {
+    let mut members_rx = store.members_changed();
+    members_rx.mark_changed();
+    successor_rx.mark_changed();
+    loop {
+        tokio::select! {
+            error = store.failed() => return explain(error.into(), &data_dir),
+            Ok(()) = members_rx.changed(), if !store.is_etcd() => {
+                // It warns by itself.
+                let _ = Record::update(&data_dir, &store, None);
+            }
+            Ok(()) = successor_rx.changed() => {
+                let Some(successor) = *successor_rx.borrow() else { continue };
+                let mut survey = Survey::of_files(&data_dir, false);
+                survey.note_successor(&successor.to_string());
+                if let Err(refused) = survey.decide(Intent::Start(Flags::default())) {
+                    return refused.into();
+                }
+            }
+        }
+    }
+}
+
+fn flags(settings: &Settings) -> Flags {
+    let data_dir = &settings.api.data_dir;
+    let saved = Membership::read(data_dir).ok().flatten();
+    let join = match (&settings.join, &settings.token, saved) {
+        (None, ..) => Join::No,
+        (_, None, _) => Join::WithoutToken,
+        (_, Some(token), Some(saved))
+            if saved.token_hash.as_ref().is_none_or(|it| *it == hash(token)) =>
+        {
+            Join::Leftover
+        }
+        _ => Join::New,
+    };
+    let forces = settings.forces && !data_dir.join(FORCED).exists();
+    Flags { join, forces, uses_etcd: settings.etcd.is_some() }
+}
+
+/// Asks the store's peers and the masters of `--join`.
+async fn ask_peers(survey: &mut Survey<'_>, settings: &Settings, flags: Flags) {
+    if flags.uses_etcd {
+        return;
+    }
+    survey.places.extend(settings.moved.iter().map(|(_, address)| address.clone()));
+    // The answer to a token does not tell of a quorum.
+    let asks_named = survey.facts.has_joined && !flags.forces;
+    let urls = settings.join.as_deref().filter(|_| asks_named).map(join::urls).unwrap_or_default();
+    let named = settings
+        .token
+        .iter()
+        .flat_map(|token| urls.iter().map(|url| peers::ask_with_token(url, token, false)));
+    let ((), named) = tokio::join!(survey.ask_peers(flags.forces), join_all(named));
+    survey.add(named.into_iter().flatten().collect());
+    if let Some(successor) =
+        survey.decisive.clone().filter(|_| survey.facts.peers == Peers::Successor)
+    {
+        return survey.note_successor(successor.address());
+    }
+    for other in survey.answers.iter().filter(|answer| !answer.is_in(&survey.own)) {
+        warn!("the master at {} serves another cluster or group than this one", other.address());
+    }
+}
+
+async fn join(settings: &Settings) -> anyhow::Result<()> {
+    let (Some(urls), Some(token)) = (&settings.join, &settings.token) else { return Ok(()) };
+    let data_dir = &settings.api.data_dir;
+    let unfinished = Membership::read(data_dir)?.map(|saved| saved.id);
+    let request = join::request(&settings.name, settings.address(), settings.runs_node, unfinished);
+    let ask =
+        async |url: &str| join::ask(&skiff_agent::token_client(url, token).await?, &request).await;
+    match (join::try_each(urls, ask).await, unfinished) {
+        (Ok((url, answer)), _) => {
+            if let Some(former) = join::save(data_dir, &url, Some(token), answer)? {
+                warn!("the former keys of this machine are in {}", former.display());
+            }
+        }
+        (Err(error), Some(id)) => warn!(%error, "going on as member {id}"),
+        (Err(error), None) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+/// Adds the decision's advice to an error of the store.
+fn explain(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+    let mut survey = Survey::of_files(data_dir, false);
+    match repairable(error, data_dir) {
+        Ok(error) => {
+            survey.examine(Err(&error));
+            let refused = survey.decide(Intent::Start(Flags::default())).err();
+            refused.filter(|_| disk::has_store(data_dir)).map_or(error.into(), Into::into)
+        }
+        Err(error) => error,
+    }
+}
+
+/// The error of a store that another store would cure. Other errors are passed on.
+fn repairable(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<StoreError> {
+    let is_disk_full = |cause: &(dyn std::error::Error + 'static)| {
+        cause.downcast_ref().map(std::io::Error::kind) == Some(std::io::ErrorKind::StorageFull)
+            || cause.downcast_ref().is_some_and(StoreError::is_disk_full)
+    };
+    anyhow::ensure!(
+        !error.chain().any(is_disk_full),
+        "{error:#}. The disk of {} is full, and no acknowledged write is lost. Make room, for \
+         example with `docker image prune`, and start again; a service does that by itself",
+        store_dir(data_dir).display()
+    );
+    match error.downcast_ref() {
+        Some(found @ (StoreError::Damaged(_) | StoreError::Disk(_) | StoreError::Removed)) => {
+            Ok(found.clone())
+        }
+        _ => Err(error),
+    }
+}

@@ -1,0 +1,185 @@
+//! Opens a master's keys and store with its settings, and completes them from its cluster.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use skiff_api::cluster_settings::ClusterSettings;
+use skiff_apiserver::Config;
+use skiff_apiserver::pki::{self, Pki};
+use skiff_hostnet::survey::Used;
+use skiff_ip::{Cidrs, Family};
+use skiff_store::{Contact, EtcdConfig, EtcdTls, PeerConfig, Store, StoreConfig};
+
+use crate::disk::membership::Membership;
+use crate::disk::record::Record;
+use crate::disk::{self, API_ONLY, store_dir};
+use crate::ranges::{Ranges, Wanted};
+
+/// Part of the machine's memory that the store's watch history may take.
+const HISTORY_PART: u64 = 32;
+
+/// The settings of a master's start.
+#[non_exhaustive]
+pub struct Settings {
+    /// The API server's settings, except the address ranges.
+    pub api: Config,
+    /// The master's name, and that of its node.
+    pub name: String,
+    /// Whether the process also runs a node.
+    pub runs_node: bool,
+    /// `--api-only`.
+    pub is_api_only: bool,
+    /// The URLs of `--join`, with commas.
+    pub join: Option<String>,
+    /// `--token`.
+    pub token: Option<String>,
+    /// `--force-new-group`.
+    pub forces: bool,
+    /// New addresses of other masters, by id.
+    pub moved: Vec<(u64, String)>,
+    /// The endpoints of an external etcd, and its TLS.
+    pub etcd: Option<(Vec<String>, Option<EtcdTls>)>,
+    /// The ranges that flags name.
+    pub ranges: Wanted,
+    /// The ranges that the machine uses.
+    pub used: Vec<Used>,
+    /// The machine's addresses, for the server's certificate.
+    pub addresses: Vec<IpAddr>,
+    /// The machine's memory.
+    pub memory_bytes: Option<u64>,
+    /// The least election time-out.
+    pub election_timeout: Duration,
+}
+
+/// The parts from which an API server starts.
+#[non_exhaustive]
+pub struct Opened {
+    /// Its settings, with the cluster's ranges.
+    pub api: Config,
+    /// Its keys.
+    pub pki: Arc<Pki>,
+    /// Its store.
+    pub store: Store,
+    /// The settings that it publishes to the nodes.
+    pub info: ClusterSettings,
+}
+
+impl Settings {
+    /// The settings of a start without flags.
+    pub fn new(api: Config, name: String) -> Self {
+        Self {
+            api,
+            name,
+            runs_node: false,
+            is_api_only: false,
+            join: None,
+            token: None,
+            forces: false,
+            moved: Vec::new(),
+            etcd: None,
+            ranges: Wanted::default(),
+            used: Vec::new(),
+            addresses: skiff_agent::address::all(),
+            memory_bytes: None,
+            election_timeout: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        SocketAddr::new(self.api.advertise, self.api.bind.port())
+    }
+
+    /// Opens the built-in store as a member of its group, or connects to etcd. Creates missing keys.
+    pub(super) async fn open_store(
+        &self,
+        force_new_group: bool,
+    ) -> anyhow::Result<(Arc<Pki>, Store)> {
+        let (data_dir, api) = (&self.api.data_dir, self.api_with(None)?);
+        api.validate()?;
+        let record = Record::read(data_dir);
+        let key =
+            pki::encryption_key(data_dir).context("cannot read the key that encrypts secrets")?;
+        let others = pki::read_key_history(&pki::dir(data_dir))?;
+        let pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
+        if let Some((endpoints, tls)) = self.etcd.clone() {
+            let failed = format!(
+                "cannot use etcd at {}; is it there, and does it want TLS?",
+                endpoints.join(",")
+            );
+            let config = EtcdConfig { tls, ..EtcdConfig::new(endpoints, key) };
+            let store = Store::etcd_with_keys(config, &others, record.is_none()).await;
+            return Ok((pki, store.context(failed)?));
+        }
+        let contact = Contact {
+            address: self.address().to_string(),
+            name: self.name.clone(),
+            promote: false,
+        };
+        let moved = self.moved.iter().cloned().chain(record.unwrap_or_default().moved).collect();
+        let mut config = StoreConfig {
+            peers: Some(PeerConfig { contact, tls: pki.peer_client_config()?, moved }),
+            joined_as: Membership::read(data_dir)?.map(|saved| saved.id),
+            force_new_group,
+            ..StoreConfig::new(store_dir(data_dir), key)
+        };
+        if let Some(memory) = self.memory_bytes {
+            config.history_bytes = config.history_bytes.min((memory / HISTORY_PART) as usize);
+        }
+        Ok((pki, Store::open_with_timeout(config, &others, self.election_timeout).await?))
+    }
+
+    /// Records an accepted store, and takes over the ranges of its cluster.
+    pub(super) fn accept(&self, mut pki: Arc<Pki>, store: Store) -> anyhow::Result<Opened> {
+        let data_dir = &self.api.data_dir;
+        match self.is_api_only {
+            true => disk::write(&data_dir.join(API_ONLY), b"")?,
+            false => disk::remove(&data_dir.join(API_ONLY))?,
+        }
+        // A member votes before it has a cluster; etcd is recorded once it holds one.
+        if !store.is_etcd() {
+            Record::update(data_dir, &store, Some(self.address()))?;
+        } else if Record::read(data_dir).is_none() {
+            disk::write(&data_dir.join(disk::record::KNOWN), b"")?;
+        }
+        let kept = skiff_apiserver::cluster_settings::stored(&store);
+        let api = self.api_with(kept.as_ref().map(Ranges::of))?;
+        tracing::info!(pods = %api.cluster_cidr, services = %api.service_cidr, "address ranges");
+        if api.service_cidr.family() == Family::V6 {
+            // The endpoints of the Service `kubernetes` are the masters' addresses.
+            ensure!(
+                api.advertise.is_ipv6(),
+                "the cluster's primary family is IPv6, but this master has {}; give an IPv6 address with --node-ip",
+                api.advertise
+            );
+            disk::set_family(data_dir, Family::V6)?;
+        }
+        if api.api_service_ip() != self.api_with(None)?.api_service_ip() {
+            // The certificate includes that address.
+            pki = skiff_apiserver::open_pki_with(&api, self.addresses.clone())?;
+        }
+        let info = ClusterSettings {
+            cluster_cidr: api.cluster_cidr,
+            service_cidr: api.service_cidr,
+            cluster_dns: api.dns_service_ip(),
+            cluster_domain: api.cluster_domain.clone(),
+            masters: Vec::new(),
+        };
+        Ok(Opened { api, pki, store, info })
+    }
+
+    /// The API server's settings in a cluster that has `kept`, or in a new one.
+    fn api_with(&self, kept: Option<Ranges>) -> anyhow::Result<Config> {
+        let mut wanted = self.ranges;
+        // All masters have the same ranges. The flags of a joined one can only add an IP family.
+        if let Some(saved) = Membership::read(&self.api.data_dir)? {
+            let extend =
+                |own: Cidrs, flag: Option<Cidrs>| own.with(flag.and_then(Cidrs::secondary));
+            wanted.cluster_cidr = Some(extend(saved.cluster_cidr, wanted.cluster_cidr));
+            wanted.service_cidr = Some(extend(saved.service_cidr, wanted.service_cidr));
+        }
+        let Ranges { cluster, service } = Ranges::plan(wanted, kept, &self.used)?;
+        Ok(Config { cluster_cidr: cluster, service_cidr: service, ..self.api.clone() })
+    }
+}
