@@ -1,6 +1,7 @@
 //! Gathers the facts for the decision, from the data directory, the store and the other masters.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;
 
 use skiff_apiserver::cluster_id::Stamp;
@@ -56,7 +57,10 @@ impl<'a> Survey<'a> {
         let error = keys.as_ref().err().or(membership.as_ref().err());
         let detail = error.map(|error| format!("{error:#}")).unwrap_or_default();
         let other_backend = if uses_etcd { Recorded::BuiltIn } else { Recorded::Etcd };
-        let has_keys = !matches!(keys, Ok(None));
+        let has_keys = match &keys {
+            Ok(keys) => keys.is_some(),
+            Err(error) => !matches!(error.downcast_ref(), Some(pki::PkiError::Damaged { .. })),
+        };
         let can_open =
             store == State::Unreadable && recorded != other_backend && has_keys && error.is_none();
 
@@ -180,24 +184,47 @@ impl<'a> Survey<'a> {
 
     /// Asks the other masters. A thorough survey also learns of their members and their quorum.
     pub(crate) async fn ask_peers(&mut self, is_thorough: bool) {
-        let Some(keys) = self.keys.clone() else { return self.add(Vec::new()) };
+        if let Some(keys) = self.keys.clone() {
+            self.ask_peers_with(&keys, is_thorough).await;
+        }
+    }
+
+    pub(crate) async fn ask_peers_with(&mut self, keys: &Keys, is_thorough: bool) {
         let mut asked = self.places.clone();
         // The original of a copy answers at the own address.
-        asked.extend(self.own.address().filter(|_| is_thorough).map(|own| own.to_string()));
-        self.add(peers::ask_all(&keys, &asked, is_thorough).await);
+        let own = [self.own.address(), self.own.former_address].into_iter().flatten();
+        asked.extend(own.filter(|_| is_thorough).map(|own| own.to_string()));
+        self.add(peers::ask_all(keys, &asked, is_thorough).await);
         let members =
             self.answers.iter().flat_map(|it| &it.status).flat_map(|it| &it.group.members);
         let listed = BTreeSet::from_iter(members.map(|member| member.address.clone()));
-        self.add(peers::ask_all(&keys, &(&listed - &asked), is_thorough).await);
+        self.add(peers::ask_all(keys, &(&listed - &asked), is_thorough).await);
     }
 
     /// Adds answers, and judges all of them. Of two groups, the later one counts.
     pub(crate) fn add(&mut self, mut answers: Vec<Answer>) {
         let is_own = |it: &Answer| it.is_in(&self.own) && it.member() == Some(self.own.member);
         if self.running.is_some() {
-            answers.retain(|answer| !is_own(answer));
+            let is_elsewhere = |at: SocketAddr| {
+                self.own
+                    .address()
+                    .is_some_and(|own| at != own && (at.port() != own.port() || !is_local(at.ip())))
+            };
+            answers.retain(|it| !is_own(it) || it.address().parse().is_ok_and(is_elsewhere));
         }
         self.facts.is_copy |= answers.iter().any(is_own);
+        // An old image of a founder serves alone, and no leader looks for it after its removal.
+        let has_removed = |it: &Answer| {
+            it.stamp.is_some()
+                && it.is_in(&self.own)
+                && it.is_serving()
+                && !it.lists(self.own.member)
+        };
+        if matches!(self.facts.store, State::Serving | State::Alone | State::Member)
+            && answers.iter().any(has_removed)
+        {
+            self.examine(Err(&StoreError::Removed));
+        }
         self.answers.append(&mut answers);
         let judge = |answer: &Answer| answer.judge(&self.answers, &self.own, self.position);
         let rank =
@@ -235,4 +262,9 @@ impl<'a> Survey<'a> {
         }
         (self.facts.store, self.successor) = (State::Outdated, Some(address.to_owned()));
     }
+}
+
+/// Whether this machine has the address.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    !ip.is_unspecified() && TcpListener::bind((ip, 0)).is_ok()
 }

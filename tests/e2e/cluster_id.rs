@@ -80,21 +80,20 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     order(&lab, "stop master-2 master-3");
     let refuses = |master: &str| {
         let said = lab.exec(master, &[&program, "server", "--data-dir", &path(master)]).refused();
-        assert!(said.contains("another group") && said.contains("master.json away"), "{said}");
-        assert!(said.contains("store/REPLACED"), "{said}");
+        assert!(said.contains("another group") && said.contains(" member rejoin "), "{said}");
     };
     old.into_iter().for_each(refuses);
     order(&lab, "stop master-1");
     old.into_iter().for_each(refuses);
 
-    step("the advice for a mistaken restore brings the old group back");
+    step("by hand, the old group comes back");
     for master in old {
         std::fs::remove_file(mark(master)).unwrap();
     }
     order(&lab, "start master-2 master-3");
     wait_at(&lab, "master-2", "label configmap later back=yes --overwrite", |_| true);
 
-    step("the advice to join works");
+    step("by hand, its masters join the restored one");
     order(&lab, "stop master-2 master-3");
     for master in old {
         move_away(&lab, &format!("{master}/store"));
@@ -153,19 +152,24 @@ fn move_away(lab: &Lab, path: &str) {
     std::fs::rename(lab.path().join(path), aside).unwrap();
 }
 
-fn order(lab: &Lab, line: &str) {
+pub(crate) fn order(lab: &Lab, line: &str) {
     lab.lab(&words(line)).ok();
 }
 
 /// Runs `skiffctl` against one master.
-fn at(lab: &Lab, master: &str, line: &str) -> Output {
+pub(crate) fn at(lab: &Lab, master: &str, line: &str) -> Output {
     let kubeconfig = lab.path().join(master).join("admin.kubeconfig");
     let program = skiffctl(&kubeconfig, &[]).get_program().to_owned();
     let start = [program.to_str().unwrap(), "--kubeconfig", kubeconfig.to_str().unwrap()];
     lab.exec(master, &[&start[..], &words(line)[..]].concat())
 }
 
-fn wait_at(lab: &Lab, master: &str, line: &str, accept: impl Fn(&str) -> bool) -> String {
+pub(crate) fn wait_at(
+    lab: &Lab,
+    master: &str,
+    line: &str,
+    accept: impl Fn(&str) -> bool,
+) -> String {
     eventually(line, LIMIT, || {
         let said = at(lab, master, line).result()?;
         if accept(&said) { Ok(said) } else { Err(said) }

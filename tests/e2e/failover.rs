@@ -140,7 +140,7 @@ fn a_removed_master_can_join_again() {
     assert_eq!(ended.code, 1, "{said}");
     let last = said.lines().last().unwrap();
     assert!(last.contains("was removed from the group"), "{said}");
-    assert!(last.contains("`skiff member add`") && last.contains("--join URL"), "{said}");
+    assert!(last.contains(" member rejoin "), "{said}");
 
     step("without them it joins under a new id");
     #[allow(clippy::disallowed_methods, reason = "nothing is mounted in a store")]

@@ -43,6 +43,7 @@ mod observe;
 mod panics;
 mod pod_errors;
 mod pods;
+mod repairs;
 mod single_node;
 mod skiffctl;
 mod slow_motion;

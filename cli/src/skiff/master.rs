@@ -155,6 +155,10 @@ impl ControlPlane {
         Ok(Some(()))
     }
 
+    pub(crate) fn has_vote(&self) -> bool {
+        has_vote(&self.store)
+    }
+
     /// Names the membership in the failure of a master that has joined and has no vote yet.
     pub(crate) fn explain(&self, error: anyhow::Error) -> anyhow::Error {
         match error.is::<Refused>() {
@@ -222,9 +226,13 @@ async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     }
 }
 
+fn has_vote(store: &Store) -> bool {
+    store.is_etcd() || store.members().iter().any(|it| it.id == store.stats().member && it.voter)
+}
+
 fn with_membership(store: &Store, error: anyhow::Error) -> anyhow::Error {
     let id = store.stats().member;
-    if store.is_etcd() || store.members().iter().any(|member| member.id == id && member.voter) {
+    if has_vote(store) {
         return error;
     }
     error.context(format!(

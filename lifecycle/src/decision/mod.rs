@@ -41,28 +41,25 @@ pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
 
 fn start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     let Facts { recorded, store, peers, .. } = facts;
-    if store == Store::Unfinished {
-        return Err(Problem::Unfinished);
-    }
     // A first join needs no former store, and replaces none.
     if flags.join != Join::No && !facts.has_joined {
         return match flags.join {
             _ if flags.uses_etcd || recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
-            _ if store != Store::Absent => Err(Problem::OwnCluster),
+            Join::WithoutToken if store == Store::Unfinished => Err(Problem::Unfinished),
+            _ if !matches!(store, Store::Absent | Store::Unfinished) => Err(Problem::OwnCluster),
             Join::WithoutToken => Err(Problem::NoToken),
             _ => Ok(Plan::Join),
         };
     }
-    // A join that the leader has never answered may have had a wrong address.
     let has_token = matches!(flags.join, Join::Leftover | Join::New) && !flags.uses_etcd;
-    let finish_join = if has_token { Plan::Join } else { Plan::Resume };
     match (recorded, store) {
         (Recorded::Etcd, _) if !flags.uses_etcd => return Err(Problem::InEtcd),
         (Recorded::BuiltIn, _) if flags.uses_etcd => return Err(Problem::NotInEtcd),
-        (_, Store::Joining) => return Ok(finish_join),
+        // A join that the leader has never answered may have had a wrong address.
+        (_, Store::Joining) => return Ok(if has_token { Plan::Join } else { Plan::Resume }),
         (Recorded::Nothing, Store::Absent) => {
             return match facts {
-                Facts { has_joined: true, .. } => Ok(finish_join),
+                Facts { has_joined: true, .. } => Ok(Plan::Resume),
                 Facts { has_pods: true, has_keys: false, .. } => Err(Problem::NodeOfCluster),
                 _ => Ok(Plan::Found),
             };

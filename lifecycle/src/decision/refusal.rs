@@ -113,8 +113,13 @@ impl Problem {
                 "{store} is missing or empty, and this master needs its state. If it lies on a disk \
                  of its own, mount that"
             ),
-            Self::NoKeys => format!("{dir}/pki/sealing.key is missing, and {store} needs it"),
-            Self::Unreadable | Self::Damaged | Self::Removed => detail.to_owned(),
+            Self::NoKeys if detail.is_empty() => {
+                format!("{dir}/pki/sealing.key is missing, and {store} needs it")
+            }
+            Self::Unreadable => {
+                format!("{detail}. If you can correct that, start again, and nothing is lost")
+            }
+            Self::NoKeys | Self::Damaged | Self::Removed => detail.to_owned(),
             Self::Foreign => format!("{store} holds another cluster than {record} records"),
             Self::Older => format!("{store} {detail}. If it lies on a disk of its own, mount that"),
             Self::Outdated => format!(
@@ -161,7 +166,7 @@ impl Problem {
             ),
             Self::NoAnswer if peer.is_empty() => format!("{dir} knows no other master"),
             Self::NoAnswer => format!("no master of this cluster answers at {peer}"),
-            Self::Occupied => format!("{store} holds a store already"),
+            Self::Occupied => format!("{store} holds a store already, which may be in use"),
             Self::Copy => format!(
                 "{dir} is a copy of another master's directory, whose place it would take; repair \
                  the original, or join with an empty --data-dir"

@@ -56,7 +56,9 @@ fn no_plan_breaks_an_invariant() {
                     && (facts.has_keys || !facts.has_pods)
             }
             // A start replaces no state, and serves none that is superseded.
-            (Ok(Plan::Join), Intent::Start(_)) => matches!(store, Store::Absent | Store::Joining),
+            (Ok(Plan::Join), Intent::Start(_)) => {
+                matches!(store, Store::Absent | Store::Joining | Store::Unfinished)
+            }
             (Ok(Plan::Resume), _) => {
                 is_sound && peers != Peers::Successor
                     || store == Store::Joining
@@ -103,7 +105,7 @@ fn only_starts_that_destroy_data_differ_from_the_release() {
     for (intent, facts) in all_inputs() {
         let Intent::Start(flags) = intent else { continue };
         let is_same = match (decide(intent, facts), released_starts(flags, facts)) {
-            (Ok(_), starts) => starts,
+            (Ok(plan), starts) => starts || (plan, facts.store) == (Plan::Join, Store::Unfinished),
             (Err(_), false) => true,
             (Err(refusal), true) => {
                 refusal.problem == Problem::NodeOfCluster
@@ -148,7 +150,9 @@ fn an_interrupted_replacement_blocks_starts_and_can_be_repeated() {
     for (intent, facts) in all_inputs() {
         let interrupted = decide(intent, Facts { store: Store::Unfinished, ..facts });
         match (intent, decide(intent, facts)) {
-            (Intent::Start(_), _) => assert!(interrupted.is_err(), "{intent:?} {facts:?}"),
+            (Intent::Start(_), _) => {
+                assert!(matches!(interrupted, Err(_) | Ok(Plan::Join)), "{intent:?} {facts:?}")
+            }
             (_, plan @ Ok(Plan::Join | Plan::Restore)) => assert_eq!(interrupted, plan),
             _ => {}
         }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use skiff_apiserver::recovery;
+use skiff_files::room::Thresholds;
 
 use super::{PRIMARY_IPV6, RESTORING, membership, record, store_dir};
 
@@ -27,6 +28,15 @@ pub fn list(data_dir: &Path) -> Vec<PathBuf> {
     let all = fs::read_dir(data_dir.join(DIR)).into_iter().flatten().flatten();
     let complete = all.map(|entry| entry.path()).filter(|path| path.extension().is_none());
     Vec::from_iter(std::collections::BTreeSet::from_iter(complete))
+}
+
+/// Describes one of them in a few words.
+pub fn describe(dir: &Path) -> String {
+    match record::Record::read(dir).filter(|_| super::has_store(dir)) {
+        None => "keys only".into(),
+        Some(record) if record.is_of_restore() => "a restore that never ran".into(),
+        Some(record) => format!("master {}, revision {} or later", record.member, record.revision),
+    }
 }
 
 /// Blocks starts and empties the store's directory. Returns the place of the former state, if
@@ -47,9 +57,17 @@ pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<
     Ok(former)
 }
 
-/// Keeps a copy of a closed store that is about to change.
+/// Keeps a copy of keys and records that are about to change.
+pub fn keep_keys(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    create(data_dir, false)
+}
+
+/// The same with the closed store, if there is room for it.
 pub(crate) fn keep_copy(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    create(data_dir, true)
+    let files =
+        STATE.iter().flat_map(|name| fs::read_dir(store_dir(data_dir).join(name))).flatten();
+    let bytes = files.flat_map(|file| file?.metadata()).map(|file| file.len()).sum();
+    create(data_dir, Thresholds::around(data_dir).room(data_dir)?.check(bytes).is_ok())
 }
 
 /// Finishes the move of a store, if one is under way, and returns its new place.

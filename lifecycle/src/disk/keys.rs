@@ -82,6 +82,11 @@ fn read_files(dir: &Path) -> anyhow::Result<Files> {
         let path = entry?.path();
         if let Some(name) = path.file_name().filter(|_| path.is_file()) {
             let content = std::fs::read(&path);
+            if content.is_err()
+                && !skiff_files::data_dir::is_ours(&format!("pki/{}", name.display()))
+            {
+                continue;
+            }
             let content = content.with_context(|| format!("cannot read {}", path.display()))?;
             files.insert(name.display().to_string(), content);
         }

@@ -52,6 +52,12 @@ pub fn has_real_cluster(data_dir: &Path) -> bool {
     has_cluster(data_dir) && !data_dir.join(API_ONLY).exists()
 }
 
+/// Whether two directories record the same member of one group, as a copy and its original do.
+pub fn is_same_member(one: &Path, other: &Path) -> bool {
+    let member = |dir| record::Record::read(dir).map(|it| (it.cluster, it.group, it.member));
+    member(one) == member(other)
+}
+
 /// The primary IP family of the master's cluster.
 pub fn family(data_dir: &Path) -> Family {
     if data_dir.join(PRIMARY_IPV6).exists() { Family::V6 } else { Family::V4 }
@@ -67,6 +73,12 @@ pub(crate) fn set_family(data_dir: &Path, family: Family) -> anyhow::Result<()> 
 /// The name of the directory's node, if it has one.
 pub(crate) fn node_name(data_dir: &Path) -> anyhow::Result<Option<String>> {
     Ok(read(&data_dir.join("agent/node-name"))?.filter(|name| !name.is_empty()))
+}
+
+/// Whether the directory's node has the files of pods.
+pub(crate) fn has_pods(data_dir: &Path) -> bool {
+    let mut all = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten().flatten();
+    all.any(|pod| skiff_files::data_dir::is_ours(&format!("pods/{}", pod.file_name().display())))
 }
 
 /// Unreadable never means absent.

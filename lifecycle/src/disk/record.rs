@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use skiff_apiserver::cluster_id::Stamp;
 use skiff_store::Store;
 
+use super::membership::FIRST;
 use super::{has_cluster, has_joined, write};
 
 pub(crate) const FILE: &str = "store.json";
@@ -40,6 +41,8 @@ pub(crate) struct Record {
     pub(crate) path: Option<String>,
     /// This master's address at its last start.
     pub(crate) address: Option<SocketAddr>,
+    /// Its address before that one. If this machine is a clone, the original is there.
+    pub(crate) former_address: Option<SocketAddr>,
     /// Addresses of the group's members by id, with this master's own.
     pub(crate) members: BTreeMap<u64, String>,
     /// Addresses from `skiff member set-address`, until the group records a change.
@@ -58,6 +61,21 @@ impl Record {
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
         (has("admin.kubeconfig") && !has(KNOWN) && !has("store") && !has_joined(data_dir))
             .then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
+    }
+
+    /// The record of a restored store, until its first start.
+    pub(crate) fn of_restore(revision: u64, address: Option<SocketAddr>) -> Self {
+        let (backend, members) = (Some(Backend::BuiltIn), [(FIRST, String::new())].into());
+        Self { member: FIRST, backend, revision, address, members, ..Self::default() }
+    }
+
+    pub(crate) fn is_of_restore(&self) -> bool {
+        self.member == FIRST && self.group.is_empty()
+    }
+
+    /// Whether the group has no other member.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.members.keys().eq([&self.member])
     }
 
     /// Takes over the identity and the members of an open store.
@@ -82,6 +100,9 @@ impl Record {
         let known = Self::read(data_dir);
         let mut record = known.clone().unwrap_or_default();
         record.follow(store);
+        if address.is_some() && address != record.address() {
+            record.former_address = record.address();
+        }
         record.address = address.or(record.address);
         record.path = data_dir.canonicalize().ok().map(|path| path.display().to_string());
         match record.save(data_dir) {
@@ -114,10 +135,10 @@ impl Record {
         self.address.or_else(|| self.members.get(&self.member)?.parse().ok())
     }
 
-    /// The addresses of the other masters.
+    /// The addresses at which the other masters may be.
     pub(crate) fn others(&self) -> impl Iterator<Item = String> {
         let others = self.members.iter().filter(|(id, _)| **id != self.member);
-        others.map(|(id, address)| self.moved.get(id).unwrap_or(address).clone())
+        others.chain(&self.moved).map(|(_, address)| address.clone())
     }
 
     /// Whether the recorded directory is another one, and still has a cluster.

@@ -30,7 +30,7 @@ pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outc
     let Survey { facts, own, .. } = Survey::of_files(data_dir, false);
     let is_master =
         facts.has_joined || matches!(facts.recorded, Recorded::BuiltIn | Recorded::Unknown);
-    if !is_master || facts.is_copy || own.members.keys().eq([&own.member]) && !is_running {
+    if !is_master || facts.is_copy || facts.peers == Peers::None && !is_running {
         return Ok(NOTHING);
     }
     let survey = Survey::of_master(data_dir, is_running).await;
@@ -40,8 +40,10 @@ pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outc
         survey.own.member = saved.id;
     }
     let id = survey.own.member;
-    if survey.facts.store == Store::Outdated || survey.places.is_empty() && id <= membership::FIRST
-    {
+    // A founder's old image is outdated within the group in which it has a vote.
+    let is_replaced = survey.facts.store == Store::Outdated && !survey.own.is_alone();
+    let is_alone = survey.facts.store != Store::Outdated && survey.own.is_alone();
+    if is_replaced || is_alone || survey.places.is_empty() && id <= membership::FIRST {
         return Ok(NOTHING);
     }
     let stays = |why: String| {
@@ -59,10 +61,7 @@ pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outc
         );
     }
     survey.ask_peers(true).await;
-    if survey.facts.is_copy
-        || survey.facts.peers == Peers::Successor
-        || survey.own.members.keys().eq([&id])
-    {
+    if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
         return Ok(NOTHING);
     }
     // A master that has received nothing does not know its group, and has no vote there.
@@ -113,14 +112,19 @@ async fn ask_for_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
     let attempts = async {
         let mut silent = 0;
         for client in survivors.iter().cycle() {
-            if let Err(error) = peers::members(client, "DELETE", &format!("/{id}")).await {
-                last = error;
-            }
+            let removed = peers::members(client, "DELETE", &format!("/{id}")).await;
             match peers::members(client, "GET", "").await {
                 Ok(status) if status.group.members.iter().all(|it| it.id != id) => return true,
                 Ok(_) => silent = 0,
                 Err(_) if silent == survivors.len() => break,
                 Err(_) => silent += 1,
+            }
+            if let Err(error) = removed {
+                // The user may still interrupt, and start the master that is missed.
+                if error.to_string() != last.to_string() {
+                    tracing::warn!("master {id} has not left its group yet: {error}");
+                }
+                last = error;
             }
             sleep(RETRY).await;
         }

@@ -9,13 +9,12 @@ mod recover;
 mod rejoin;
 mod restore;
 
-use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 
 use crate::decision::Recorded;
-use crate::survey::Survey;
+use crate::survey::{Survey, is_local};
 pub use addresses::{own_id, set_addresses};
 pub use leave::{leave, undo_join};
 pub use recover::recover;
@@ -54,10 +53,8 @@ fn need_master(survey: &Survey) -> anyhow::Result<()> {
 }
 
 fn told_aside(former: Option<PathBuf>) -> Option<String> {
-    former.map(|dir| format!("the former state is set aside in {}", dir.display()))
-}
-
-/// Whether this machine has the address.
-fn is_local(ip: IpAddr) -> bool {
-    TcpListener::bind((ip, 0)).is_ok()
+    former.map(|dir| {
+        let kept = if crate::disk::has_store(&dir) { "state is" } else { "keys are" };
+        format!("the former {kept} set aside in {}", dir.display())
+    })
 }

@@ -25,9 +25,7 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
 
     // The open store can reach no quorum yet, because peers answer through the API server.
     let mut survey = Survey::of_files(data_dir, flags.uses_etcd);
-    let mut pods = std::fs::read_dir(data_dir.join("pods")).into_iter().flatten();
-    survey.facts.has_pods =
-        settings.runs_node && data_dir.join("agent/pki").exists() && pods.next().is_some();
+    survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
     let mut examined = None;
     if survey.can_open {
         match settings.open_store(settings.forces && !flags.forces).await {

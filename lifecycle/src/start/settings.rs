@@ -117,7 +117,8 @@ impl Settings {
             name: self.name.clone(),
             promote: false,
         };
-        let moved = self.moved.iter().cloned().chain(record.unwrap_or_default().moved).collect();
+        let moved =
+            record.unwrap_or_default().moved.into_iter().chain(self.moved.clone()).collect();
         let mut config = StoreConfig {
             peers: Some(PeerConfig { contact, tls: pki.peer_client_config()?, moved }),
             joined_as: Membership::read(data_dir)?.map(|saved| saved.id),

@@ -110,6 +110,10 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
         false if preflight::is_data_dir(&data_dir) => Data::Kept,
         false => Data::Absent,
     };
+    // After the purge, because the disk may have been full.
+    for service in Installed::all(&data_dir).filter(|_| args.purge) {
+        service.set(&Installed::NO_JOIN)?;
+    }
     Ok(Outcome { stopped, containers, network: had_node && other.is_none(), data })
 }
 
@@ -121,14 +125,20 @@ async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
         || Installed::all(data_dir).next().is_some();
     let leave =
         async |is_running| repair::leave(Master { data_dir, is_running }, is_original).await;
+    let has_moved = super::install::master_dir().is_some_and(|own| {
+        !skiff_files::is_same_place(&own, data_dir)
+            && skiff_lifecycle::disk::is_same_member(&own, data_dir)
+    });
     // While it runs, the others keep their quorum.
     let mut left = if is_running { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
     for service in Installed::all(data_dir) {
         service.disable().await?;
-        service.set(&Installed::NO_JOIN)?;
     }
     stop_running(data_dir).await?;
-    if matches!(left, Ok(repair::Outcome::NeedsStop)) && preflight::is_data_dir(data_dir) {
+    if matches!(left, Ok(repair::Outcome::NeedsStop))
+        && preflight::is_data_dir(data_dir)
+        && !has_moved
+    {
         let _locked = preflight::DataDir::take(data_dir)?;
         left = leave(false).await;
     }

@@ -95,6 +95,10 @@ fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
     for master in &masters {
         // A damaged copy is replaced too.
         let former = RecoveryKey::of_master(master).ok().flatten();
+        if former.as_ref().is_some_and(|former| *former != key) {
+            let kept = skiff_lifecycle::disk::former::keep_keys(master)?.join(KEY_FILE);
+            println!("skiff: the former recovery key is set aside in {}", kept.display());
+        }
         key.save(master)?;
         replaced.extend(former.filter(|former| *former != key && !replaced.contains(former)));
     }

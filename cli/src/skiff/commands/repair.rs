@@ -28,6 +28,9 @@ enum Repair {
         /// Token from `skiff token create --master`, for a cluster whose keys this master lacks
         #[arg(long, value_name = "TOKEN", requires = "urls")]
         token: Option<String>,
+        /// Address of this machine [default: that of its settings, or of its last start]
+        #[arg(long, value_name = "IP")]
+        node_ip: Option<Ips>,
     },
     /// Continue with this master alone, after most masters are lost for good
     Recover,
@@ -59,17 +62,19 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
     let flag = |name| installed.and_then(|service| service.flag(name));
     let (mut changes, mut timeout) = (Vec::new(), START_TIMEOUT);
     let has_stopped = match Repair::from_arg_matches(member)? {
-        Repair::Rejoin { urls, token } => {
+        Repair::Rejoin { urls, token, node_ip } => {
             let mut rejoin = Rejoin::default();
             (rejoin.urls, rejoin.token) = (urls, token);
             rejoin.name = flag("master-name").map_or_else(preflight::host_name, Ok)?;
             let ips =
                 flag("node-ip").or(flag("bind-address")).and_then(|it| it.parse::<Ips>().ok());
-            let ip =
-                ips.map(|ips| ips.get(skiff_lifecycle::disk::family(dir)).unwrap_or(ips.primary()));
+            let ip = node_ip
+                .or(ips)
+                .map(|ips| ips.get(skiff_lifecycle::disk::family(dir)).unwrap_or(ips.primary()));
             rejoin.ip = ip.filter(|ip| !ip.is_unspecified());
             rejoin.port = flag("api-port").and_then(|port| port.parse().ok());
             changes.extend(Installed::NO_JOIN);
+            changes.extend(node_ip.map(|ips| ("node-ip", Some(ips.to_string()))));
             apply(dir, installed, async |master| rejoin.run(master).await).await?
         }
         Repair::Recover => apply(dir, installed, repair::recover).await?,
@@ -160,7 +165,8 @@ fn report(outcome: Outcome) -> bool {
 /// A flag's addresses with `new` in place of that of its family. `None` if it names none.
 fn with_address(flag: &str, new: IpAddr) -> Option<String> {
     let old = flag.parse::<Ips>().ok().filter(|old| !old.primary().is_unspecified())?;
-    let others = old.iter().filter(|ip| Family::of(*ip) != Family::of(new));
+    let others =
+        old.iter().filter(|ip| old.secondary().is_some() && Family::of(*ip) != Family::of(new));
     Some(Ips::from(new).with(others).to_string())
 }
 

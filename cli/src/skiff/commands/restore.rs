@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches as _};
 use skiff_advice::{DATA_DIR, quote};
-use skiff_lifecycle::repair::{KeySource, Restore};
+use skiff_lifecycle::repair::{ETCD_FLAGS, KeySource, Restore};
 
 use super::install::{self, Installed, START_TIMEOUT};
 use super::repair;
@@ -66,10 +66,14 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     repair::apply(dir, installed.filter(|_| starts), async |master| restore.run(master).await)
         .await?;
     if let Some(service) = master {
-        // The restored store is a built-in one, and a group of its own.
-        service
-            .set(&Installed::NO_JOIN)?
-            .set(&skiff_lifecycle::repair::ETCD_FLAGS.map(|name| (name, None)))?;
+        service.set(&Installed::NO_JOIN)?;
+        for name in ETCD_FLAGS.into_iter().filter(|_| starts) {
+            let Some(value) = service.flag(name) else { continue };
+            println!(
+                "skiff: the restored store is built in, so the service drops --{name} {value}"
+            );
+            service.set(&[(name, None)])?;
+        }
     }
     let mut saved = restore.flags(dir)?;
     drop(restore);

@@ -19,8 +19,11 @@ use crate::skiff::certificates::{self, Certificate, span};
 /// Prints the status of the masters.
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
     let former = former::list(&args.master.data_dir);
-    let aside =
-        String::from_iter(former.iter().map(|dir| format!("set aside {}\n", dir.display())));
+    let aside = String::from_iter(
+        former
+            .iter()
+            .map(|dir| format!("set aside {} ({})\n", dir.display(), former::describe(dir))),
+    );
     let asked = async {
         let client = access::client(&args.master.data_dir)?;
         anyhow::Ok((peers::members(&client, "GET", "").await?, client))

@@ -89,6 +89,7 @@ async fn serve(
         own_cluster.restart_when_moved(&mut supervisor);
     }
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
+    let node_started = skiff_clock::now();
     let machine = node::Machine { lock, name: name.clone(), ips, bind, options };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &node, cluster, &mut supervisor);
@@ -96,10 +97,13 @@ async fn serve(
     terminal::waits_for("the node to become Ready and the cluster DNS to answer");
     let names = [name];
     let all_ready = async {
-        tokio::try_join!(ready::nodes(admin, &names), async {
+        tokio::try_join!(ready::nodes(admin.clone(), &names), async {
             proxied.wait_for(|ready| *ready).await?;
             ready::dns(control_plane.info.cluster_dns, &control_plane.info.cluster_domain).await
         })?;
+        if !control_plane.has_vote() {
+            ready::heartbeat(admin, &names[0], node_started).await;
+        }
         // Last, because a voter that fails can cost the quorum.
         Ok(control_plane.api.obtain_vote().await?)
     };

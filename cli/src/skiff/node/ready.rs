@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::Config;
@@ -43,6 +44,23 @@ pub(crate) async fn nodes(client: Client, names: &[String]) -> anyhow::Result<()
         }
     }
     Ok(())
+}
+
+/// Waits for a heartbeat of a node after `since`. Its condition may be that of an earlier agent.
+pub(crate) async fn heartbeat(client: Client, name: &str, since: jiff::Timestamp) {
+    let own = Config::default().fields(&format!("metadata.name={name}"));
+    let mut leases = Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), own);
+    loop {
+        if let Change::Put(lease) = leases.next().await
+            && lease
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.renew_time.as_ref())
+                .is_some_and(|time| time.0 >= since)
+        {
+            return;
+        }
+    }
 }
 
 /// Waits until the cluster DNS resolves the API server's name.

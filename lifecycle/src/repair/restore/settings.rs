@@ -14,7 +14,7 @@ const AUDIT_POLICY: &str = "audit-policy.yaml.restored";
 impl Restore {
     /// The command of the master that has made the backup; `up` if that is unknown.
     pub fn command(&self) -> &'static str {
-        if self.settings.as_ref().is_some_and(|it| it.command == "server") {
+        if self.source.settings.as_ref().is_some_and(|it| it.command == "server") {
             "server"
         } else {
             "up"
@@ -24,7 +24,7 @@ impl Restore {
     /// That master's flags by name, if a recovery key has opened them. Creates the files and
     /// directories without which a start with them would fail.
     pub fn flags(&self, data_dir: &Path) -> anyhow::Result<Vec<(String, String)>> {
-        let Some(settings) = &self.settings else { return Ok(Vec::new()) };
+        let Some(settings) = &self.source.settings else { return Ok(Vec::new()) };
         let mut flags = Vec::new();
         for (variable, value) in &settings.variables {
             let name = variable.trim_start_matches("SKIFF_").to_lowercase().replace('_', "-");

@@ -6,6 +6,7 @@ use skiff_store::{Draft, Key, Txn, Write};
 use tempfile::TempDir;
 
 use super::*;
+use crate::disk::keys::Keys;
 
 /// A data directory with keys, a store with one secret, and the file `backup`.
 async fn cluster(secret: &'static str) -> TempDir {
@@ -123,4 +124,19 @@ async fn a_store_on_another_disk_is_set_aside_there() {
     let aside = former::list(dir).pop().unwrap();
     assert!(store_dir(&aside).canonicalize().unwrap().starts_with(&disk));
     assert_holds(&aside, "own").await;
+}
+
+#[tokio::test]
+async fn a_store_that_has_lost_only_its_keys_comes_back() {
+    let (own, copy) = (cluster("own").await, TempDir::new().unwrap());
+    let (dir, [backup, keys]) = (own.path(), backup_and_keys(&own));
+    fs::write(keys.join("sa.key"), "whole-----").unwrap();
+    fs::rename(&keys, &copy).unwrap();
+    restore(&backup, dir, Some(copy.path()), true).await.unwrap();
+    restore(&former::list(dir)[0], dir, None, true).await.unwrap();
+    assert_holds(dir, "own").await;
+
+    fs::write(keys.join("sa.key"), "cut").unwrap();
+    restore(&backup, dir, Some(copy.path()), true).await.unwrap();
+    assert_eq!(fs::read(keys.join("sa.key")).unwrap(), b"whole-----");
 }

@@ -66,6 +66,12 @@ impl Installed {
         if text != before {
             files::put(&self.0.settings(), Some(&text), Access::Private)?;
         }
+        for (name, _) in
+            changes.iter().filter(|(name, new)| new.is_none() && self.flag(name).is_some())
+        {
+            let file = self.flag("config").unwrap_or_default();
+            eprintln!("skiff: warning: the entry {name} in {file} is obsolete; delete it");
+        }
         Ok(self)
     }
 

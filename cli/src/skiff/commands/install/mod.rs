@@ -288,7 +288,9 @@ async fn ensure_services(
             }
             let new_flags = is_wanted && ensure_settings(service, &given)?;
             acted |= read_settings(service)? != settings;
-            joining = data_dir(service).filter(|dir| !disk::has_joined(dir));
+            // Without its files, a former master would found an empty cluster.
+            joining = data_dir(service)
+                .filter(|dir| !disk::has_cluster(dir) && !dir.join("pki").exists());
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
             joining = None;
             // The join makes the token needless. A restart takes it out of the environment.
