@@ -251,6 +251,7 @@ impl Manager {
         self.held.retain(|uid, _| is_there(uid));
         for (uid, inbox) in self.workers.inboxes.lock().iter() {
             if !is_there(uid) {
+                self.ctx.devices.ends(uid);
                 inbox.vanish();
             }
         }
@@ -506,6 +507,7 @@ impl Manager {
         if !is_static_uid(&uid) && found.iter().any(Container::is_running) {
             pod = vanished::as_deleted(pod);
         }
+        self.ctx.devices.ends(&uid);
         self.spawn(Arc::new(pod), true, None);
     }
 }
