@@ -12,8 +12,8 @@
 //! - A vote is durable before it is sent, so no member votes twice in a term.
 //! - An entry is durable before it is acknowledged. A leader may send it while its own disk is
 //!   still writing, and counts itself towards the majority only afterwards.
-//! - The commit of a change of members is durable before anybody hears of it. A removed voter
-//!   may be erased at once, and could not help to commit its removal again after a crash.
+//! - The commit that removes one of two voters is durable before anybody hears of it. That voter
+//!   may be erased at once, and the other could not commit the removal again after a crash.
 //! - Only committed entries are applied, in the order of the log.
 //! - `Leadership::is_leader` is set only after the leader has applied an entry of its own term.
 //! - After an error from the log the node is unusable, and the caller ends the process.
@@ -34,7 +34,7 @@ use raft::{
 };
 
 use crate::log::{LogError, LogStore, Position};
-use crate::members::{Members, Proposal, Refusal};
+use crate::members::{Change, Members, Proposal, Refusal};
 use crate::types::{Leadership, StoreError};
 use storage::{RaftLog, logger};
 
@@ -279,7 +279,7 @@ impl<L: LogStore> RaftNode<L> {
         let mut ready = self.raw.ready();
 
         // 1. Replicate. A leader's messages promise nothing about its own disk.
-        self.save_committed_change(ready.committed_entries())?;
+        self.save_committed_removal(ready.committed_entries())?;
         ready.take_messages().into_iter().for_each(|message| handler.send(message));
 
         // 2. Persist the snapshot, the entries and the hard state (term and vote). A changed
@@ -307,19 +307,25 @@ impl<L: LogStore> RaftNode<L> {
         //    crash it is determined again.
         output.committed = ready.take_committed_entries();
         let mut light = self.raw.advance_append(ready);
-        self.save_committed_change(light.committed_entries())?;
+        self.save_committed_removal(light.committed_entries())?;
         light.take_messages().into_iter().for_each(|message| handler.send(message));
         output.committed.extend(light.take_committed_entries());
         Ok(output)
     }
 
-    /// Saves the commit index if it has passed a change of members. Raft hands out only committed
-    /// entries that are in the log already.
-    fn save_committed_change(&mut self, committed: &[Entry]) -> Result<(), LogError> {
-        let log = &mut self.raw.mut_store().log;
-        match committed.iter().rfind(|entry| entry.get_entry_type() != EntryType::EntryNormal) {
-            Some(change) if change.index > log.hard_state().commit => {
-                log.append(&[], &HardState { commit: change.index, ..log.hard_state() })
+    /// Saves the commit index if it has passed the removal of one of two voters. Raft hands out
+    /// only committed entries that are in the log already.
+    fn save_committed_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
+        let RaftLog { log, members, .. } = self.raw.mut_store();
+        let leaves_one = |entry: &&Entry| match Proposal::decode(&entry.context) {
+            Ok(Proposal { change: Change::Remove { id }, .. }) => {
+                members.voters.len() == 2 && members.voters.contains(&id)
+            }
+            _ => false,
+        };
+        match committed.iter().filter(|entry| !entry.context.is_empty()).find(leaves_one) {
+            Some(removal) if removal.index > log.hard_state().commit => {
+                log.append(&[], &HardState { commit: removal.index, ..log.hard_state() })
             }
             _ => Ok(()),
         }

@@ -81,14 +81,13 @@ fn a_crash_during_a_promotion_is_no_damage() {
     for is_commit_saved in [true, false] {
         let mut cluster = Cluster::new(1);
         join(&mut cluster, 2, false);
-        let before = disk(&cluster).hard_state();
         cluster.change(1, Change::Promote { id: 2, replaces: None });
         cluster.settle();
-        let mut log = disk(&cluster);
-        if !is_commit_saved {
-            log.append(&[], &before).unwrap();
+        if is_commit_saved {
+            cluster.put(1, "a", vec![]);
+            cluster.settle();
         }
-        boot(&mut cluster, log);
+        restart(&mut cluster);
         cluster.members.get_mut(&2).unwrap().core.node.campaign().unwrap();
         cluster.tick(5 * SECOND);
         assert_eq!(cluster.core(1).members().voters, [1, 2]);
