@@ -111,6 +111,14 @@ fn faults_during_a_move_lose_nothing() {
     let refused = volume.ctl("move", "--to node-2").refused();
     assert!(refused.contains("No space left"), "{refused}");
     volume.assert_only_on("node-1");
+    // The size of a compressed archive shows only while it is unpacked.
+    let other = Volume::new(&lab, "roomy", "local");
+    shell(other.scratch.path(), "tar -C in -cf one.tar file");
+    other.ctl("import", "one.tar --overwrite").ok();
+    other.ctl("move", "--to node-2").ok();
+    assert!(other.ctl("import", "in.tgz --overwrite").refused().contains("does not fit"));
+    assert_eq!(shell(&other.dir("node-2"), "cat ../pvc-*/*"), "kept");
+    other.ctl("move", "--to node-1").ok();
     drop(disk);
 
     let [mut old, mut new] = NODES;
@@ -293,6 +301,8 @@ fn archives_and_backups_bring_data_back() {
     };
     let moved = Volume::new(&lab, "moved-since", "local");
     backup(file).ok();
+    let refused = kept.ctl("import", &format!("{file} --overwrite")).refused();
+    assert!(refused.contains("restore BACKUP --volume default/kept --overwrite"), "{refused}");
     moved.ctl("move", "--to node-2").ok();
     shell(&moved.dir("node-2"), "echo newer > file");
     lab.kubectl_line("delete pod lost").ok();
@@ -306,11 +316,27 @@ fn archives_and_backups_bring_data_back() {
     let rest = shell(lost.scratch.path(), "tar -tf backup.incomplete");
     assert!(rest.contains(&kept.name) && !rest.contains(&lost.name) && rest.ends_with("objects"));
     assert_eq!(backup("--skip-volume default/lost /dev/fd/1 | tar -ti").ok(), rest);
+    backup(&format!("--skip-volume default/lost {file}")).ok();
+    shell(lost.scratch.path(), "mv backup.*Z backup");
+    assert!(std::fs::read(file).unwrap() == good, "the last copy of the volume stays");
     std::fs::rename(away, lost.dir("node-1")).unwrap();
+
+    step("a backup stops above the eviction threshold");
+    let small = kept.scratch.path().join("small");
+    std::fs::create_dir(&small).unwrap();
+    let disk = SmallDisk::mount(&small, 12);
+    shell(&small, &format!("cp -a {master}/pki {master}/api-url ."));
+    shell(&kept.dir("node-2"), "head -c 12M /dev/urandom > photos");
+    let line = format!("{program} backup --volumes --data-dir {0} {0}/backup", small.display());
+    assert!(lab.exec("master-1", &words(&line)).refused().contains("no pod is evicted"));
+    assert_eq!(shell(&small, "find . -name '*backup*' -o -name '*.part'"), "");
+    drop(disk);
 
     step("lose the store and a volume");
     lab.lab(&["stop", "master-1", "node-1"]).ok();
     shell(&kept.dir("node-2"), "echo newer > file");
+    // The note of the move goes with the disk.
+    shell(&lab.path(), &format!("rm -f node-1/volumes/.{}", moved.name));
     shell(&lab.path(), &format!("mv master-1/store node-1/volumes/{} .", lost.name));
     shell(lost.scratch.path(), "head -c 100000 backup > backup.cut");
     let restore = |file: &str| run(skiff(&["restore", file, "--data-dir", master]), None);
@@ -332,8 +358,41 @@ fn archives_and_backups_bring_data_back() {
     let describe = ["describe", "pvc", moved.claim];
     lab.wait("the advice", LIMIT, &describe, |said| said.contains("--to node-2 --adopt"));
     assert!(!moved.dir("node-1").exists());
+    let all =
+        run(skiffctl(&lab.kubeconfig(), &words("volume move --from node-1 --to node-1")), None);
+    assert!(all.refused().contains("may be newer than the backup"));
     moved.ctl("move", "--to node-2 --adopt").ok();
     lab.wait("the report", LIMIT, &describe, |said| said.contains("VolumeKept"));
     assert_eq!(shell(&moved.dir("node-2"), "cat file"), "newer");
+
+    step("one claim comes back");
+    let one = |rest: &str| {
+        run(skiff(&words(&format!("restore {file} --data-dir {master} {rest}"))), None)
+    };
+    let rows = one("--list").ok();
+    assert!(rows.lines().any(|row| row.starts_with("default/lost ") && row.contains(&lost.name)));
+    assert!(one("--volume default/lost --overwrite").refused().contains("delete pod lost"));
     lab.kubectl_line("delete pod lost empty").ok();
+    assert!(one("--volume default/kept --node node-1").refused().contains("--overwrite"));
+    one("--volume default/kept --node node-1 --overwrite").ok();
+    kept.assert_only_on("node-1");
+
+    step("a deleted claim has its files before its pod starts");
+    lab.kubectl_line("delete pvc lost").ok();
+    lab.wait("the deletion", LIMIT, &["get", "pv"], |said| !said.contains(&lost.name));
+    lost.add_pod(None);
+    one("--volume default/lost").ok();
+    lost.wait_for_pod("logs", "kept");
+
+    step("a claim and its pod leave a dead node");
+    lab.lab(&["stop", "node-1"]).ok();
+    let dead = r#"{"status":{"conditions":[{"type":"Ready","status":"Unknown"}]}}"#;
+    let patch = ["patch", "node", "node-1", "--subresource=status", "-p", dead];
+    run(skiffctl(&lab.kubeconfig(), &patch), None).ok();
+    one("--volume default/lost").ok();
+    lost.wait_for_pod("logs", "kept");
+    lab.lab(&["start", "node-1"]).ok();
+    assert_eq!(NODES.map(|node| shell(&lost.dir(node), LIST) == lost.listed), [true; 2]);
+    lab.kubectl_line("delete pod lost").ok();
+    lab.kubectl_line("wait node/node-1 --for=condition=Ready").ok();
 }

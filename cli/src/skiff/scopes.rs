@@ -24,8 +24,15 @@ const OF_MACHINE: &[&str] = &[
 ];
 
 /// Commands that ask a master.
-const OF_MASTER: &[&str] =
-    &["skiff token", "skiff member", "skiff key", "skiff status", "skiff backup", "skiff user"];
+const OF_MASTER: &[&str] = &[
+    "skiff token",
+    "skiff member",
+    "skiff key",
+    "skiff status",
+    "skiff backup",
+    "skiff user",
+    "skiff restore BACKUP --volume",
+];
 
 /// Declares the scopes for a command line.
 pub(super) fn declare(skiff: &ArgMatches) {

@@ -63,6 +63,8 @@ impl Backup {
 
     /// Includes the files of all volumes but these, given as `NAMESPACE/CLAIM` or `pv/NAME`.
     pub fn with_volumes(self, skipped: Vec<String>) -> io::Result<Self> {
+        // It waits for a long time, and no later run would remove an empty part after a kill.
+        self.objects.as_file().set_len(1)?;
         Ok(Self { volumes: Some((self.output.part()?, skipped)), ..self })
     }
 

@@ -125,6 +125,7 @@ mod tests {
         for (_, new) in moves() {
             let (package, module) = new.split_once("::").unwrap_or((&new, "lib"));
             let directory = match package.strip_prefix("skiff_").unwrap() {
+                "backup" => "lifecycle/backup",
                 "client" => "api/client",
                 "gateway" => "gateway/dataplane",
                 "gateway_control" => "gateway/control",

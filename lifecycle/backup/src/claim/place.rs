@@ -60,8 +60,10 @@ impl Place {
 
         let keeps_files = !overwrite && has_files(node).await? && (stays || !objects.existed);
         ensure!(!(keeps_files && objects.are_in_order()), "node {to} {HAS_FILES}");
-        if !overwrite && !keeps_files {
-            ensure!(!is_at_home, "node {} {HAS_FILES}", home(volume).unwrap_or_default());
+        // Without the volume's object, nothing says which of two nodes has the newer files.
+        let is_settled = keeps_files && (objects.existed || asked.is_some());
+        if !overwrite && !is_settled {
+            ensure!(stays || !is_at_home, "node {} {HAS_FILES}", home(volume).unwrap_or_default());
             for (other, has_files) in volumes::elsewhere(client, volume, &ready).await {
                 if has_files.unwrap_or(false) && (asked.is_none() || other == to) {
                     let keep = match objects.existed {
