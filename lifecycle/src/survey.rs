@@ -175,6 +175,17 @@ impl<'a> Survey<'a> {
         Some(())
     }
 
+    /// Whether this member of a group has another `address` than last time, and still answers at
+    /// the old one, as the original of a cloned machine does.
+    pub(crate) async fn has_twin(&self, address: SocketAddr) -> bool {
+        let old = self.own.address().filter(|old| *old != address && self.own.members.len() > 1);
+        let Some((old, keys)) = old.zip(self.keys.as_ref()) else { return false };
+        let answer = peers::ask_all(keys, &[old.to_string()].into(), false).await.pop();
+        let Some(answer) = answer.filter(|it| it.is_in(&self.own)) else { return false };
+        let status = peers::members(&answer.client, "GET", "").await;
+        status.is_ok_and(|status| status.group.member == self.own.member)
+    }
+
     /// Adds the masters of the state that was set aside last, which an interrupted or mistaken
     /// repair has forgotten.
     pub(crate) fn recall_former_masters(&mut self) {
@@ -192,8 +203,8 @@ impl<'a> Survey<'a> {
     pub(crate) async fn ask_peers_with(&mut self, keys: &Keys, is_thorough: bool) {
         let mut asked = self.places.clone();
         // The original of a copy answers at the own address.
-        let own = [self.own.address(), self.own.former_address].into_iter().flatten();
-        asked.extend(own.filter(|_| is_thorough).map(|own| own.to_string()));
+
+        asked.extend(self.own.address().filter(|_| is_thorough).map(|own| own.to_string()));
         self.add(peers::ask_all(keys, &asked, is_thorough).await);
         let members =
             self.answers.iter().flat_map(|it| &it.status).flat_map(|it| &it.group.members);
@@ -205,12 +216,7 @@ impl<'a> Survey<'a> {
     pub(crate) fn add(&mut self, mut answers: Vec<Answer>) {
         let is_own = |it: &Answer| it.is_in(&self.own) && it.member() == Some(self.own.member);
         if self.running.is_some() {
-            let is_elsewhere = |at: SocketAddr| {
-                self.own
-                    .address()
-                    .is_some_and(|own| at != own && (at.port() != own.port() || !is_local(at.ip())))
-            };
-            answers.retain(|it| !is_own(it) || it.address().parse().is_ok_and(is_elsewhere));
+            answers.retain(|answer| !is_own(answer));
         }
         self.facts.is_copy |= answers.iter().any(is_own);
         // An old image of a founder serves alone, and no leader looks for it after its removal.

@@ -27,6 +27,17 @@ fn each_accident_of_a_master_has_its_command() {
     assert!(said.contains("has the id"), "{said}");
     assert!(!lab.path().join("master-3/former").exists());
 
+    step("a copy of a running master neither starts nor leaves for it");
+    let copy = lab.path().with_file_name("copy").display().to_string();
+    lab.exec("master-3", &["cp", "-a", lab.path().join("master-3").to_str().unwrap(), &copy]).ok();
+    order(&lab, "start master-3");
+    has_voters(&lab, "master-3", 3);
+    let on_copy = |line: &str| in_dir(&lab, "master-3", &copy, line);
+    assert!(on_copy("server --api-port 7443").refused().contains("is a copy"));
+    on_copy("down --purge").ok();
+    has_voters(&lab, "master-1", 3);
+    order(&lab, "stop master-3");
+
     step("a master without its store follows its advice, twice");
     skiff_files::remove_tree(&lab.path().join("master-3/store")).unwrap();
     let said = on(&lab, "master-3", "server").refused();
@@ -72,8 +83,11 @@ fn each_accident_of_a_master_has_its_command() {
 
 /// Runs `skiff` on a master's machine, for its directory.
 fn on(lab: &Lab, master: &str, line: &str) -> Output {
-    let (program, dir) = (skiff(&[]).get_program().to_owned(), lab.path().join(master));
-    let flag = ["--data-dir", dir.to_str().unwrap()];
+    in_dir(lab, master, lab.path().join(master).to_str().unwrap(), line)
+}
+
+fn in_dir(lab: &Lab, master: &str, dir: &str, line: &str) -> Output {
+    let (program, flag) = (skiff(&[]).get_program().to_owned(), ["--data-dir", dir]);
     lab.exec(master, &[&[program.to_str().unwrap()], &words(line)[..], &flag].concat())
 }
 

@@ -64,6 +64,8 @@ fn start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
                 _ => Ok(Plan::Found),
             };
         }
+        // Two masters with one id vote twice, and the leader stops the one that lags.
+        _ if facts.is_copy => return Err(Problem::Copy),
         _ => need_store(facts)?,
     }
     match (store, peers) {

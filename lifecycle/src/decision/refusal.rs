@@ -168,7 +168,7 @@ impl Problem {
             Self::NoAnswer => format!("no master of this cluster answers at {peer}"),
             Self::Occupied => format!("{store} holds a store already, which may be in use"),
             Self::Copy => format!(
-                "{dir} is a copy of another master's directory, whose place it would take; repair \
+                "{dir} is a copy of another master's directory, whose place it would take; use \
                  the original, or join with an empty --data-dir"
             ),
         }

@@ -108,7 +108,7 @@ fn only_starts_that_destroy_data_differ_from_the_release() {
             (Ok(plan), starts) => starts || (plan, facts.store) == (Plan::Join, Store::Unfinished),
             (Err(_), false) => true,
             (Err(refusal), true) => {
-                refusal.problem == Problem::NodeOfCluster
+                matches!(refusal.problem, Problem::NodeOfCluster | Problem::Copy)
                     || flags.forces && facts.peers >= Peers::Ahead
             }
         };

@@ -41,8 +41,6 @@ pub(crate) struct Record {
     pub(crate) path: Option<String>,
     /// This master's address at its last start.
     pub(crate) address: Option<SocketAddr>,
-    /// Its address before that one. If this machine is a clone, the original is there.
-    pub(crate) former_address: Option<SocketAddr>,
     /// Addresses of the group's members by id, with this master's own.
     pub(crate) members: BTreeMap<u64, String>,
     /// Addresses from `skiff member set-address`, until the group records a change.
@@ -100,9 +98,6 @@ impl Record {
         let known = Self::read(data_dir);
         let mut record = known.clone().unwrap_or_default();
         record.follow(store);
-        if address.is_some() && address != record.address() {
-            record.former_address = record.address();
-        }
         record.address = address.or(record.address);
         record.path = data_dir.canonicalize().ok().map(|path| path.display().to_string());
         match record.save(data_dir) {

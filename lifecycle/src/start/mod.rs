@@ -1,6 +1,8 @@
 //! Starts a master: decides on its role, and opens its keys and its store.
 
 mod settings;
+#[cfg(test)]
+mod tests;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -26,8 +28,10 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     // The open store can reach no quorum yet, because peers answer through the API server.
     let mut survey = Survey::of_files(data_dir, flags.uses_etcd);
     survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
+    // A copy may take the place of an original that is stopped.
+    survey.facts.is_copy = survey.has_twin(settings.address()).await;
     let mut examined = None;
-    if survey.can_open {
+    if survey.can_open && !survey.facts.is_copy {
         match settings.open_store(settings.forces && !flags.forces).await {
             Ok((pki, store)) => {
                 survey.examine(Ok(&store));
