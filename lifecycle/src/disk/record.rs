@@ -57,8 +57,12 @@ impl Record {
         }
         // Early releases wrote no record for etcd. Such a master has served without a store.
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
-        (has("admin.kubeconfig") && !has(KNOWN) && !has("store") && !has_joined(data_dir))
-            .then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
+        (has("admin.kubeconfig")
+            && has("pki")
+            && !has(KNOWN)
+            && !has("store")
+            && !has_joined(data_dir))
+        .then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
     }
 
     /// The record of a restored store, until its first start.

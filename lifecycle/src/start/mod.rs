@@ -12,7 +12,7 @@ use skiff_store::{Store, StoreError};
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::decision::{Flags, Intent, Join, Peers, Plan};
+use crate::decision::{Flags, Intent, Join, Peers, Plan, Recorded};
 use crate::disk::membership::{Membership, hash};
 use crate::disk::record::Record;
 use crate::disk::{self, FORCED, store_dir};
@@ -27,6 +27,10 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
 
     // The open store can reach no quorum yet, because peers answer through the API server.
     let mut survey = Survey::of_files(data_dir, flags.uses_etcd);
+    if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
+        // An early release has left the record out. After a failure, the next start tries again.
+        let _ = survey.own.save(data_dir);
+    }
     survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
     // A copy may take the place of an original that is stopped.
     survey.facts.is_copy = survey.has_twin(settings.address()).await;
