@@ -32,7 +32,7 @@ endif
 RELEASED ?= 0bfd10fd
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults soak soak-tools endurance gateway-conformance mesh-scenes clients lessons upgrade compare beside-upstream
+.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -148,6 +148,14 @@ sim: ## Simulate groups of masters and their faults: make sim SEEDS=N [FROM=SEED
 faults: build ## Real masters killed, paused, cut off and out of disk: make faults [SECONDS=600] [ROUNDS=200] [SEED=N]
 	SKIFF_FAULT_SECONDS=$(or $(SECONDS),600) SKIFF_KILL_ROUNDS=$(or $(ROUNDS),200) $(if $(SEED),SKIFF_FAULT_SEED=$(SEED)) \
 		$(CARGO) test -p skiff-tests --test e2e faults:: -- --test-threads=1 --nocapture
+
+accidents: $(if $(SKIFF),,build) ## A user's accidents and slips on three machines: make accidents [SEED=N] [SEEDS=1] [ONLY=STEP,...] [SKIFF=PROGRAM]
+	@scripts/install-deps --accidents
+	@scripts/build-images --own-names
+	@tests/accidents/make-image target/accidents/image
+	@old=$$(scripts/build-release $(RELEASED)) && python3 -B tests/accidents/main.py --skiff $(or $(SKIFF),target/release/skiff) \
+		--released "$$old" --image target/accidents/image --results target/accidents \
+		$(SEED:%=--seed %) $(SEEDS:%=--seeds %) $(JOBS:%=--jobs %) $(ONLY:%=--only %)
 
 # Runs one ignored test of tests/e2e/soak, with its output as it comes.
 SOAK = cd tests && "$$(awk '$$2 == "e2e" { print $$3 }' ../target/test-programs/e2e)" --ignored --nocapture
