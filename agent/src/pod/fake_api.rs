@@ -71,6 +71,11 @@ impl FakeApi {
         self.record(&mut inner, "MODIFIED", path, object);
     }
 
+    /// Skips revisions, as the restore of a backup does.
+    pub(crate) fn leap(&self) {
+        self.lock().revision += skiff_store::REVISION_GAP;
+    }
+
     pub(crate) fn get(&self, path: &str) -> Option<Value> {
         self.lock().objects.get(path).cloned()
     }

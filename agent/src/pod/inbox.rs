@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::context::Context;
 use super::model::Disruption;
 use crate::probe::Health;
 use crate::publish::publish;
@@ -83,16 +84,15 @@ impl Inbox {
         self.send(|messages| messages.gone = true);
     }
 
-    /// The pod is missing in the API, and this node has seen no deletion.
-    pub(super) fn vanish(&self) {
+    /// A restore has removed the pod. Precedes [`Self::gone`].
+    pub(super) fn vanish(&self, ctx: &Context) {
         if let Some(pod) = self.latest().filter(|_| !self.is_gone()) {
-            let pod = Arc::new(super::vanished::as_deleted(Pod::clone(&pod)));
+            let pod = Arc::new(super::vanished::delete(ctx, Pod::clone(&pod)));
             self.holds_others.store(true, Ordering::Relaxed);
             // In one message, or the worker would report on an object that is gone.
             self.send(|messages| (messages.pod, messages.gone) = (Some(pod.clone()), true));
             self.remember(pod);
         }
-        self.gone();
     }
 
     /// Whether the pod was ever deleted. Then its worker ends it, even if it reappears.

@@ -30,6 +30,7 @@ use super::api;
 use super::context::Context;
 use super::disk_limits;
 use super::inbox::Inbox;
+use super::restores;
 use super::static_pods::{ManifestDir, has_same_name, is_static_uid};
 use super::vanished;
 use super::worker::Worker;
@@ -247,17 +248,26 @@ impl Manager {
 
     /// Ends the pods that the list did not have, and admits its new ones.
     async fn end_list(&mut self, listed: &BTreeSet<String>) {
+        // Without a restore they were deleted by force, and their successors may run already.
+        let revision = restores::revision(&self.ctx).await;
+        let is_restored = revision.is_none_or(|now| restores::is_restored(&self.ctx, now));
         let is_there = |uid: &String| listed.contains(uid) || self.statics.contains_key(uid);
         self.held.retain(|uid, _| is_there(uid));
         for (uid, inbox) in self.workers.inboxes.lock().iter() {
             if !is_there(uid) {
                 self.ctx.devices.ends(uid);
-                inbox.vanish();
+                if is_restored {
+                    inbox.vanish(&self.ctx);
+                }
+                inbox.gone();
             }
         }
         // First, so that the listed pods find the ones that they have to wait for.
         for uid in Vec::from_iter(self.containers.keys().filter(|uid| !is_there(uid)).cloned()) {
-            self.remove_orphan(uid);
+            self.remove_orphan(uid, is_restored);
+        }
+        if let Some(revision) = revision {
+            restores::note(&self.ctx, revision);
         }
         let mut newcomers = std::mem::take(&mut self.newcomers);
         newcomers.order_by_key(|pod| {
@@ -319,7 +329,7 @@ impl Manager {
     fn end_former_statics(&mut self, pods: &BTreeMap<String, Pod>) {
         let former = |uid: &&String| is_static_uid(uid) && !pods.contains_key(*uid);
         let former: Vec<String> = self.containers.keys().filter(former).cloned().collect();
-        former.into_iter().for_each(|uid| self.remove_orphan(uid));
+        former.into_iter().for_each(|uid| self.remove_orphan(uid, false));
     }
 
     /// The pod was deleted.
@@ -492,11 +502,11 @@ impl Manager {
         let ctx = self.ctx.clone();
         let with_files = blocking::spawn(move || ctx.config.pods_with_files());
         left.extend(with_files.await.unwrap_or_default());
-        left.into_iter().for_each(|uid| self.remove_orphan(uid));
+        left.into_iter().for_each(|uid| self.remove_orphan(uid, false));
     }
 
     /// Removes the remains of a pod, unless it has a worker.
-    fn remove_orphan(&mut self, uid: String) {
+    fn remove_orphan(&mut self, uid: String, is_restored: bool) {
         if uid.is_empty() || self.workers.get(&uid).is_some() {
             return;
         }
@@ -504,8 +514,8 @@ impl Manager {
         let mut pod = vanished::recall(&self.ctx, &uid, found);
         let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
         info!(uid, namespace, name, "pod is not in the API, removing its remains");
-        if !is_static_uid(&uid) && found.iter().any(Container::is_running) {
-            pod = vanished::as_deleted(pod);
+        if is_restored && !is_static_uid(&uid) && found.iter().any(Container::is_running) {
+            pod = vanished::delete(&self.ctx, pod);
         }
         self.ctx.devices.ends(&uid);
         self.spawn(Arc::new(pod), true, None);

@@ -12,6 +12,7 @@ pub mod admit;
 mod fields;
 pub mod model;
 pub mod restart_policy;
+mod restores;
 
 pub mod plan;
 pub mod resize;

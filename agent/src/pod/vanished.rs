@@ -28,10 +28,13 @@ pub(super) async fn note(pod: &Pod, pod_dir: &Path) {
     if is_static(pod) || file.exists() {
         return;
     }
-    let text = serde_json::json!(essentials(pod)).to_string();
-    let part = file.with_extension("new");
-    let write = move || fs::write(&part, text).and_then(|()| fs::rename(part, file));
-    if let Err(error) = volume::blocking(write).await {
+    let pod = essentials(pod);
+    drop(crate::blocking::spawn(move || write(&pod, &file)).await);
+}
+
+fn write(pod: &Pod, file: &Path) {
+    let (text, part) = (serde_json::json!(pod).to_string(), file.with_extension("new"));
+    if let Err(error) = fs::write(&part, text).and_then(|()| fs::rename(part, file)) {
         tracing::warn!(%error, "the pod's hooks and claims are not noted");
     }
 }
@@ -46,6 +49,9 @@ pub(super) fn recall(ctx: &Context, uid: &str, found: &[Container]) -> Pod {
         let ips = ctx.pods.network.get().and_then(|network| network.addresses(uid));
         pod.status.get_or_insert_default().pod_ips =
             ips.map(|ips| ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect());
+        let left = |due: &Time| (due.0.as_second() - skiff_clock::now().as_second()).max(1);
+        pod.metadata.deletion_grace_period_seconds =
+            pod.metadata.deletion_timestamp.as_ref().map(left);
         return pod;
     }
     let label = |key| Some(found.first().map_or("", |first| first.label(key)).to_owned());
@@ -58,11 +64,13 @@ pub(super) fn recall(ctx: &Context, uid: &str, found: &[Container]) -> Pod {
     pod
 }
 
-/// The pod as an ordinary deletion would leave it.
-pub(super) fn as_deleted(mut pod: Pod) -> Pod {
+/// The pod as an ordinary deletion would leave it. Notes the deadline for a later agent.
+pub(super) fn delete(ctx: &Context, mut pod: Pod) -> Pod {
     let grace = spec_grace(&pod).as_secs().cast_signed();
+    let due = skiff_clock::later(skiff_clock::now(), jiff::SignedDuration::from_secs(grace));
     pod.metadata.deletion_grace_period_seconds.get_or_insert(grace);
-    pod.metadata.deletion_timestamp.get_or_insert(Time(skiff_clock::now()));
+    pod.metadata.deletion_timestamp.get_or_insert(Time(due));
+    write(&essentials(&pod), &ctx.config.pod_dir(uid(&pod)).join(NOTE));
     pod
 }
 
@@ -95,6 +103,7 @@ fn contested(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
             return Some(format!("the claim {claim}"));
         }
         if let Some(host) = &volume.host_path
+            && may_write(pod, &volume.name)
             && held().flat_map(|other| &other.host_path).any(|other| other.path == host.path)
         {
             return Some(format!("the path {}", host.path));
@@ -104,6 +113,12 @@ fn contested(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
         return Some("a host port".to_owned());
     }
     has_same_name(pod, old).then(|| "this name".to_owned())
+}
+
+fn may_write(pod: &Pod, volume: &str) -> bool {
+    let containers = spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
+    let mut mounts = containers.flat_map(|one| one.volume_mounts.iter().flatten());
+    mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
 /// Leaves out variables and arguments, which may be secret.
@@ -143,14 +158,13 @@ mod tests {
     fn only_a_rival_waits() {
         let pod = |name: &str, claim: &str, path: &str, port: u16| {
             let ports = json!([{"containerPort": 80, "hostPort": port}]);
+            let mounts = json!([{"name": "b", "mountPath": "/b", "readOnly": name == "reader"}]);
+            let container = json!({"name": "a", "ports": ports, "volumeMounts": mounts});
             let volumes: Value = json!([
                 {"name": "a", "persistentVolumeClaim": {"claimName": claim}},
                 {"name": "b", "hostPath": {"path": path}},
             ]);
-            named_pod(
-                name,
-                json!({"containers": [{"name": "a", "ports": ports}], "volumes": volumes}),
-            )
+            named_pod(name, json!({"containers": [container], "volumes": volumes}))
         };
         let old = essentials(&pod("old", "c", "/p", 1));
         for (new, has_unknown_claims, expected) in [
@@ -158,6 +172,7 @@ mod tests {
             (pod("new", "d", "/q", 2), true, Some("the claim d")),
             (pod("new", "c", "/q", 2), false, Some("the claim c")),
             (pod("new", "d", "/p", 2), false, Some("the path /p")),
+            (pod("reader", "d", "/p", 2), false, None),
             (pod("new", "d", "/q", 1), false, Some("a host port")),
             (pod("old", "d", "/q", 2), false, Some("this name")),
         ] {

@@ -66,6 +66,7 @@ async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
     let mut restored = node.until("Ready", ready).await;
     node.stop().await;
     node.api.remove(POD);
+    node.api.leap();
     restored["metadata"]["name"] = json!("older");
     restored["metadata"]["uid"] = json!("uid-older");
     node.api.put("/api/v1/namespaces/ns/pods/older", restored);
@@ -73,9 +74,27 @@ async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
     node.start();
     node.until_event("FailedMount").await;
     assert!(json!(node.api.all("/events/")).to_string().contains("still has the claim c"));
+    // The next agent sees no restore.
+    node.stop().await;
+    node.start();
     let has_started = |_: &Value| node.config().pod_dir("uid-older").exists();
     node.until("the set-up", has_started).await;
     assert!(since.elapsed() >= Duration::from_secs(2), "the hook has its time");
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_forced_deletion_in_the_agents_absence_leaves_no_grace() {
+    let mut node = hollow().await;
+    let mut spec = labelled(Vec::new());
+    spec["terminationGracePeriodSeconds"] = json!(600);
+    spec["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 600}}});
+    node.apply("p", spec);
+    node.until("Ready", ready).await;
+    node.stop().await;
+    node.api.remove(POD);
+    node.start();
+    node.until_empty().await;
     node.stop().await;
 }
 

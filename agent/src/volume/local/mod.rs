@@ -202,9 +202,9 @@ impl Stored {
         if let Some(node) = self.moved_to()? {
             return Err(io::Error::other(format!(
                 "the files of volume {name} were moved to node {node}; stop its pods and run \
-                 `skiffctl volume move pv/{name} --to {node} --adopt`, or start empty: delete {} \
-                 and run {forget}",
-                self.move_note().display()
+                 `skiffctl volume move pv/{name} --to {node} --adopt`, or give them up with \
+                 `skiffctl volume import pv/{name} EXPORT`, which also takes the tar of an empty \
+                 directory"
             )));
         }
         if self.expected == Expected::Nothing || self.path.try_exists()? {

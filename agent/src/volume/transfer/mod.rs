@@ -52,6 +52,8 @@ pub(crate) struct Transfers {
     volumes_dir: PathBuf,
     /// Locks of the volumes whose data is being changed.
     locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Held from the check for room until a file system has taken it.
+    allocating: Mutex<()>,
     room: room::Room,
     pub(crate) space: Space,
     /// Notified when a volume may have appeared.
@@ -73,6 +75,7 @@ impl Transfers {
             node: node.to_owned(),
             volumes_dir: persistent::volumes_dir(&space.data_dir),
             locks: Mutex::default(),
+            allocating: Mutex::default(),
             room: room::Room::default(),
             space,
             changed: Notify::new(),
@@ -189,8 +192,11 @@ impl Transfers {
         let permit = self.permit(name, transfer).await?;
         let source = source_for(&permit.volume, &self.node_named(&self.node).await?);
         let source = source.with_context(|| format!("volume {name} is not coming to this node"))?;
-        // A clone is whole or absent. After a restore, pods may even have written to it.
-        if source != name && self.has_files(name).await? {
+        // A clone is whole or absent. After a restore, pods may even have written to it, or
+        // it may have moved on.
+        let stored = self.stored(name)?;
+        let was_made = move || Ok(has_files(&stored)? || stored.moved_to()?.is_some());
+        if source != name && blocking(was_made).await? {
             return Ok(Report::Done(0));
         }
         let original = self.volume(&source).await?;
@@ -279,8 +285,10 @@ impl Transfers {
             check_unused(&stored)?;
             let (name, limit) = (volume.name_any(), size_limit(&volume));
             let roomy = limit.filter(|_| must_fit).map(|limit| this.room.size(&name, limit));
+            let allocating = this.allocating.lock();
             budget.room.check(roomy.or(limit).unwrap_or(0)).map_err(|_| no_room(budget.bytes))?;
             let staged = stored.stage(roomy.or(limit))?;
+            drop(allocating);
             let path = staged.path();
             let root = in_host_namespace(|| File::open(path))?;
             inherit_access(&stored, &root)?;
@@ -290,8 +298,10 @@ impl Transfers {
             let has_members = match archive::unpack(archive, &root, &mut take) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if limit.is_none() {
-                        this.space.note_overflow(&volume, budget.bytes);
-                        bail!("{error}; {}", no_room(budget.bytes));
+                        drop((root, staged));
+                        let bytes = budget.too_few();
+                        this.space.note_overflow(&volume, bytes);
+                        bail!("{error}; {}", no_room(bytes));
                     }
                     if roomy.is_some() {
                         this.room.widen(&name);

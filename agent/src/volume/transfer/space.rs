@@ -1,13 +1,14 @@
 //! Keeps new content of a volume from filling a disk to the node's eviction thresholds.
 //!
 //! Masters repeat clones and restores. One that did not fit is refused without a write until the
-//! disk has more room, or the volume's object has changed.
+//! disk has more room, the volume's object has changed, or [`RETRY`] has passed.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt;
@@ -21,6 +22,8 @@ use crate::runtime::Runtime;
 
 /// Time for the runtime to name its directory. Volumes move without it too.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after which content that did not fit is tried again. Inodes may have been short.
+const RETRY: Duration = Duration::from_secs(600);
 /// Inodes that stay free above their threshold.
 const SPARE_INODES: u64 = 1024;
 
@@ -29,9 +32,11 @@ pub(crate) struct Space {
     pub(super) data_dir: PathBuf,
     thresholds: Thresholds,
     runtime: Option<Arc<dyn Runtime>>,
-    /// By volume: the revision of its object, and the bytes that were too few for it.
-    too_small: Mutex<HashMap<String, (Option<String>, u64)>>,
+    too_small: Mutex<HashMap<String, Overflow>>,
 }
+
+/// The revision of a volume's object, the bytes that were too few for it, and the time.
+type Overflow = (Option<String>, u64, Instant);
 
 /// The free bytes and inodes at which the disk of `dir` evicts pods.
 pub(crate) struct Disk {
@@ -45,7 +50,8 @@ pub(super) struct Budget {
     pub(super) room: Room,
     /// The bytes that fit at its start.
     pub(super) bytes: u64,
-    /// The disks that had inodes to spare then.
+    unpacked: u64,
+    /// The thresholds on its disk.
     counted: Vec<Disk>,
 }
 
@@ -77,7 +83,8 @@ impl Space {
     /// Refuses content that did not fit before. Small changes of the room are noise.
     pub(super) fn check_retry(&self, volume: &PersistentVolume, bytes: u64) -> io::Result<()> {
         let (name, mut too_small) = (volume.name_any(), self.too_small.lock());
-        if let Some((revision, tried)) = too_small.get(&name)
+        if let Some((revision, tried, since)) = too_small.get(&name)
+            && since.elapsed() < RETRY
             && *revision == volume.metadata.resource_version
             && bytes.saturating_sub(*tried) <= (tried / 16).min(1 << 30)
         {
@@ -88,7 +95,9 @@ impl Space {
     }
 
     pub(super) fn note_overflow(&self, volume: &PersistentVolume, bytes: u64) {
-        self.too_small.lock().insert(volume.name_any(), (volume.resource_version(), bytes));
+        self.too_small
+            .lock()
+            .insert(volume.name_any(), (volume.resource_version(), bytes, Instant::now()));
     }
 
     fn disk(&self, dir: &Path, bytes: Signal, inodes: Signal) -> Option<Disk> {
@@ -108,7 +117,9 @@ impl Space {
 
 impl Disk {
     fn has_inodes(&self) -> bool {
-        statvfs(&self.dir).is_ok_and(|now| now.f_favail.saturating_sub(self.inodes) > SPARE_INODES)
+        statvfs(&self.dir).is_ok_and(|now| {
+            now.f_files == 0 || now.f_favail.saturating_sub(self.inodes) > SPARE_INODES
+        })
     }
 }
 
@@ -116,8 +127,10 @@ impl Budget {
     pub(super) fn at(path: &Path, mut disks: Vec<Disk>) -> io::Result<Self> {
         let add = |all: room::Thresholds, disk: &Disk| all.with(&disk.dir, disk.bytes);
         let room = disks.iter().fold(room::Thresholds::default(), add).room(path)?;
-        disks.retain(Disk::has_inodes);
-        Ok(Self { bytes: room.left()?, room, counted: disks })
+        let device =
+            |path: &Path| path.ancestors().find_map(|dir| Some(dir.metadata().ok()?.dev()));
+        disks.retain(|disk| device(&disk.dir) == device(path));
+        Ok(Self { bytes: room.left()?, room, unpacked: 0, counted: disks })
     }
 
     /// Counts bytes of an archive that were unpacked.
@@ -125,7 +138,14 @@ impl Budget {
         if !self.counted.iter().all(Disk::has_inodes) {
             return Err(io::Error::new(ErrorKind::StorageFull, "too few inodes are free"));
         }
+        self.unpacked += bytes;
         self.room.take(bytes)
+    }
+
+    /// The room that discarded content really had: others may have written meanwhile. Some file
+    /// systems free its blocks late.
+    pub(super) fn too_few(&self) -> u64 {
+        self.room.left().unwrap_or(0).max(self.unpacked).min(self.bytes)
     }
 }
 
