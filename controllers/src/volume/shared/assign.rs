@@ -33,7 +33,7 @@ use tracing::warn;
 
 use super::AgentError;
 use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
-use super::vanished::{self, Vanished};
+use super::vanished::{self, Asked, Vanished};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Severity::Warning;
@@ -81,6 +81,7 @@ pub(crate) struct SharedVolumes {
     leaving: Arc<Mutex<HashSet<Leaving>>>,
     /// `None` until the agents have been asked.
     vanished: Mutex<Option<Vanished>>,
+    asked: Mutex<Asked>,
 }
 
 /// The claims that a pod needs on its node. The agent reports the end of a deleted pod, then
@@ -142,6 +143,7 @@ impl SharedVolumes {
                 answers,
                 leaving,
                 vanished: Mutex::default(),
+                asked: Mutex::default(),
             }),
             queue,
         )
@@ -161,15 +163,16 @@ impl SharedVolumes {
         pods
     }
 
+    /// A retained volume still names its claim, and a new claim may have that name.
+    fn own_claim(&self, volume: &PersistentVolume) -> Option<Key> {
+        let claims = &self.context.caches.claims;
+        claim_key(volume).filter(|key| claims.get(key).is_some_and(|it| is_bound_to(volume, &it)))
+    }
+
     /// The shared ones of these volumes, with the nodes of their pods.
     fn in_use(&self, volumes: Vec<Arc<PersistentVolume>>) -> Vec<InUse> {
         let with_users = |volume: Arc<PersistentVolume>| {
-            // A retained volume still names its claim, and a new claim may have that name.
-            let is_own = |key: &Key| {
-                let claim = self.context.caches.claims.get(key);
-                claim.is_some_and(|claim| is_bound_to(&volume, &claim))
-            };
-            let claim = claim_key(&volume).filter(is_own);
+            let claim = self.own_claim(&volume);
             let pods = self.pods_of(claim.clone());
             // Late writes to a volume that is being moved would be lost.
             let claim = claim.filter(|_| Transfer::of(&volume).is_none());
@@ -219,11 +222,9 @@ impl SharedVolumes {
 
     async fn follow_vanished(&self) -> Next {
         let before = self.vanished.lock().clone();
-        let nodes = match &before {
-            Some(known) => known.iter().map(|(_, node)| node.clone()).collect(),
-            None => self.nodes().iter().map(|node| meta::name(&node.metadata).to_owned()).collect(),
-        };
-        let now = vanished::find(&self.context, nodes).await;
+        let mut asked = self.asked.lock().clone();
+        let now = vanished::find(&self.context, self.nodes(), &mut asked, before.as_ref()).await;
+        *self.asked.lock() = asked;
         for (volume, node) in before.iter().flat_map(|before| before.difference(&now)) {
             let volume = self.context.caches.volumes.get(&Key::new("", volume));
             if let Some(claim) = volume.and_then(|volume| claim_key(&volume)) {
@@ -248,7 +249,16 @@ impl SharedVolumes {
         let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
         let volumes = self.in_use(self.context.caches.volumes.all());
         let mut desired = plan(node, &nodes, &volumes, &self.answers.lock());
-        vanished::hold_back(&mut desired, name, &vanished);
+        vanished::hold_back(&mut desired, name, &vanished, &|volume| {
+            let volume = self.context.caches.volumes.get(&Key::new("", volume));
+            let modes = volume.as_ref().and_then(|it| it.spec.as_ref()?.access_modes.as_ref());
+            !modes.into_iter().flatten().any(|mode| mode.ends_with("Many"))
+        });
+        for held in desired.held.values_mut() {
+            let pods = self.pods_of(self.own_claim(&held.volume));
+            let has_pod = |node: &str| pods.iter().any(|pod| pods::node_name(pod) == node);
+            vanished::grant_nothing(&mut held.clients, &has_pod);
+        }
         let answer = self.send(node, desired).await.map_err(|error| error.to_string());
         let before = self.answers.lock().insert(name.to_owned(), answer.clone());
         if before.as_ref() != Some(&answer) {
@@ -340,6 +350,7 @@ impl Controller for SharedVolumes {
                     self.answers
                         .lock()
                         .retain(|node, _| caches.nodes.get(&Key::new("", node)).is_some());
+                    self.queue.add(Task::Vanished);
                     for node in self.nodes() {
                         self.queue.add(Task::Node(meta::name(&node.metadata).to_owned()));
                     }
