@@ -389,7 +389,8 @@ fn archives_and_backups_bring_data_back() {
     let dead = r#"{"status":{"conditions":[{"type":"Ready","status":"Unknown"}]}}"#;
     let patch = ["patch", "node", "node-1", "--subresource=status", "-p", dead];
     run(skiffctl(&lab.kubeconfig(), &patch), None).ok();
-    one("--volume default/lost").ok();
+    assert!(one("--volume default/lost").refused().contains("default/lost --node node-2`"));
+    one("--volume default/lost --node node-2").ok();
     lost.wait_for_pod("logs", "kept");
     lab.lab(&["start", "node-1"]).ok();
     assert_eq!(NODES.map(|node| shell(&lost.dir(node), LIST) == lost.listed), [true; 2]);

@@ -23,6 +23,7 @@ use crate::stored::object_keys;
 /// Path of the backup. Stable: other versions of `skiff backup` use it.
 pub const PATH: &str = "/skiff/v1/backup";
 
+const POLICY: &str = "persistentVolumeReclaimPolicy";
 const VOLUMES: &str = "persistentvolumes";
 
 /// Starts a backup that contains all acknowledged writes.
@@ -54,12 +55,33 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
 async fn reset_volume(store: &Store, key: &str, is_held: bool) -> Result<(), ApiError> {
     let kind = skiff_api::catalogue::find("", "v1", VOLUMES);
     let kind = kind.ok_or_else(ApiError::no_such_resource)?;
-    let Some(entry) = store.snapshot_latest().await?.get(key) else { return Ok(()) };
-    if let Some(volume) = plan_reset(object::decode_entry(&entry)?, is_held) {
+    let snapshot = store.snapshot_latest().await?;
+    let read = |key: &str| snapshot.get(key).map(|entry| object::decode_entry(&entry)).transpose();
+    let Some(saved) = read(key)? else { return Ok(()) };
+    let [space, name] =
+        ["namespace", "name"].map(|it| saved["spec"]["claimRef"][it].as_str().unwrap_or_default());
+    let claim = read(&object_keys::object("", "persistentvolumeclaims", space, name))?;
+    let mut volume = plan_reset(saved.clone(), is_held).unwrap_or_else(|| saved.clone());
+    if awaits_deletion(&saved, &claim.unwrap_or_default()) {
+        volume.put(&["spec", POLICY], "Retain");
+        let volume = key.rsplit('/').next();
+        tracing::warn!(
+            volume,
+            "a volume gets the policy Retain: its claim is deleted in the backup"
+        );
+    }
+    if volume != saved {
         let write = Write::Put(key.into(), object::draft(kind, &volume)?);
         store.commit(Txn::default().write(write)).await?;
     }
     Ok(())
+}
+
+/// The user may have rescued such a volume after the backup.
+fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
+    let (uid, claim) = (&volume["spec"]["claimRef"]["uid"], &claim["metadata"]);
+    let is_ending = claim["uid"] != *uid || claim["deletionTimestamp"].is_string();
+    volume["spec"][POLICY] == "Delete" && uid.is_string() && is_ending
 }
 
 fn plan_reset(mut volume: Value, is_held: bool) -> Option<Value> {
@@ -86,6 +108,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_volume_awaits_deletion_unless_its_claim_lasts() {
+        let volume = json!({"spec": {POLICY: "Delete", "claimRef": {"uid": "1"}}});
+        let awaits = |metadata: Value| awaits_deletion(&volume, &json!({"metadata": metadata}));
+        assert!(awaits(json!({"uid": "1", "deletionTimestamp": "2020-01-01T00:00:00Z"})));
+        assert!(awaits(json!({"uid": "2"})) && awaits(Value::Null) && !awaits(json!({"uid": "1"})));
+    }
 
     #[test]
     fn a_restore_brings_back_no_transfer_but_a_clone() {

@@ -39,10 +39,13 @@ const OBJECTS: &str = "%Y%m%dT%H%M%SZ.backup";
 const VOLUMES: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 
 /// Room that a backup leaves on the disk of the data directory, for the store and the pods.
-const RESERVE: u64 = 256 << 20;
+pub const RESERVE: u64 = 256 << 20;
 
 /// Longest pause after a failure.
 const RETRY: Duration = Duration::from_secs(300);
+
+/// Least time after which a backup that outlasts the next scheduled one counts as hanging.
+const SLOW: Duration = Duration::from_secs(1800);
 
 /// The directory, the times and the number of the backups.
 #[derive(Clone)]
@@ -104,8 +107,8 @@ impl Master<'_> {
     async fn keep_writing(&self, files: Files) {
         let has_volumes = files.suffix == VOLUMES;
         self.reports.set_backups(has_volumes, Backups::default());
-        let (report, mut attempt) = files.apart(Files::report).await.unwrap_or_default();
-        self.reports.set_backups(has_volumes, report);
+        let (mut report, mut attempt) = files.apart(Files::report).await.unwrap_or_default();
+        self.reports.set_backups(has_volumes, report.clone());
         let mut tries_early = false;
         loop {
             let (timer, now) = (WallTimer::start(), skiff_clock::now());
@@ -118,18 +121,31 @@ impl Master<'_> {
                     continue;
                 }
             }
-            let failure = self.write(&files, now).await.err();
-            let (mut report, newest) = files.apart(Files::report).await.unwrap_or_default();
+            let file = files.path(now).display().to_string();
+            let mut work = std::pin::pin!(async {
+                let failure = self.write(&files, now).await.err();
+                (failure, files.apart(Files::report).await.unwrap_or_default())
+            });
+            let period =
+                next(&self.schedule, now).unwrap_or(now).duration_since(now).unsigned_abs();
+            let (failure, newest);
+            (failure, (report, newest)) = loop {
+                if let Ok(done) = tokio::time::timeout(period.max(SLOW), &mut work).await {
+                    break done;
+                }
+                report.error = Some(format!("{file} is still unfinished; its disk may hang"));
+                self.announce(&file, &report, has_volumes);
+                self.reports.set_backups(has_volumes, report.clone());
+            };
             // Copying all volumes again would end the same way, and push out older generations.
             let was_written = newest.is_some_and(|time| time.as_second() == now.as_second());
             tries_early = failure.as_ref().is_some_and(|error| {
                 !(has_volumes && (was_written || error.kind() == io::ErrorKind::StorageFull))
             });
             attempt = Some(if has_volumes { skiff_clock::now() } else { now });
-            let file = files.path(now).display().to_string();
             report.error = failure.map(|error| format!("cannot write {file}: {}", chain(&error)));
             self.announce(&file, &report, has_volumes);
-            self.reports.set_backups(has_volumes, report);
+            self.reports.set_backups(has_volumes, report.clone());
         }
     }
 
@@ -243,7 +259,7 @@ impl Files {
         if self.dir.is_dir() { Ok(()) } else { created }
     }
 
-    /// Writes and verifies a backup of about this size. Only then are the oldest ones deleted.
+    /// Writes and verifies a backup of about this size. Until then, `keep` older ones stay.
     fn add(
         &self,
         backup: Backup,
@@ -251,13 +267,16 @@ impl Files {
         thresholds: &Thresholds,
         now: Timestamp,
     ) -> io::Result<()> {
-        self.write(backup, bytes, thresholds, &self.path(now))?;
+        self.prune(now);
+        self.write(backup, bytes, thresholds, &self.path(now)).map(|()| self.prune(now))
+    }
+
+    fn prune(&self, now: Timestamp) {
         for (_, file) in self.list(now).into_iter().rev().skip(self.keep.into()) {
             if let Err(error) = std::fs::remove_file(&file) {
                 warn!(%error, file = %file.display(), "cannot delete an old backup");
             }
         }
-        Ok(())
     }
 
     fn write(
@@ -283,7 +302,7 @@ impl Files {
                 )));
             }
         }
-        let mut out = thresholds.room(&self.dir)?.guard(part.as_file());
+        let mut out = thresholds.room_for_objects(&self.dir)?.guard(part.as_file());
         for piece in backup {
             out.write_all(&piece.map_err(io::Error::other)?)?;
         }

@@ -95,14 +95,13 @@ impl PolicyCache {
         Self { store, state, seen: watch::Sender::new(at), roles_changed: watch::Sender::new(at) }
     }
 
-    /// Follows the store until cancelled or the store is closed.
+    /// Follows the store until cancelled or the store has ended.
     pub async fn follow(&self, cancel: CancellationToken) {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 ended = self.follow_once() => match ended {
-                    StoreError::Closed => return,
-                    error => {
+                    error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
                         tracing::info!(%error, "authorization reads everything anew");
                         let snapshot = self.store.snapshot();
                         let state = State::read(&snapshot);
@@ -110,6 +109,7 @@ impl PolicyCache {
                         self.seen.send_replace(snapshot.revision());
                         self.roles_changed.send_replace(snapshot.revision());
                     }
+                    _ => return,
                 },
             }
         }

@@ -38,6 +38,15 @@ impl Thresholds {
 
     /// The room for a write to `path`, which need not exist yet.
     pub fn room(&self, path: &Path) -> io::Result<Room> {
+        self.room_above(path, |free, threshold| floor(free, threshold).max(threshold))
+    }
+
+    /// The same for API objects, which a disk below its threshold still takes.
+    pub fn room_for_objects(&self, path: &Path) -> io::Result<Room> {
+        self.room_above(path, floor)
+    }
+
+    fn room_above(&self, path: &Path, floor: fn(u64, u64) -> u64) -> io::Result<Room> {
         let disk = Disk::of(path)?;
         let on_disk = |dir: &Path| Disk::of(dir).is_ok_and(|other| other.is_same(&disk));
         let found = self.0.iter().filter(|(dir, _)| on_disk(dir)).map(|(_, bytes)| *bytes).max();
@@ -74,7 +83,9 @@ impl Room {
         }
         let kept = match self.floor {
             0 => String::new(),
-            floor => format!(", and keeps {} so that no pod is evicted", size(floor)),
+            floor => {
+                format!(", and keeps {} for the store and so that no pod is evicted", size(floor))
+            }
         };
         let message = format!("no space: the disk has only {} free{kept}", size(free));
         Err(io::Error::new(ErrorKind::StorageFull, message))
@@ -196,5 +207,8 @@ mod tests {
         tight.take(STEP).unwrap();
         assert_eq!(tight.take(free / 3 * 2).unwrap_err().kind(), ErrorKind::StorageFull);
         assert!(room(0).unwrap().floor <= tight.floor);
+        let below = Thresholds::default().with(dir.path(), free * 2);
+        assert_eq!(below.room(&file).unwrap().left().unwrap(), 0);
+        assert!(below.room_for_objects(&file).unwrap().floor < free * 2);
     }
 }

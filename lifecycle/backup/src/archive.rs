@@ -74,6 +74,11 @@ impl Archive {
         Ok(found)
     }
 
+    /// The archive of a volume, unless it is empty: that replaces no older copy.
+    pub(crate) fn files_of(&self, volume: &str) -> Option<&Member> {
+        self.volumes.get(volume).filter(|member| !member.lacks_files().unwrap_or(false))
+    }
+
     /// The plain backup in the file `path`. It has no name, so no interruption leaves it behind.
     pub(crate) fn objects(&self, path: &Path) -> anyhow::Result<File> {
         if !has_volumes(path) {
@@ -81,7 +86,7 @@ impl Archive {
         }
         let member = self.objects.as_ref().context("this backup is truncated: use another one")?;
         let copy_to = |dir: &Path| {
-            Thresholds::around(dir).room(dir)?.check(member.length)?;
+            Thresholds::around(dir).room_for_objects(dir)?.check(member.length)?;
             let mut copy = tempfile::tempfile_in(dir)?;
             io::copy(&mut member.open()?, &mut copy).map(|_| copy)
         };

@@ -3,7 +3,6 @@
 //! It stops before its disk reaches the eviction threshold, and keeps a predecessor that has the
 //! last copy of a volume.
 
-use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt};
 use serde_json::Value;
 use skiff_api::node::{is_hollow, is_ready};
-use skiff_apiserver::scheduled_backups::INCOMPLETE;
+use skiff_apiserver::scheduled_backups::{INCOMPLETE, RESERVE};
 use skiff_files::output::{Output, readable};
 use skiff_files::progress::Progress;
 use skiff_files::room::Thresholds;
@@ -23,6 +22,7 @@ use skiff_store::Contents;
 use tempfile::NamedTempFile;
 
 use crate::archive::{Archive, has_volumes};
+use crate::catalog::Catalog;
 use crate::writer::Writer;
 use crate::{Messages, volumes};
 
@@ -78,12 +78,12 @@ impl Backup {
     pub async fn write(self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let filled = self.fill(thresholds).await;
         let mut written = filled.map_err(|error| self.advise(error))?;
-        let Self { client, mut output, objects, volumes, messages } = self;
-        let part = volumes.map_or(objects, |(tar, _)| tar);
+        let Self { mut output, objects, volumes, messages, .. } = self;
+        let part = volumes.as_ref().map_or(&objects, |(tar, _)| tar);
         written.bytes += part.as_file().metadata()?.len();
         if let Output::File(path) = &mut output {
             part.as_file().sync_all()?;
-            let saved = Archive::open(readable(&part))?;
+            let saved = Archive::open(readable(part))?;
             let progress = messages.shows_progress.then(|| Progress::on_terminal(written.bytes));
             for (name, member) in &saved.volumes {
                 let show = |bytes| progress.iter().for_each(|it| it.show(member.start + bytes));
@@ -96,11 +96,11 @@ impl Backup {
                 path.as_mut_os_string().push(INCOMPLETE);
             }
             if has_volumes(path) {
-                spare(&client, path, &saved, messages).await?;
+                spare(path, &saved, &Catalog::open(readable(&objects))?, messages)?;
             }
             written.file = Some(path.clone());
         }
-        output.publish(part)?;
+        output.publish(volumes.map_or(objects, |(tar, _)| tar))?;
         Ok(written)
     }
 
@@ -122,7 +122,8 @@ impl Backup {
         let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
         let answer = self.client.request_stream(request).await;
         let mut answer = answer.context("the master gave no backup")?;
-        let mut out = thresholds.room(self.objects.path())?.guard(self.objects.as_file());
+        let mut out =
+            thresholds.room_for_objects(self.objects.path())?.guard(self.objects.as_file());
         let mut buffer = vec![0; 64 << 10];
         let broke = "the connection to the master broke";
         while let count @ 1.. = answer.read(&mut buffer).await.context(broke)? {
@@ -144,7 +145,7 @@ impl Backup {
     }
 }
 
-/// The eviction thresholds of the nodes on this machine, or else the defaults.
+/// The eviction thresholds of the nodes on this machine, or without any the store's reserve.
 pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let ask = |node: Node| {
@@ -155,7 +156,13 @@ pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
         is_here.then(|| tokio::time::timeout(TIMEOUT, client.request_text(request)))
     };
     let nodes = tokio::time::timeout(TIMEOUT, volumes::nodes(client)).await;
+    let is_listed = matches!(nodes, Ok(Ok(_)));
     let asked = Vec::from_iter(nodes.into_iter().flatten().flatten().filter_map(ask));
+    if is_listed && asked.is_empty() && !data_dir.join("agent").exists() {
+        return Thresholds::default()
+            .with(data_dir, RESERVE)
+            .with(&data_dir.join("store"), RESERVE);
+    }
     let mut all = Thresholds::around(data_dir);
     for answer in futures::future::join_all(asked).await.into_iter().flatten().flatten() {
         let Ok(Value::Object(disks)) = serde_json::from_str(&answer) else { continue };
@@ -170,20 +177,21 @@ pub(crate) fn kind(error: &anyhow::Error) -> ErrorKind {
     error.downcast_ref().map_or(ErrorKind::Other, io::Error::kind)
 }
 
-/// Keeps `file` as `FILE.TIME` if it has an existing volume that its successor lacks.
-async fn spare(
-    client: &Client,
-    file: &Path,
-    new: &Archive,
-    messages: Messages,
-) -> anyhow::Result<()> {
-    let mut lost = BTreeSet::new();
-    lost.extend(
-        Archive::open(file)?.volumes.into_keys().filter(|it| !new.volumes.contains_key(it)),
-    );
-    let mut existing = if lost.is_empty() { Vec::new() } else { volumes::list(client).await? };
-    existing.retain(|volume| lost.contains(&volume.name_any()));
-    if existing.is_empty() {
+/// Keeps `file` as `FILE.TIME` if its successor lacks its files of an existing volume or claim, or
+/// of another cluster.
+fn spare(file: &Path, new: &Archive, now: &Catalog, messages: Messages) -> anyhow::Result<()> {
+    let (old, then, rows) = (Archive::open(file)?, Catalog::open(file).ok(), now.rows());
+    let is_foreign = then.as_ref().is_some_and(|then| then.cluster() != now.cluster());
+    let mut lost = Vec::new();
+    for name in
+        old.volumes.keys().filter(|it| old.files_of(it).is_some() && new.files_of(it).is_none())
+    {
+        let claim = then.as_ref().and_then(|then| then.volume(name)).map(volumes::argument);
+        let exists =
+            now.volume(name).is_some() || rows.iter().any(|row| Some(&row.name) == claim.as_ref());
+        lost.extend((exists || is_foreign).then(|| claim.unwrap_or(format!("pv/{name}"))));
+    }
+    if lost.is_empty() {
         return Ok(());
     }
     let time = Timestamp::try_from(file.metadata()?.modified()?)?;
@@ -194,9 +202,9 @@ async fn spare(
     // Not every file system has links, which leave no moment without `file`.
     std::fs::hard_link(file, &kept).or_else(|_| std::fs::rename(file, &kept))?;
     skiff_files::sync_parent(&kept)?;
-    let names = Vec::from_iter(existing.iter().map(volumes::shown)).join(", ");
+    let names = lost.join(", ");
     (messages.warn)(&format!(
-        "the former backup stays as {}, because the new one lacks {names}",
+        "the former backup stays as {}, because the new one lacks its files of {names}",
         kept.display()
     ));
     Ok(())

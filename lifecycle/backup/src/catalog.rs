@@ -64,6 +64,11 @@ impl Catalog {
         claims.chain(free.map(|name| row(format!("pv/{name}"), Some(&name)))).collect()
     }
 
+    /// A value that differs between clusters, and outlasts restores.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        self.namespaces.iter().find(|it| it.name_any() == "kube-system")?.uid()
+    }
+
     pub(crate) fn volume(&self, name: &str) -> Option<&PersistentVolume> {
         self.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name))
     }

@@ -120,13 +120,15 @@ impl Sender {
 
     /// Returns whether the node took the archive.
     async fn send(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
+        sleep_until(self.start + REGISTRATION).await;
         let look = self.looks.acquire().await?;
-        let agent = self.agent(volume, &volumes::nodes(&self.objects).await?);
-        let has_files = match agent {
+        let nodes = volumes::nodes(&self.objects).await?;
+        let has_files = match self.agent(volume, &nodes) {
             Ok(agent) => agent.has_files().await?,
             // Another node may have the files.
             Err(_) => false,
         };
+        self.check_others(volume, &nodes, has_files).await?;
         drop(look);
         let is_taken = !has_files && self.fill(volume).await?;
         // The node may have registered another data directory than that of the backup.
@@ -141,10 +143,8 @@ impl Sender {
     }
 
     async fn fill(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
-        sleep_until(self.start + REGISTRATION).await;
         let look = self.looks.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
-        self.check_others(volume, &nodes).await?;
         let agent = self.agent(volume, &nodes)?;
         let (dir, name) = (self.dir.clone(), volume.name_any());
         let found = tokio::task::spawn_blocking(move || stage::find(&dir, &name)).await?;
@@ -161,21 +161,27 @@ impl Sender {
         Ok(agent.import(&Transfer::Restore, false, archive.content()?, &|_| {}).await?.is_some())
     }
 
-    /// Refuses a volume that has moved since the backup, unless the user has chosen the backup.
-    async fn check_others(&self, volume: &PersistentVolume, nodes: &[Node]) -> anyhow::Result<()> {
+    /// Refuses a volume that has moved since the backup, unless the user has chosen its node.
+    async fn check_others(
+        &self,
+        volume: &PersistentVolume,
+        nodes: &[Node],
+        has_own: bool,
+    ) -> anyhow::Result<()> {
         let (name, home) = (volume.name_any(), home_among(volume, nodes).map(Node::name_any).ok());
         if home.is_some() && volume.annotations().get(RESTORE_ON) == home.as_ref() {
             return Ok(());
         }
+        let rival = if has_own { "those on its own node" } else { "the backup's" };
         for (node, has_files) in volumes::elsewhere(&self.tunnels, volume, nodes).await {
             match has_files {
                 Ok(true) => bail!(
                     "node {node} has files of it, which may be newer; keep them with `skiffctl \
-                     volume move pv/{name} --to {node} --adopt`, or take the backup's with \
+                     volume move pv/{name} --to {node} --adopt`, or take {rival} with \
                      `skiffctl volume move pv/{name} --to {}`",
                     home.as_deref().unwrap_or("NODE")
                 ),
-                Err(_) if self.start.elapsed() < PATIENCE => {
+                Err(_) if !has_own && self.start.elapsed() < PATIENCE => {
                     bail!("node {node} has not said yet whether it has newer files")
                 }
                 _ => {}

@@ -2,13 +2,13 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::BoxFuture;
 use kube::{Client, ResourceExt};
-use skiff_apiserver::scheduled_backups::Nodes;
+use skiff_apiserver::scheduled_backups::{INCOMPLETE, Nodes};
 use skiff_client::Delays;
 use skiff_files::room::Thresholds;
 use tokio::runtime::Handle;
@@ -16,12 +16,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::archive::Archive;
+use crate::archive::{Archive, path_of};
 use crate::backup::{Backup, kind, thresholds};
-use crate::{Messages, volumes};
+use crate::catalog::Catalog;
+use crate::{Messages, deliver, stage, volumes};
 
 /// Time after a master's start in which a backup waits for nodes, which may be starting too.
 const START: Duration = Duration::from_secs(90);
+/// The same for volumes that a restore delivers.
+const DELIVERY: Duration = Duration::from_secs(900);
+/// A step between the revisions of two backups that only a restore causes.
+const RESTORE_GAP: u64 = 1_000_000_000;
 
 const LOG: Messages =
     Messages { say: |line| debug!("{line}"), warn: |line| warn!("{line}"), shows_progress: false };
@@ -40,14 +45,36 @@ impl Generations {
         Self { client, data_dir, keep, start: Instant::now() }
     }
 
-    async fn add(&self, file: PathBuf, older: Vec<PathBuf>) -> anyhow::Result<()> {
+    async fn add(&self, file: PathBuf, mut older: Vec<PathBuf>) -> anyhow::Result<()> {
+        let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(5));
+        while deliver::is_due(&self.data_dir) && self.start.elapsed() < DELIVERY {
+            sleep(pauses.next().unwrap_or(START)).await;
+        }
+        let [_, staged] = stage::dirs(&self.data_dir);
         let _ = timeout_at(self.start + START, self.wait_for_nodes()).await;
         let (client, keep, thresholds) = (self.client.clone(), self.keep, self.thresholds().await);
-        let work = async move || {
+        let mut work = async move || {
+            // A restore may still read from one.
+            let source = staged
+                .read_dir()
+                .into_iter()
+                .flatten()
+                .flatten()
+                .find_map(|it| it.path().read_link().ok());
+            older.retain(|file| file.canonicalize().ok() != source);
+            let existing = async || {
+                let all = volumes::list(&client).await?;
+                anyhow::Ok(
+                    all.iter()
+                        .flat_map(|it| [it.name_any(), volumes::argument(it)])
+                        .collect::<HashSet<_>>(),
+                )
+            };
+            prune(&mut older, keep, &existing().await?, None);
             let backup = Backup::open(client.clone(), &file, LOG)?.with_volumes(Vec::new())?;
             let written = backup.write(&thresholds).await?;
-            let existing = volumes::list(&client).await?.iter().map(|it| it.name_any()).collect();
-            prune(written.file.into_iter().chain(older), keep, existing);
+            older.splice(..0, written.file.clone());
+            prune(&mut older, keep, &existing().await?, written.file.as_deref());
             let failures =
                 Vec::from_iter(written.failures.iter().map(|error| format!("{error:#}")));
             ensure!(failures.is_empty(), "it is incomplete: {}", failures.join("; "));
@@ -83,56 +110,102 @@ impl Nodes for Generations {
     }
 
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>> {
-        let failed = |error| io::Error::new(kind(&error), format!("{error:#}"));
+        let failed = |error| {
+            let is_full = kind(&error) == io::ErrorKind::StorageFull;
+            let hint = if is_full { "; --backup-volumes N needs room for N + 1" } else { "" };
+            io::Error::new(kind(&error), format!("{error:#}{hint}"))
+        };
         Box::pin(async move { self.add(file, older).await.map_err(failed) })
     }
 }
 
-/// Deletes all but the first `keep` files, and those with the newest copy of an `unsaved` volume.
-fn prune(files: impl Iterator<Item = PathBuf>, keep: u16, mut unsaved: HashSet<String>) {
-    for (age, path) in files.enumerate() {
-        let (before, file) = (unsaved.len(), path.display());
-        let pruned = Archive::open(&path).and_then(|archive| {
-            // The newest was just verified. An older copy may have decayed since.
-            unsaved.retain(|name| {
-                archive.volumes.get(name).is_none_or(|it| age > 0 && it.verify(&|_| {}).is_err())
-            });
-            match (age < keep.into(), unsaved.len() < before) {
+/// Keeps the first `keep` files, as many complete ones, and the newest copy of each volume or claim
+/// that is `existing` or was dropped by a restore. Deletes the others.
+fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &HashSet<String>, verified: Option<&Path>) {
+    if files.len() <= keep.into() {
+        return;
+    }
+    let (mut unsaved, mut all, mut complete, mut later) = (existing.clone(), 0..keep, 0..keep, 0);
+    files.retain(|path| {
+        let is_complete = !path.to_string_lossy().ends_with(INCOMPLETE);
+        let is_recent = all.next().is_some() | (is_complete && complete.next().is_some());
+        let (file, catalog, mut is_last) = (path.display(), Catalog::open(path).ok(), false);
+        let contents =
+            catalog.as_ref().and_then(|it| skiff_store::inspect(&path_of(&it.objects)).ok());
+        let revision = contents.map_or(later, |contents| contents.revision.0);
+        let precedes_restore = std::mem::replace(&mut later, revision) >= revision + RESTORE_GAP;
+        let pruned = Archive::open(path).and_then(|archive| {
+            for (name, member) in
+                archive.volumes.keys().filter_map(|it| Some((it, archive.files_of(it)?)))
+            {
+                let claim = catalog.as_ref().and_then(|it| it.volume(name)).map(volumes::argument);
+                let names = [name, claim.as_ref().unwrap_or(name)];
+                is_last |= precedes_restore && !existing.contains(name);
+                if names.iter().any(|it| unsaved.contains(*it))
+                    && (verified == Some(path.as_path()) || member.verify(&|_| {}).is_ok())
+                {
+                    is_last = true;
+                    // No command restores from a file with damaged objects.
+                    unsaved.retain(|it| catalog.is_none() || !names.contains(&it));
+                }
+            }
+            match (is_recent, is_last) {
                 (true, _) => {}
                 (_, true) => info!(%file, "an old backup stays: it has the last copy of a volume"),
-                _ => std::fs::remove_file(&path)?,
+                _ => std::fs::remove_file(path)?,
             }
             Ok(())
         });
         if let Err(error) = pruned {
             warn!(%error, %file, "cannot delete an old backup");
         }
-    }
+        is_recent || is_last
+    });
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
 
-    #[test]
-    fn pruning_spares_the_last_intact_copy_of_an_existing_volume() {
-        let dir = tempfile::tempdir().unwrap();
-        let generations = [
-            ("healthy", "", true),
-            ("healthy", "", true),
-            ("deleted", "", false),
-            ("lost", "no gzip", false),
-            ("lost", "", true),
-            ("lost", "", false),
-        ];
-        let path = |age: usize| dir.path().join(age.to_string());
-        for (age, (volume, content, _)) in generations.iter().enumerate() {
-            let mut tar = tar::Builder::new(std::fs::File::create(path(age)).unwrap());
-            let (mut header, name) = (tar::Header::new_gnu(), format!("volumes/{volume}.tar.gz"));
+    fn tar(members: &[(&str, &[u8])]) -> Vec<u8> {
+        let mut tar = tar::Builder::new(Vec::new());
+        for (name, content) in members {
+            let mut header = tar::Header::new_gnu();
             header.set_size(content.len() as u64);
-            tar.append_data(&mut header, name, content.as_bytes()).unwrap();
+            tar.append_data(&mut header, name, *content).unwrap();
         }
-        prune((0..6).map(path), 2, ["healthy".into(), "lost".into()].into());
-        assert_eq!(std::array::from_fn(|age| path(age).exists()), generations.map(|one| one.2));
+        tar.into_inner().unwrap()
+    }
+
+    #[tokio::test]
+    async fn pruning_spares_the_last_intact_copy_of_an_existing_volume() {
+        let (dir, store) =
+            (tempfile::tempdir().unwrap(), skiff_store::Store::memory().await.unwrap());
+        let objects = Vec::from_iter(store.backup().await.unwrap().flat_map(Result::unwrap));
+        let (plain, mut files) = (tar(&[("table", b"orders")]), Vec::new());
+        flate2::read::GzEncoder::new(&plain[..], flate2::Compression::fast())
+            .read_to_end(&mut files)
+            .unwrap();
+        let generations: [(_, _, &[u8], &[u8], _); 9] = [
+            ("new.incomplete", "healthy", &files, &objects, true),
+            ("old.incomplete", "healthy", &files, &objects, false),
+            ("complete", "healthy", &files, &objects, true),
+            ("unwanted", "deleted", &files, &objects, false),
+            ("empty", "lost", b"", &objects, false),
+            ("decayed", "lost", b"no gzip", &objects, false),
+            ("without objects", "lost", &files, b"", true),
+            ("last", "lost", &files, &objects, true),
+            ("older", "lost", &files, &objects, false),
+        ];
+        let paths = generations.map(|(name, volume, files, objects, _)| {
+            let content =
+                tar(&[(&format!("volumes/{volume}.tar.gz"), files), ("objects", objects)]);
+            std::fs::write(dir.path().join(name), content).unwrap();
+            dir.path().join(name)
+        });
+        prune(&mut paths.to_vec(), 1, &["healthy".into(), "lost".into()].into(), None);
+        assert_eq!(paths.map(|path| path.exists()), generations.map(|one| one.4));
     }
 }

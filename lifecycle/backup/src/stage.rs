@@ -71,7 +71,7 @@ impl Verified {
     /// Checks that the new store fits. The volumes need no room.
     pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
         let (dir, bytes) = (data_dir.join("store"), self.objects.metadata()?.len());
-        let fits = thresholds.room(&dir)?.check(bytes);
+        let fits = thresholds.room_for_objects(&dir)?.check(bytes);
         fits.with_context(|| format!("make room for {} in {}", size(bytes), dir.display()))
     }
 

@@ -57,13 +57,23 @@ impl<'a> Writer<'a> {
         self.nodes = volumes::nodes(self.client).await?;
         let mut failures = Vec::new();
         let api = Api::<PersistentVolume>::all(self.client.clone());
-        for volume in api.list(&ListParams::default()).await? {
+        let all = api.list(&ListParams::default()).await?;
+        let names = |it: &PersistentVolume| [argument(it), format!("pv/{}", it.name_any())];
+        for name in
+            self.skipped.iter().filter(|name| !all.iter().any(|it| names(it).contains(name)))
+        {
+            if self.done.insert(format!("/{name}")) {
+                (self.messages.warn)(&format!(
+                    "cannot skip {name}: no such NAMESPACE/CLAIM or pv/NAME"
+                ));
+            }
+        }
+        for volume in all {
             let (name, shown) = (volume.name_any(), shown(&volume));
             if self.done.contains(&name) {
                 continue;
             }
-            if [argument(&volume), format!("pv/{name}")].iter().any(|it| self.skipped.contains(it))
-            {
+            if names(&volume).iter().any(|it| self.skipped.contains(it)) {
                 (self.messages.say)(&format!("skipped {shown}"));
                 self.done.insert(name);
             } else if home(&volume).is_some() {
@@ -119,7 +129,8 @@ impl<'a> Writer<'a> {
             volume = now;
         };
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-        if volumes::claim(&volume).is_some() && phase != Some("Failed") {
+        let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
+        if claim.is_some() && !matches!(phase, Some("Released" | "Failed")) {
             return Ok(Some(error));
         }
         (self.messages.warn)(&format!("a volume without a claim is left out: {error:#}"));

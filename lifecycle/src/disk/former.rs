@@ -67,7 +67,7 @@ pub(crate) fn keep_copy(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let files =
         STATE.iter().flat_map(|name| fs::read_dir(store_dir(data_dir).join(name))).flatten();
     let bytes = files.flat_map(|file| file?.metadata()).map(|file| file.len()).sum();
-    create(data_dir, Thresholds::around(data_dir).room(data_dir)?.check(bytes).is_ok())
+    create(data_dir, Thresholds::around(data_dir).room_for_objects(data_dir)?.check(bytes).is_ok())
 }
 
 /// Finishes the move of a store, if one is under way, and returns its new place.

@@ -155,15 +155,17 @@ impl Kinds {
         state.entries.retain(self.current().definitions.values());
     }
 
-    /// Follows the store until cancelled or the store is closed.
+    /// Follows the store until cancelled or the store has ended.
     pub(crate) async fn follow(&self, cancel: CancellationToken) {
         let follow = async {
             loop {
                 let snapshot = self.store.snapshot();
                 self.refresh(&snapshot);
                 match self.follow_from(snapshot.revision()).await {
-                    StoreError::Closed => return,
-                    error => tracing::info!(%error, "custom kinds are read anew"),
+                    error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
+                        tracing::info!(%error, "custom kinds are read anew");
+                    }
+                    _ => return,
                 }
             }
         };

@@ -82,7 +82,12 @@ pub(super) fn messages() -> Messages {
 
 /// Uses tasks, because the backup's own thread may be blocked by a disk or a pipe.
 fn remove_at_signal(parts: Vec<PathBuf>) -> std::io::Result<()> {
-    for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
+    // A handler would undo `nohup`, which sets the lowest bit of this mask.
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let ignored =
+        status.lines().find_map(|it| u128::from_str_radix(it.strip_prefix("SigIgn:\t")?, 16).ok());
+    let hangup = ignored.filter(|mask| mask & 1 == 0).map(|_| SignalKind::hangup());
+    for kind in [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(hangup) {
         let (mut signals, parts) = (signal(kind)?, parts.clone());
         tokio::spawn(async move {
             if signals.recv().await.is_some() {

@@ -15,10 +15,10 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::runtime::watcher::Config;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
-use skiff_api::volume::CREATED;
+use skiff_api::volume::{CREATED, is_shared, size_limit};
 use skiff_api::volume_transfer::{COPIES, Transfer};
 use skiff_client::{Api, Change, Delays, Reflector};
-use skiff_files::progress::Progress;
+use skiff_files::progress::{Progress, size};
 
 use crate::Messages;
 use crate::archive::Member;
@@ -47,11 +47,24 @@ pub async fn restore(
     let bytes = archive.verify(&move |bytes| progress.show(bytes));
     let bytes =
         bytes.map_err(|error| anyhow!("its files are damaged ({error}): use another backup"))?;
-    let mut objects = Objects::read(client, backup, saved).await?;
+    let mut objects =
+        Objects::read(client, backup, saved, name == format!("pv/{}", saved.name_any())).await?;
+    let (limit, needed) =
+        (size_limit(&objects.volume), bytes.min(size_limit(saved).unwrap_or(bytes)));
+    ensure!(
+        limit.is_none_or(|limit| limit >= needed),
+        "its files need {}; expand the claim first",
+        size(needed)
+    );
     let place = Place::find(client, &objects, node, overwrite, bytes).await?;
     pods::in_the_way(client, &objects.volume, &place).await?;
+    if place.former.is_some() && !is_shared(&objects.volume) {
+        place.warn(client, &objects.volume, messages).await?;
+    }
 
-    let transfer = Transfer::Import { attempt: attempt() };
+    // With this prefix, the agent widens a file system for files that had fitted their limit.
+    let prefix = if size_limit(saved).is_some() { "backup-" } else { "" };
+    let transfer = Transfer::Import { attempt: format!("{prefix}{}", attempt()) };
     objects.ensure_marked(client, &place.node, &transfer, messages).await?;
     let (volume, to) = (objects.volume.name_any(), place.node.name_any());
     let is_filled = async {
@@ -64,6 +77,9 @@ pub async fn restore(
             // Even without the mark, no pod may take it for a new volume.
             now.annotations_mut().entry(CREATED.into()).or_insert("true".into());
             now.annotations_mut().remove(COPIES);
+            // After a kill, `volume cancel` names this copy. Beside other files it would delete it.
+            let copy = place.former_node().ok().filter(|_| place.is_empty);
+            now.annotations_mut().extend(copy.map(|node| (COPIES.into(), node.name_any())));
             relocate(now, &place.node)
         };
         let agent = Agent::new(client, &place.node, &update(client, &volume, switch).await?)?;
@@ -72,7 +88,15 @@ pub async fn restore(
             .with_context(|| format!("node {to} {HAS_FILES}"))?;
         anyhow::Ok(true)
     };
-    let is_filled = is_filled.await.map_err(|error| {
+    let is_filled = is_filled.await;
+    if let (Err(_), Ok(former)) = (&is_filled, place.former_node()) {
+        let back = |now: &mut PersistentVolume| {
+            now.annotations_mut().remove(COPIES);
+            unmark(&mut now.clone(), &transfer).and_then(|()| relocate(now, former))
+        };
+        let _ = update(client, &volume, back).await;
+    }
+    let is_filled = is_filled.map_err(|error| {
         anyhow!("{error:#}; its pods wait until you repeat the command or run `skiffctl volume cancel pv/{volume}`")
     })?;
     update(client, &volume, |now| unmark(now, &transfer)).await?;
@@ -86,8 +110,8 @@ pub async fn restore(
         && place.remove_former(client, &objects.volume).await.is_err()
     {
         (messages.warn)(&format!(
-            "files that node {former} may still have stay there unused; `skiffctl volume ls -A` \
-             names them if it returns"
+            "files that node {former} may still have stay there unused; if it returns, \
+             `skiffctl volume move pv/{volume} --to {former} --adopt` goes back to them"
         ));
     }
     Ok(())
@@ -124,14 +148,16 @@ async fn send(
     let was_unused = archive.lacks_files()? && archive.verify(&|_| {})? < empty.len() as u64;
 
     let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
+    let widens = transfer.to_string().contains("backup-");
+    // A pod's mounts outlast its object for a moment.
+    let passes = |text: String| text.contains("still uses") || widens && text.contains("No space");
     loop {
         let progress = Progress::on_terminal(archive.length);
         let content: Box<dyn tokio::io::AsyncRead + Unpin> =
             if was_unused { Box::new(&empty[..]) } else { Box::new(archive.content()?) };
         let sent = agent.import(transfer, overwrite, content, &|bytes| progress.show(bytes)).await;
         match (sent, pauses.next()) {
-            // A pod's mounts outlast its object for a moment.
-            (Err(error), Some(pause)) if error.to_string().contains("still uses") => {
+            (Err(error), Some(pause)) if passes(error.to_string()) => {
                 tokio::time::sleep(pause).await;
             }
             (sent, _) => return sent,

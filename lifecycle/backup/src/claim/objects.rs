@@ -11,7 +11,7 @@ use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
 use skiff_api::volume::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, class_of_claim, home, is_bound_to,
-    is_built_in,
+    is_built_in, mismatch,
 };
 use skiff_api::volume_transfer::{COPIES, RESTORE_ON, TRANSFER, Transfer, blocked};
 use skiff_client::Api;
@@ -34,10 +34,12 @@ pub(super) struct Objects {
 }
 
 impl Objects {
+    /// With `is_named`, the user means this very volume, and no other one of its claim.
     pub(super) async fn read(
         client: &Client,
         backup: &Catalog,
         saved: &PersistentVolume,
+        is_named: bool,
     ) -> anyhow::Result<Self> {
         let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
         let named = |name: &str| all.iter().find(|volume| volume.name_any() == name);
@@ -50,6 +52,14 @@ impl Objects {
                     Some(Namespace { metadata: anew(&saved.metadata), ..Namespace::default() })
                 });
             let present = claims(client, former).get_opt(&former.name_any()).await?;
+            if is_named && present.as_ref().is_some_and(|it| volume_of(it) != Some(&name)) {
+                let gone = format!(
+                    "it is gone, and {0} is a new claim; --volume {0} fills that",
+                    name_of(former)
+                );
+                let volume = named(&name).context(gone)?.clone();
+                return Ok(Self { namespace: None, claim: None, volume, existed: true });
+            }
             let claim = claim.insert(present.unwrap_or_else(|| new_claim(former)));
             name = match (claim.uid(), volume_of(claim)) {
                 (Some(_), Some(bound)) => bound.to_owned(),
@@ -66,7 +76,7 @@ impl Objects {
         let mut volume = named(&name).cloned().unwrap_or_else(|| PersistentVolume {
             metadata: ObjectMeta { name: Some(name), ..anew(&saved.metadata) },
             spec: saved.spec.clone(),
-            status: None,
+            status: saved.status.clone(),
         });
         ensure!(home(&volume).is_some(), FOREIGN);
         match &claim {
@@ -107,7 +117,18 @@ impl Objects {
         messages: Messages,
     ) -> anyhow::Result<()> {
         let (volumes, post) = (Api::<PersistentVolume>::all(client.clone()), PostParams::default());
-        if let Some(pending) = self.claim.as_ref().filter(|claim| volume_of(claim).is_none()) {
+        if let Some(namespace) = self.namespace.as_ref().filter(|it| it.uid().is_none()) {
+            Api::<Namespace>::all(client.clone()).create(&post, namespace).await?;
+            (messages.say)(&format!("created namespace {}", namespace.name_any()));
+        }
+        if let Some(claim) = self.claim.as_ref().filter(|claim| claim.uid().is_none()) {
+            let trial = PostParams { dry_run: true, ..PostParams::default() };
+            claims(client, claim).create(&trial, claim).await.context("cannot create the claim")?;
+        }
+        // Only the provisioner can make a volume of another class or size.
+        if let Some(pending) = self.claim.as_ref().filter(|claim| volume_of(claim).is_none())
+            && mismatch(&self.volume, pending).is_err()
+        {
             let choice = json!({"metadata": {"annotations": {SELECTED_NODE: node.name_any()}}});
             let (name, choice) = (pending.name_any(), Patch::Merge(choice));
             claims(client, pending).patch(&name, &PatchParams::default(), &choice).await?;
@@ -130,10 +151,6 @@ impl Objects {
         } else {
             mark(&mut self.volume).and_then(|()| relocate(&mut self.volume, node))?;
             volumes.create(&post, &self.volume).await?;
-        }
-        if let Some(namespace) = self.namespace.as_ref().filter(|it| it.uid().is_none()) {
-            Api::<Namespace>::all(client.clone()).create(&post, namespace).await?;
-            (messages.say)(&format!("created namespace {}", namespace.name_any()));
         }
         let Some(claim) = &self.claim else { return Ok(()) };
         if claim.uid().is_none() {

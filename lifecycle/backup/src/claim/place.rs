@@ -1,16 +1,17 @@
 //! Chooses the node for a restored volume, and checks that no files are lost by it.
 
 use anyhow::{Context, bail, ensure};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::{Client, ResourceExt};
 use skiff_api::node::is_ready;
 use skiff_api::pod::spec;
-use skiff_api::volume::{claim_name, class_of_volume, home, is_home, is_shared};
-use skiff_api::volume_transfer::COPIES;
+use skiff_api::volume::{claim_name, class_of_volume, home, is_home, is_shared, size_limit};
+use skiff_api::volume_transfer::{COPIES, Transfer, copies};
 use skiff_client::Api;
 
 use super::objects::Objects;
 use super::{HAS_FILES, REACTION, wait};
+use crate::Messages;
 use crate::volumes::{self, Agent, home_among, node_named, pods_of, relocate, update};
 
 pub(super) struct Place {
@@ -19,6 +20,8 @@ pub(super) struct Place {
     pub(super) ready: Vec<Node>,
     /// The volume's node so far, if that is another one.
     pub(super) former: Option<String>,
+    /// Whether the node has no files of the volume.
+    pub(super) is_empty: bool,
     /// Whether the node has files that stay, so that only the objects need a repair.
     pub(super) keeps_files: bool,
 }
@@ -33,6 +36,7 @@ impl Place {
     ) -> anyhow::Result<Self> {
         let (volume, mut ready) = (&objects.volume, volumes::nodes(client).await?);
         let asked = asked.map(|name| node_named(&ready, name).cloned()).transpose()?;
+        let registered = home_among(volume, &ready).map(Node::name_any).ok();
         ready.retain(is_ready);
         if let Ok(home) = home_among(volume, &ready)
             && volumes::names(client, home).await.is_none()
@@ -56,9 +60,22 @@ impl Place {
         relocate(&mut volume.clone(), node)?;
         Agent::new(client, node, volume)?;
         let (name, to, stays) = (volume.name_any(), node.name_any(), is_home(volume, node));
-        let former = home(volume).filter(|_| !stays).map(str::to_owned);
+        if let (Some(silent), None, None, true) = (&registered, own, &asked, objects.existed) {
+            bail!(
+                "node {silent} is not ready, but may still run its pods on newer files; bring it \
+                 back, or switch it off and run `skiff restore BACKUP --volume {} --node {to}`",
+                volumes::argument(volume)
+            );
+        }
+        let resumes = overwrite && matches!(Transfer::of(volume), Some(Transfer::Import { .. }));
+        let former = match stays {
+            true => copies(volume).pop().filter(|_| resumes).map(str::to_owned),
+            false => registered.or(home(volume).map(str::to_owned)),
+        };
 
-        let keeps_files = !overwrite && has_files(node).await? && (stays || !objects.existed);
+        let is_empty =
+            !has_files(node).await.or_else(|error| overwrite.then_some(true).ok_or(error))?;
+        let keeps_files = !overwrite && !is_empty && (stays || !objects.existed);
         ensure!(!(keeps_files && objects.are_in_order()), "node {to} {HAS_FILES}");
         // Without the volume's object, nothing says which of two nodes has the newer files.
         let is_settled = keeps_files && (objects.existed || asked.is_some());
@@ -75,18 +92,46 @@ impl Place {
             }
         }
         if !keeps_files {
-            volumes::check_room(client, node, &name, bytes).await?;
+            volumes::check_room(client, node, &name, size_limit(volume).unwrap_or(bytes)).await?;
         }
-        Ok(Self { node: node.clone(), ready, former, keeps_files })
+        Ok(Self { node: node.clone(), ready, former, is_empty, keeps_files })
     }
 
-    /// Deletes the directory on the node of `before`, which was empty or is to be overwritten.
+    /// The former node, if it is ready.
+    pub(super) fn former_node(&self) -> anyhow::Result<&Node> {
+        node_named(&self.ready, self.former.as_deref().unwrap_or_default())
+    }
+
+    /// Names the reasons for which a local volume's pods cannot follow it.
+    pub(super) async fn warn(
+        &self,
+        client: &Client,
+        volume: &PersistentVolume,
+        messages: Messages,
+    ) -> anyhow::Result<()> {
+        let (pods, to) = (pods_of(client, volume).await?, self.node.name_any());
+        let only = std::slice::from_ref(&self.node);
+        if volumes::targets(client, only, &[class_of_volume(volume)], &pods).await?.is_empty() {
+            (messages.warn)(&format!("pods may wait: node {to} is closed to them or to the class"));
+        }
+        for other in local_volumes(client, &pods).await? {
+            if other.name_any() != volume.name_any() && !is_home(&other, &self.node) {
+                let other = volumes::shown(&other);
+                (messages.warn)(&format!(
+                    "pods wait until you also move or restore {other} to node {to}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the directory on the former node, which was empty or is to be overwritten.
     pub(super) async fn remove_former(
         &self,
         client: &Client,
         before: &PersistentVolume,
     ) -> anyhow::Result<()> {
-        let (name, node) = (before.name_any(), home_among(before, &self.ready)?);
+        let (name, node) = (before.name_any(), self.former_node()?);
         let note = |copy: Option<String>| {
             update(client, &name, move |now| {
                 now.annotations_mut().remove(COPIES);
@@ -107,7 +152,17 @@ async fn choose<'a>(
     ready: &'a [Node],
 ) -> anyhow::Result<&'a Node> {
     let pods = if is_shared(volume) { Vec::new() } else { pods_of(client, volume).await? };
-    let is_sibling = |other: &&PersistentVolume| {
+    let siblings = local_volumes(client, &pods).await?;
+    if let Some(node) = siblings.iter().find_map(|other| home_among(other, ready).ok()) {
+        return Ok(node);
+    }
+    let open = volumes::targets(client, ready, &[class_of_volume(volume)], &pods).await?;
+    let open = open.iter().find(|node| is_home(volume, node)).or(open.first()).copied();
+    open.context("no node is ready and open to its pods; name one with --node")
+}
+
+async fn local_volumes(client: &Client, pods: &[Pod]) -> anyhow::Result<Vec<PersistentVolume>> {
+    let is_sibling = |other: &PersistentVolume| {
         let Some((namespace, name)) = volumes::claim(other) else { return false };
         let mut pods = pods.iter().filter(|pod| pod.namespace().as_deref() == Some(namespace));
         pods.any(|pod| {
@@ -116,11 +171,5 @@ async fn choose<'a>(
         })
     };
     let all = volumes::list(client).await?;
-    let mut siblings = all.iter().filter(|other| !is_shared(other)).filter(is_sibling);
-    if let Some(node) = siblings.find_map(|other| home_among(other, ready).ok()) {
-        return Ok(node);
-    }
-    let open = volumes::targets(client, ready, &[class_of_volume(volume)], &pods).await?;
-    let open = open.iter().find(|node| is_home(volume, node)).or(open.first()).copied();
-    open.context("no node is ready and open to its pods; name one with --node")
+    Ok(all.into_iter().filter(|other| !is_shared(other)).filter(is_sibling).collect())
 }

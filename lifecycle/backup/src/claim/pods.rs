@@ -53,6 +53,13 @@ pub(super) async fn replace(
     let replace = async |(pod, is_alive): (Pod, bool)| {
         let (name, space) = (pod.name_any(), pod.namespace().unwrap_or_default());
         (messages.say)(&format!("replacing pod {space}/{name}"));
+        let mut manifest = None;
+        if is_unmanaged(&pod) {
+            let (file, path) = tempfile::NamedTempFile::with_suffix(".json")?.keep()?;
+            serde_json::to_writer(file, &successor(pod.clone()))?;
+            (messages.say)(&format!("until it is back, its manifest is in {}", path.display()));
+            manifest = Some(path);
+        }
         let api = || Api::<Pod>::namespaced(client.clone(), &space);
         let params = DeleteParams {
             grace_period_seconds: (!is_alive).then_some(0),
@@ -67,9 +74,10 @@ pub(super) async fn replace(
         let limit = REACTION.saturating_add(Duration::from_secs(grace));
         let has_ended = wait(api(), &name, limit, &|now| now.uid() != pod.uid()).await;
         ensure!(has_ended, "pod {name} does not end");
-        if is_unmanaged(&pod) {
+        if let Some(manifest) = manifest {
             let created = api().create(&PostParams::default(), &successor(pod)).await;
             created.with_context(|| format!("cannot create pod {name} again"))?;
+            std::fs::remove_file(manifest)?;
         }
         Ok(())
     };

@@ -34,12 +34,17 @@ pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
         anyhow::Ok((reports, events.ok().and_then(Result::ok).unwrap_or_default()))
     };
     let Ok((reports, events)) = asked.await else { return Vec::from_iter(of_stopped_master(dir)) };
-    let has_key = RecoveryKey::of_master(dir).is_ok_and(|key| key.is_some());
-    judge(&reports, &events, has_key, Timestamp::now())
+    let key = RecoveryKey::of_master(dir).ok().flatten().map(|key| key.id());
+    judge(&reports, &events, key.as_deref(), Timestamp::now())
 }
 
-/// The first report is that of this machine, to which `has_key` refers.
-fn judge(reports: &[Report], failures: &[Event], has_key: bool, now: Timestamp) -> Vec<Finding> {
+/// The first report is that of this machine, whose recovery key has the fingerprint `key`.
+fn judge(
+    reports: &[Report],
+    failures: &[Event],
+    key: Option<&str>,
+    now: Timestamp,
+) -> Vec<Finding> {
     let (mut found, mut keyless) = (Vec::new(), Vec::new());
     for (place, Report { name, backups, volume_backups, .. }) in reports.iter().enumerate() {
         for (kind, backups) in [("objects", backups), ("volumes", volume_backups)] {
@@ -53,19 +58,33 @@ fn judge(reports: &[Report], failures: &[Event], has_key: bool, now: Timestamp) 
                 Some(error) => {
                     Finding::error(SUBJECT, format!("{last}, and has failed: {error}"), fix)
                 }
+                None if backups.time.is_none() => Finding::warning(
+                    SUBJECT,
+                    last,
+                    "wait for the first one; if none comes, check its disk",
+                ),
                 None => Finding::ok(SUBJECT, last),
             });
         }
         let lacks_key = |it: &master_reports::Backups| match place {
-            0 => !has_key,
+            0 => key.is_none(),
             _ => it.time.is_some() && it.recovery_key.is_none(),
         };
         keyless.extend(backups.as_ref().is_some_and(lacks_key).then_some(name.as_str()));
     }
+    let own = reports.first().and_then(|own| own.backups.as_ref()).filter(|it| it.time.is_some());
+    if key.is_some() && own.is_some_and(|own| own.recovery_key.as_deref() != key) {
+        let fix = "keep the former key or a copy of the pki until the next one";
+        found.push(Finding::warning(
+            SUBJECT,
+            "the last scheduled one predates the recovery key",
+            fix,
+        ));
+    }
     if found.is_empty() {
         let fix = "give a master --backup-dir DIR, and --backup-volumes N for the files of volumes";
         found.push(Finding::warning(SUBJECT, "no running master has a schedule for them", fix));
-        keyless.extend((!has_key).then_some("this master"));
+        keyless.extend(key.is_none().then_some("this master"));
     }
     for name in keyless {
         let problem =
@@ -110,18 +129,20 @@ mod tests {
 
     #[test]
     fn only_a_failure_is_an_error() {
-        let made = json!({"time": "2020-01-01T00:00:00Z"});
+        let made = json!({"time": "2020-01-01T00:00:00Z", "recoveryKey": "1"});
         let failure = json!({"metadata": {}, "involvedObject": {"name": "a"}, "message": "full"});
-        for (report, has_key, expected) in [
-            (json!({"name": "a"}), false, &[Warning, Warning][..]),
-            (json!({"name": "a", "backups": made}), false, &[Ok, Warning]),
-            (json!({"name": "a", "backups": made}), true, &[Ok]),
-            (json!({"name": "a", "volumeBackups": {"error": "full"}}), true, &[Error]),
-            (json!({"name": "b", "backups": made}), true, &[Ok, Error]),
+        for (report, key, expected) in [
+            (json!({"name": "a"}), None, &[Warning, Warning][..]),
+            (json!({"name": "a", "backups": made}), None, &[Ok, Warning]),
+            (json!({"name": "a", "backups": made}), Some("1"), &[Ok]),
+            (json!({"name": "a", "backups": made}), Some("2"), &[Ok, Warning]),
+            (json!({"name": "a", "backups": {}}), Some("1"), &[Warning]),
+            (json!({"name": "a", "volumeBackups": {"error": "full"}}), Some("1"), &[Error]),
+            (json!({"name": "b", "backups": made}), Some("1"), &[Ok, Error]),
         ] {
             let (reports, events) =
                 ([from_value(report).unwrap()], [from_value(failure.clone()).unwrap()]);
-            let found = judge(&reports, &events, has_key, Timestamp::now());
+            let found = judge(&reports, &events, key, Timestamp::now());
             assert_eq!(Vec::from_iter(found.iter().map(|it| it.level)), expected, "{found:?}");
         }
     }
