@@ -7,6 +7,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::{Client, ResourceExt};
+use skiff_api::quantity::Quantity;
 use skiff_api::volume_transfer::url;
 use skiff_client::Api;
 use skiff_files::progress::size;
@@ -14,7 +15,7 @@ use skiff_files::progress::size;
 use super::nodes::{ask, is_open};
 
 /// The nodes that are open to `pods` and that the named `classes` allow, the roomiest first.
-/// Those that do not tell their room come last.
+/// An older agent does not tell its room, so its whole disk counts.
 pub async fn targets<'a>(
     client: &Client,
     nodes: &'a [Node],
@@ -33,6 +34,7 @@ pub async fn targets<'a>(
     let rooms = join_all(open.iter().map(|node| room(client, node, "new"))).await;
     let mut ranked = std::collections::BTreeMap::new();
     for (node, room) in open.into_iter().zip(rooms) {
+        let room = room.or_else(|| capacity(node));
         // Nodes on one disk, as in a lab, differ by the writes between their answers.
         ranked.insert((Reverse(room.map(|bytes| bytes >> 22)), node.name_any()), node);
     }
@@ -60,6 +62,11 @@ pub async fn check_room(
 
 async fn room(client: &Client, node: &Node, volume: &str) -> Option<u64> {
     ask(client, url(&node.name_any(), volume, "/room", None)).await?.parse().ok()
+}
+
+fn capacity(node: &Node) -> Option<u64> {
+    let disk = node.status.as_ref()?.capacity.as_ref()?.get("ephemeral-storage")?;
+    disk.0.parse::<Quantity>().ok()?.bytes().try_into().ok()
 }
 
 fn allows(class: &StorageClass, node: &Node) -> bool {

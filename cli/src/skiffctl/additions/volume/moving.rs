@@ -151,7 +151,7 @@ async fn move_one(
             );
             warn(&format!("the files on node {other} stay there unused, and may be newer"));
         }
-        redirect_restore(client, &name, target).await?;
+        redirect_restore(client, &name, target, is_named).await?;
         println!("{} will be restored on node/{to}", shown(volume));
         return Ok(());
     }
@@ -216,12 +216,13 @@ async fn redirect_restore(
     client: &Client,
     name: &str,
     target: &Node,
+    is_named: bool,
 ) -> anyhow::Result<PersistentVolume> {
     let redirect = |now: &mut PersistentVolume| {
         let waits = Transfer::of(now) == Some(Transfer::Restore);
         ensure!(waits, "it was restored meanwhile; try again");
-        // Only naming its present node chooses the backup over the files of another.
-        if is_home(now, target) {
+        // Only naming the volume or its present node gives up the files of other nodes.
+        if is_named || is_home(now, target) {
             now.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
         }
         note_copy(now, &target.name_any(), false);
@@ -246,7 +247,7 @@ async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> any
         let is_there = Agent::new(client, target, volume)?.has_files().await?;
         ensure!(is_there, "node {to} has no files of it");
         match is_restore {
-            true => redirect_restore(client, &name, target).await,
+            true => redirect_restore(client, &name, target, true).await,
             false => update(client, &name, switch).await,
         }
     };

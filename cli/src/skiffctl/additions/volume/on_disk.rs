@@ -8,7 +8,7 @@ use skiff_api::volume::{LOCAL_VOLUMES_DIR, home, is_home, was_created};
 use skiff_api::volume_transfer::copies;
 
 use crate::skiffctl::shared::connect::warn;
-use crate::volumes::{claim, home_among, names, shown};
+use crate::volumes::{Agent, claim, home_among, names, shown};
 
 /// Whether the volume's node confirms that it has lost the directory.
 pub(super) async fn is_missing(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> bool {
@@ -40,12 +40,13 @@ pub(super) async fn living_home<'a>(
         Ok(_) => "is not ready",
         Err(_) => "has left the cluster",
     };
-    let fix = match holders(client, volume, nodes).await.first() {
-        Some(other) => {
-            format!("use another node's copy with {}", adopt_command(volume, &other.name_any()))
+    let mut fix = format!("run `skiff restore BACKUP --volume {} --node {to}`", in_backups(volume));
+    for other in holders(client, volume, nodes).await {
+        if Agent::new(client, other, volume)?.has_files().await.unwrap_or(false) {
+            let adopt = adopt_command(volume, &other.name_any());
+            fix = format!("{fix}, or use another node's copy, which may be old, with {adopt}");
         }
-        None => format!("run `skiff restore BACKUP --volume {} --node {to}`", in_backups(volume)),
-    };
+    }
     let home = home(volume).unwrap_or_default();
     bail!("node {home} {state}, and has {}; bring it back, or if it is lost {fix}", shown(volume))
 }
