@@ -121,7 +121,7 @@ pub(crate) fn save(
     // A store that has received nothing only needs the new id.
     if replaces_keys
         || data_dir.join(RESTORING).exists()
-        || disk::has_store(data_dir) && !skiff_store::awaits_group(&store)
+        || disk::has_store(data_dir) && !disk::is_joining(data_dir)
     {
         former = former::set_aside(data_dir, replaces_keys)?;
     }

@@ -6,6 +6,7 @@
 
 pub mod decision;
 
+mod caller;
 pub mod disk;
 pub mod peers;
 mod survey;

@@ -1,7 +1,7 @@
 //! Gathers the facts for the decision, from the data directory, the store and the other masters.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 
 use skiff_apiserver::cluster_id::Stamp;
@@ -14,6 +14,7 @@ use crate::disk::membership::Membership;
 use crate::disk::record::{Backend, Record};
 use crate::disk::{self, FORCED, REPLACED, RESTORING, former, store_dir};
 use crate::peers::{self, Answer};
+use crate::{caller, join};
 
 /// The facts, with the details that messages and actions need.
 pub(crate) struct Survey<'a> {
@@ -39,7 +40,7 @@ pub(crate) struct Survey<'a> {
 impl<'a> Survey<'a> {
     /// Reads the files of a master that `uses_etcd` or not. Changes nothing.
     pub(crate) fn of_files(data_dir: &'a Path, uses_etcd: bool) -> Self {
-        let (record, dir) = (Record::read(data_dir), store_dir(data_dir));
+        let record = Record::read(data_dir);
         let recorded = match record.as_ref().map(|record| record.backend) {
             None => Recorded::Nothing,
             Some(None) => Recorded::Unknown,
@@ -50,7 +51,7 @@ impl<'a> Survey<'a> {
         let store = match has_store {
             _ if !uses_etcd && disk::may_exist(&data_dir.join(RESTORING)) => State::Unfinished,
             false => State::Absent,
-            true if !uses_etcd && skiff_store::awaits_group(&dir) => State::Joining,
+            true if !uses_etcd && disk::is_joining(data_dir) => State::Joining,
             true => State::Unreadable,
         };
         let (keys, membership) = (Keys::read(&pki::dir(data_dir)), Membership::read(data_dir));
@@ -98,7 +99,15 @@ impl<'a> Survey<'a> {
     /// does not answer.
     pub(crate) async fn of_master(data_dir: &'a Path, is_running: bool) -> Option<Self> {
         let mut survey = Self::of_files(data_dir, false);
-        if is_running {
+        // Without them, living masters could not be told from dead ones.
+        if survey.keys.as_ref().is_some_and(|keys| keys.authority().is_none()) {
+            survey.facts.has_keys = false;
+            survey.detail =
+                format!("the CA in {} is missing or damaged", pki::dir(data_dir).display());
+        }
+        if is_running && !survey.facts.has_keys {
+            return Some(survey);
+        } else if is_running {
             return survey.ask_own_master().await.map(|()| survey);
         }
         if let Some(keys) = survey.keys.as_ref().filter(|_| survey.can_open) {
@@ -189,8 +198,9 @@ impl<'a> Survey<'a> {
     /// Adds the masters of the state that was set aside last, which an interrupted or mistaken
     /// repair has forgotten.
     pub(crate) fn recall_former_masters(&mut self) {
-        let former = former::list(self.data_dir).pop().and_then(|dir| Record::read(&dir));
-        self.places.extend(former.iter().flat_map(Record::others));
+        let Some(former) = former::list(self.data_dir).pop() else { return };
+        self.places.extend(Record::read(&former).iter().flat_map(Record::others));
+        self.places.extend(disk::read(&former.join(REPLACED)).ok().flatten());
     }
 
     /// Asks the other masters. A thorough survey also learns of their members and their quorum.
@@ -206,10 +216,31 @@ impl<'a> Survey<'a> {
 
         asked.extend(self.own.address().filter(|_| is_thorough).map(|own| own.to_string()));
         self.add(peers::ask_all(keys, &asked, is_thorough).await);
+        if is_thorough
+            && self.answers.is_empty()
+            && let Some(ca) = keys.authority()
+        {
+            let calling = caller::wait_for_peer(&ca, self.listening_address()).await;
+            asked.extend(calling.clone());
+            self.add(peers::ask_all(keys, &calling.into_iter().collect(), true).await);
+        }
         let members =
             self.answers.iter().flat_map(|it| &it.status).flat_map(|it| &it.group.members);
         let listed = BTreeSet::from_iter(members.map(|member| member.address.clone()));
         self.add(peers::ask_all(keys, &(&listed - &asked), is_thorough).await);
+    }
+
+    /// The address on which this master has listened. It may be unspecified.
+    pub(crate) fn listening_address(&self) -> SocketAddr {
+        let url = disk::read(&self.data_dir.join(pki::URL_FILE)).ok().flatten().unwrap_or_default();
+        let bound = url.trim_start_matches("https://").parse::<SocketAddr>().ok();
+        // The URL has 127.0.0.1 for a master that listens on all addresses.
+        let known = [self.own.address(), bound.filter(|it| it.ip() != Ipv4Addr::LOCALHOST)];
+        let any = SocketAddr::new(
+            disk::family(self.data_dir).unspecified(),
+            bound.map_or(join::PORT, |it| it.port()),
+        );
+        known.into_iter().flatten().find(|it| is_local(it.ip())).unwrap_or(any)
     }
 
     /// Adds answers, and judges all of them. Of two groups, the later one counts.

@@ -75,7 +75,7 @@ pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};
 pub use members::{Change, Contact, MAX_VOTERS};
 pub use peers::memory::MemoryNetwork;
-pub use peers::stream::{PeerConfig, PeerError};
+pub use peers::stream::{PeerConfig, PeerError, greeting_address};
 pub use stats::{MemberStatus, SYNC_BUCKETS_MICROS, SlowSync, Stats};
 pub use store::Store;
 pub use types::{

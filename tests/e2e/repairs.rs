@@ -47,6 +47,14 @@ fn each_accident_of_a_master_has_its_command() {
     order(&lab, "start master-3");
     has_voters(&lab, "master-3", 3);
 
+    step("a founder that has forgotten the others hears them dial");
+    order(&lab, "stop master-1");
+    skiff_files::remove_tree(&lab.path().join("master-1/store")).unwrap();
+    std::fs::write(lab.path().join("master-1/store.json"), "").unwrap();
+    on(&lab, "master-1", "member rejoin").ok();
+    order(&lab, "start master-1");
+    has_voters(&lab, "master-1", 3);
+
     step("a survivor continues alone, restores by mistake, and goes back");
     order(&lab, "kill master-1 master-2 master-3");
     on(&lab, "master-3", "member recover").ok();

@@ -93,7 +93,7 @@ impl ClientVerifier {
 }
 
 /// See [`super::Pki::server_config`].
-pub(super) fn server_config(
+pub fn server_config(
     certificate: Arc<CurrentCertificate>,
     verifier: Arc<ClientVerifier>,
 ) -> Result<Arc<ServerConfig>, PkiError> {

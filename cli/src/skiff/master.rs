@@ -235,9 +235,7 @@ fn with_membership(store: &Store, error: anyhow::Error) -> anyhow::Error {
     if has_vote(store) {
         return error;
     }
-    error.context(format!(
-        "this machine has joined as master {id}, which has no vote until it starts"
-    ))
+    error.context(format!("master {id} has failed after its join, before it got a vote"))
 }
 
 /// Keeps the machine's addresses in the server's certificate.

@@ -111,7 +111,7 @@ fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             wait_for("warn", key::run(args))
         }
         Some(("member", matches)) if repair::is_given(matches) => {
-            wait_for("warn", repair::run(matches))
+            wait_for(repair::LOG, repair::run(matches))
         }
         Some(("user", matches)) => wait_for("warn", user::run(parse(matches)?)),
         Some(("kubeconfig", matches)) => wait_for("warn", kubeconfig::run(parse(matches)?)),
@@ -181,7 +181,7 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Backup(args) => wait_for("warn", backup::run(args, matches)),
         Command::Restore(args) => {
             let given = matches.subcommand().map_or(matches, |(_, given)| given);
-            wait_for("warn", restore::run(&args, given))
+            wait_for(repair::LOG, restore::run(&args, given))
         }
         // `run` has taken it.
         Command::Lab(_) => Ok(()),

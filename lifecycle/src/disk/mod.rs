@@ -41,6 +41,12 @@ pub fn has_cluster(data_dir: &Path) -> bool {
     has_store(data_dir) || may_exist(&data_dir.join(record::FILE))
 }
 
+/// Whether the store has an id, and has never received its cluster.
+pub(crate) fn is_joining(data_dir: &Path) -> bool {
+    skiff_store::awaits_group(&store_dir(data_dir))
+        && record::Record::read(data_dir).is_none_or(|it| it.cluster.is_none())
+}
+
 /// Whether this master has an id from a join.
 pub fn has_joined(data_dir: &Path) -> bool {
     may_exist(&data_dir.join(membership::FILE))

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 
-use super::{Master, Outcome, is_local, need_master};
+use super::{Master, Outcome, is_local};
 use crate::disk::record::Record;
 use crate::survey::Survey;
 use crate::{join, peers};
@@ -24,7 +24,6 @@ pub async fn set_addresses(
     given: &[(u64, IpAddr, Option<u16>)],
 ) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
-    need_master(&Survey::of_files(data_dir, false))?;
     let Some(Survey { own, keys, .. }) = Survey::of_master(data_dir, is_running).await else {
         return Ok(Outcome::NeedsStop);
     };

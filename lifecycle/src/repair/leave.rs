@@ -22,12 +22,11 @@ const RETRY: Duration = Duration::from_millis(300);
 
 const NOTHING: Outcome = Outcome::Done(Vec::new());
 
-/// Leaves the group, if this master has one with others. The
-/// error has the command for the survivors. A copy never leaves; a record of an earlier release
-/// cannot tell one, so it needs the caller's word that the directory `is_original`.
-pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outcome> {
+/// Leaves the group, if this master has one with others and is no copy. The error has the command
+/// for the survivors.
+pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
-    let Survey { facts, own, .. } = Survey::of_files(data_dir, false);
+    let facts = Survey::of_files(data_dir, false).facts;
     let is_master =
         facts.has_joined || matches!(facts.recorded, Recorded::BuiltIn | Recorded::Unknown);
     if !is_master || facts.is_copy || facts.peers == Peers::None && !is_running {
@@ -39,25 +38,25 @@ pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outc
     if let Some(saved) = Membership::read(data_dir).ok().flatten().filter(|_| is_joining) {
         survey.own.member = saved.id;
     }
-    let id = survey.own.member;
+    let id = survey.own.member.max(membership::FIRST);
     // A founder's old image is outdated within the group in which it has a vote.
     let is_replaced = survey.facts.store == Store::Outdated && !survey.own.is_alone();
     let is_alone = survey.facts.store != Store::Outdated && survey.own.is_alone();
-    if is_replaced || is_alone || survey.places.is_empty() && id <= membership::FIRST {
+    if is_replaced || is_alone {
         return Ok(NOTHING);
     }
     let stays = |why: String| {
         anyhow!(
-            "master {id} has not left its group: {why}. On another master, run `skiff member remove {id}`, \
+            "master {id} has not left its group: {why}. If there is another master, run there `skiff member remove {id}`, \
              or `skiff member recover` if the others have no quorum"
         )
     };
     let is_here = survey.own.address().is_none_or(|own| is_local(own.ip()));
-    if !is_running && !(is_here && (is_original || is_joining || own.path.is_some())) {
+    if !is_running && !is_here {
         bail!(
             "{} may be a copy. If it is not, {}",
             data_dir.display(),
-            stays("it is not where it ran".into())
+            stays("this machine lacks its address".into())
         );
     }
     survey.ask_peers(true).await;
@@ -67,22 +66,21 @@ pub async fn leave(master: Master<'_>, is_original: bool) -> anyhow::Result<Outc
     // A master that has received nothing does not know its group, and has no vote there.
     let is_ours = |it: &Answer| if is_joining { !it.counts_on(id) } else { it.is_in(&survey.own) };
     let others = Vec::from_iter(survey.answers.iter().filter(|it| is_ours(it)).cloned());
-    remove(&survey, &others).await.map_err(|error| stays(format!("{error:#}")))?;
+    remove(&survey, id, &others).await.map_err(|error| stays(format!("{error:#}")))?;
     Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
 }
 
 /// Leaves the group after a join that has failed, and sets the master's files aside. A node in the
 /// directory stays as it was. The directory is locked.
 pub async fn undo_join(data_dir: &Path) -> anyhow::Result<()> {
-    leave(Master { data_dir, is_running: false }, true).await?;
+    leave(Master { data_dir, is_running: false }).await?;
     former::set_aside(data_dir, true)?;
     let files = ["pki", pki::URL_FILE, membership::FILE, record::FILE, RESTORING];
     files.iter().try_for_each(|name| disk::remove(&data_dir.join(name)))?;
     Ok(())
 }
 
-async fn remove(survey: &Survey<'_>, others: &[Answer]) -> anyhow::Result<()> {
-    let id = survey.own.member;
+async fn remove(survey: &Survey<'_>, id: u64, others: &[Answer]) -> anyhow::Result<()> {
     let missing = others.iter().map(|it| it.missing_votes(others, Some(id))).min();
     let missing = missing.context("no other master answers")?;
     let clients = Vec::from_iter(others.iter().map(|other| &other.client));

@@ -43,11 +43,14 @@ pub enum Outcome {
 const REJOIN_OTHERS: &str =
     "if the cluster has other masters, run `skiff member rejoin` on each once this one serves";
 
-fn need_master(survey: &Survey) -> anyhow::Result<()> {
+/// Refuses a directory that has never had a master.
+pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
+    let facts = Survey::of_files(data_dir, false).facts;
     ensure!(
-        survey.facts.recorded != Recorded::Nothing || survey.facts.has_keys,
-        "{} holds no master; run this on a master, or give its --data-dir",
-        survey.data_dir.display()
+        facts.recorded != Recorded::Nothing || facts.has_keys,
+        "{} holds no master; run this on a master, or give its --data-dir. A new machine becomes \
+         one with `skiff install up --join URL --token TOKEN`",
+        data_dir.display()
     );
     Ok(())
 }

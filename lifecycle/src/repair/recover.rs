@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 
-use super::{Master, Outcome, REJOIN_OTHERS, need_master, told_aside};
+use super::{Master, Outcome, REJOIN_OTHERS, told_aside};
 use crate::decision::{Intent, Plan};
 use crate::disk::record::Record;
 use crate::disk::{self, FORCED, REPLACED, former, store_dir};
@@ -10,7 +10,6 @@ use crate::survey::Survey;
 
 /// Makes this master the only member of a new group.
 pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Result<Outcome> {
-    need_master(&Survey::of_files(data_dir, false))?;
     let Some(mut survey) = Survey::of_master(data_dir, is_running).await else {
         return Ok(Outcome::NeedsStop);
     };

@@ -6,9 +6,8 @@
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::Context;
-use skiff_apiserver::pki;
 
-use super::{Master, Outcome, is_local, leave, need_master, told_aside};
+use super::{Master, Outcome, is_local, leave, told_aside};
 use crate::decision::{Intent, Plan, Store};
 use crate::disk::membership::Membership;
 use crate::peers::{self, Answer};
@@ -35,7 +34,6 @@ impl Rejoin {
     /// Checks, and with a stopped master joins.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let Master { data_dir, is_running } = master;
-        need_master(&Survey::of_files(data_dir, false))?;
         let Some(mut survey) = Survey::of_master(data_dir, is_running).await else {
             return Ok(Outcome::NeedsStop);
         };
@@ -57,8 +55,8 @@ impl Rejoin {
             return Ok(Outcome::NeedsStop);
         }
 
-        let (address, node) = (self.address(&survey)?, disk::node_name(data_dir)?);
         let target = survey.decisive.as_ref().context("no master answers")?;
+        let (address, node) = (self.address(&survey, target)?, disk::node_name(data_dir)?);
         let failed = || format!("{} does not let us join", target.url);
         // A restore uses ids again, so the old id counts only within its group.
         let (old, is_same_group) = (survey.own.member, target.is_in(&survey.own));
@@ -76,12 +74,14 @@ impl Rejoin {
         let answer =
             join::ask(&target.client, &request.taking_address()).await.with_context(failed)?;
 
-        let mut lines =
-            vec![format!("this machine has joined {} as master {}", target.url, answer.id)];
+        let mut lines = vec![format!(
+            "this machine has joined {} as master {} at {address}",
+            target.url, answer.id
+        )];
         let changes_cluster =
             target.stamp.as_ref().is_some_and(|it| !survey.own.has_cluster_of(it));
         if changes_cluster && survey.facts.store != Store::Unfinished {
-            lines.extend(leave(master, true).await.err().map(|error| format!("{error:#}")));
+            lines.extend(leave(master).await.err().map(|error| format!("{error:#}")));
         }
         lines.extend(told_aside(join::save(data_dir, &target.url, self.token.as_deref(), answer)?));
         Ok(Outcome::Done(lines))
@@ -102,22 +102,21 @@ impl Rejoin {
     }
 
     /// The address of the next start. A member that the group has there cannot be running.
-    fn address(&self, survey: &Survey) -> anyhow::Result<SocketAddr> {
-        let statuses =
-            survey.answers.iter().filter(|it| it.is_in(&survey.own)).flat_map(|it| &it.status);
-        let id =
-            Membership::read(survey.data_dir).ok().flatten().map_or(survey.own.member, |it| it.id);
-        let listed = statuses.flat_map(|it| &it.group.members).find(|member| member.id == id);
-        let former = disk::former::list(survey.data_dir).pop();
-        let last = (survey.own.address().or_else(|| listed?.address.parse().ok()))
-            .or_else(|| disk::record::Record::read(&former?)?.address());
-        let ip = match self.ip.or(last.map(|last| last.ip()).filter(|ip| is_local(*ip))) {
-            Some(ip) => ip,
-            None => skiff_agent::address::own_in(disk::family(survey.data_dir))?,
+    fn address(&self, survey: &Survey, target: &Answer) -> anyhow::Result<SocketAddr> {
+        let last = survey.listening_address();
+        let id = Membership::read(survey.data_dir).ok().flatten().map(|it| it.id);
+        let mut members = target.status.iter().flat_map(|it| &it.group.members);
+        let listed = members.find(|it| it.id == id.unwrap_or(survey.own.member));
+        let listed = listed
+            .and_then(|it| it.address.parse::<SocketAddr>().ok())
+            .filter(|_| target.is_in(&survey.own));
+        let mut known = [last].into_iter().chain(listed).map(|it| it.ip());
+        let ip = match (self.ip.or(known.find(|ip| is_local(*ip))), target.address().parse()) {
+            (Some(ip), _) => ip,
+            (None, Ok(other)) => skiff_agent::address::towards(other)?,
+            (None, Err(_)) => skiff_agent::address::own_in(disk::family(survey.data_dir))?,
         };
-        let url = disk::read(&survey.data_dir.join(pki::URL_FILE))?;
-        let port = self.port.or_else(|| url?.parse::<http::Uri>().ok()?.port_u16());
-        let address = SocketAddr::new(ip, port.unwrap_or(join::PORT));
+        let address = SocketAddr::new(ip, self.port.unwrap_or(last.port()));
         TcpListener::bind(address)
             .with_context(|| format!("this master could not listen on {address}"))?;
         Ok(address)

@@ -93,6 +93,11 @@ pub(crate) struct Greeting {
     pub(crate) contact: Contact,
 }
 
+/// Reads the greeting on a stream from a peer, and returns the address at which that peer listens.
+pub async fn greeting_address(mut stream: impl AsyncRead + Unpin) -> Option<String> {
+    Some(Greeting::decode(&read_frame(&mut stream).await.ok()?).ok()?.contact.address)
+}
+
 impl Greeting {
     fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::Greeting, |out| {

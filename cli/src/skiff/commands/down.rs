@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
-use skiff_advice::{DATA_DIR, LAB_DIR, quote};
+use skiff_advice::{LAB_DIR, quote};
 use skiff_agent::NetworkUser;
 use skiff_api::untyped::items;
 use skiff_apiserver::pki::kubeconfig;
@@ -120,11 +120,7 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
 /// Takes a master out of its group, and stops the directory's services for good: the next boot
 /// would found a new cluster. A master that cannot leave is erased all the same.
 async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
-    let is_original = is_running
-        || data_dir == DATA_DIR.default_path()
-        || Installed::all(data_dir).next().is_some();
-    let leave =
-        async |is_running| repair::leave(Master { data_dir, is_running }, is_original).await;
+    let leave = async |is_running| repair::leave(Master { data_dir, is_running }).await;
     let has_moved = super::install::master_dir().is_some_and(|own| {
         !skiff_files::is_same_place(&own, data_dir)
             && skiff_lifecycle::disk::is_same_member(&own, data_dir)

@@ -21,6 +21,10 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 const IN_ETCD: &str = "the cluster's state is in etcd, whose members `etcdctl member` lists and \
     changes; a machine becomes one more master when it is started with the same `--store` and `pki`";
 
+/// The way out of a lost quorum.
+pub(super) const NO_QUORUM: &str = "this master has no quorum; start the other masters. If they are \
+    gone for good, run `skiff member recover`; if they have moved, `skiff member set-address ID=ADDRESS`";
+
 /// Lists and changes the masters through the API of the one on this machine.
 pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
@@ -84,11 +88,7 @@ async fn ask(client: &Client, method: &str, rest: &str) -> anyhow::Result<Group>
 async fn change(client: &Client, method: &str, rest: &str) -> anyhow::Result<()> {
     let Err(error) = ask(client, method, rest).await else { return Ok(()) };
     let status = peers::members(client, "GET", "").await;
-    ensure!(
-        !status.is_ok_and(|status| status.has_quorum == Some(false)),
-        "this master has no quorum, which every change of the members needs; start the other \
-         masters, or if they are gone for good, run `skiff member recover`"
-    );
+    ensure!(!status.is_ok_and(|status| status.has_quorum == Some(false)), NO_QUORUM);
     Err(error)
 }
 

@@ -14,6 +14,9 @@ use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
 use super::install::{Installed, START_TIMEOUT};
 use crate::skiff::{access, cluster_dir, preflight};
 
+/// The log of a repair, which tells the state of the store in its own words.
+pub(crate) const LOG: &str = "warn,skiff_store=off,raft_engine=off";
+
 /// Wait for a master whose peers may still need their own repair.
 const BRIEF_START: Duration = Duration::from_secs(15);
 
@@ -53,11 +56,7 @@ pub(crate) fn is_given(member: &ArgMatches) -> bool {
 
 pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
     let dir = &data_dir(member)?;
-    ensure!(
-        dir.try_exists()?,
-        "{} holds no master; run this on a master, or give its --data-dir",
-        dir.display()
-    );
+    repair::need_master(dir)?;
     let installed = Installed::at(dir)?;
     let flag = |name| installed.and_then(|service| service.flag(name));
     let (mut changes, mut timeout) = (Vec::new(), START_TIMEOUT);

@@ -11,7 +11,7 @@ use skiff_client::Api;
 use skiff_lifecycle::disk::former;
 use skiff_lifecycle::peers;
 
-use super::member::{TIMEOUT, is_in_etcd, table};
+use super::member::{NO_QUORUM, TIMEOUT, is_in_etcd, table};
 use crate::skiff::access;
 use crate::skiff::args::StatusArgs;
 use crate::skiff::certificates::{self, Certificate, span};
@@ -66,6 +66,9 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
         group.sync_micros
     );
     print!("{}{aside}\n{}\n{certificates}", report_lines(&masters, now), table(&group));
+    if has_quorum == Some(false) {
+        eprintln!("skiff: {NO_QUORUM}");
+    }
     Ok(())
 }
 

@@ -72,7 +72,7 @@ impl Restore {
         let mut notes = Vec::new();
         if changes_cluster && self.starts {
             notes.push("this is another cluster than the one that this master had".to_owned());
-            notes.extend(leave(master, true).await.err().map(|error| format!("{error:#}")));
+            notes.extend(leave(master).await.err().map(|error| format!("{error:#}")));
         }
 
         // No master starts from here until the store is complete.
@@ -105,9 +105,18 @@ impl Restore {
                 (!self.starts).then_some(stop).into_iter().chain([REJOIN_OTHERS]).map(Into::into),
             );
         }
+        let can_undo = former.as_ref().is_some_and(|it| disk::has_store(it));
+        let undo =
+            if can_undo { "; to go back, restore that directory with --replace" } else { "" };
         let done =
             format!("restored {count} objects of revision {revision} into {}", data_dir.display());
-        Ok(Outcome::Done([done].into_iter().chain(told_aside(former)).chain(notes).collect()))
+        Ok(Outcome::Done(
+            [done]
+                .into_iter()
+                .chain(told_aside(former).map(|line| line + undo))
+                .chain(notes)
+                .collect(),
+        ))
     }
 
     async fn survey<'a>(&self, master: Master<'a>, changes_cluster: bool) -> Survey<'a> {
@@ -116,18 +125,16 @@ impl Restore {
         if !self.starts {
             return survey;
         }
-        let is_known = if survey.facts.recorded == Recorded::Etcd {
+        if survey.facts.recorded == Recorded::Etcd {
             survey.facts.store = Store::Member;
-            false
         } else if survey.own.is_of_restore() && !is_running {
             // The command was interrupted before the start.
             survey.facts.store = Store::Unfinished;
-            true
         } else {
-            Survey::of_master(data_dir, is_running).await.map(|found| survey = found).is_some()
-        };
+            survey = Survey::of_master(data_dir, is_running).await.unwrap_or(survey);
+        }
         // Without this master's id, its own answer could not be told from another master's.
-        if is_running && !is_known && disk::has_cluster(data_dir) {
+        if is_running && survey.running.is_none() && disk::has_cluster(data_dir) {
             return survey;
         }
         // A master that returns to its former cluster leaves the present one, which goes on.

@@ -49,7 +49,7 @@ pub(super) async fn undo_join(service: Service, data_dir: &Path) -> anyhow::Resu
     systemd::pause(service).await?;
     let _locked = DataDir::take(data_dir)?;
     skiff_lifecycle::repair::undo_join(data_dir).await?;
-    println!("skiff: this machine has left the masters again");
+    println!("skiff: the join is undone");
     let admin = data_dir.join(kubeconfig::FILE);
     if admin.exists() {
         down::keep_other_clusters(data_dir)?;
