@@ -214,7 +214,7 @@ impl Stored {
         Err(io::Error::other(format!(
             "the volume's files are missing: {missing} existed and is gone; mount its disk, or \
              bring them back with `skiff restore BACKUP --volume {claim}` or `skiffctl volume \
-             import pv/{name} EXPORT`, or give them up and start empty with {forget}"
+             import pv/{name} EXPORT`, or give them up, also in later backups, and start empty with {forget}"
         )))
     }
 

@@ -270,7 +270,10 @@ impl Transfers {
     ) -> anyhow::Result<Report> {
         let (this, stored) = (self.clone(), Stored::of(&volume, &self.volumes_dir)?);
         // Content that was written under a limit has to fit. The master repeats a restore.
-        let must_fit = transfer == Transfer::Restore || original.and_then(size_limit).is_some();
+        let is_backup =
+            matches!(&transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
+        let must_fit =
+            is_backup || transfer == Transfer::Restore || original.and_then(size_limit).is_some();
         let had_directory = original.is_some_and(was_created);
         let mut budget = self.budget(stored.clone()).await?;
         self.space.check_retry(&volume, budget.bytes)?;
