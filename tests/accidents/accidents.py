@@ -46,7 +46,12 @@ def own_cluster(cluster: Cluster, user: User) -> None:
     for token in [cluster.token(machine), cluster.token(master, flags="")]:
         machine.refused(f"skiff member rejoin {master.url} --token {token}")
         assert eventually("its own cluster after a wrong token", lambda: secrets_on(machine)) == {"own"}
-    user.follow(machine, machine.refused(f"skiff install up {cluster.join_flags(machine)}"))
+    line = f"skiff install up {cluster.join_flags(machine)}"
+    if user.dice.random() < 0.7:
+        user.follow(machine, machine.refused(line))
+    else:
+        # The way by hand that the released program advises.
+        machine.type(f"systemctl stop skiff; mv {DATA}/store $(mktemp -d); {line}")
     cluster.welcome(machine)
     kept = machine.sh(f"find {DATA} -name pki").split()
     restores = (machine.attempt(f"skiff restore own.backup --pki {pki} --data-dir $(mktemp -d)").code == 0 for pki in kept)
@@ -54,12 +59,13 @@ def own_cluster(cluster: Cluster, user: User) -> None:
 
 
 def dead_master(cluster: Cluster, user: User) -> None:
-    """A master dies. The user first names the wrong one."""
+    """A master dies. The user first restores a backup on its successor, and removes the wrong member."""
     dead = user.pick_without_claim()
     master, wrong = user.dice.sample(cluster.others(dead), 2)
-    number = member_id(dead)
+    number, backup = member_id(dead), cluster.back_up(dead)
     dead.renew()
     cluster.write_secret(master)
+    dead.refused(f"skiff restore {backup.path} --recovery-key {KEY} --install")
     master.refused(f"skiff member remove {member_id(wrong)}")
     user.mend(master, f"skiff member remove {number}")
     cluster.join(dead)
@@ -91,6 +97,7 @@ def new_addresses(cluster: Cluster, user: User) -> None:
 def node_to_master(cluster: Cluster, user: User) -> None:
     """A node becomes a master, after attempts with a node's token and without --join. Its pod keeps running."""
     node, master = user.pick_without_claim(), cluster.home
+    user.may_reboot = False
     node.type("skiff uninstall")
     token = cluster.token(master, flags="")
     node.type(f"skiff install agent --server {master.url} --token {token}")
@@ -110,7 +117,7 @@ def node_to_master(cluster: Cluster, user: User) -> None:
 
 def lost_objects(cluster: Cluster, user: User) -> None:
     """The Secrets are deleted. The restore meets a database that is newer than the backup."""
-    master = user.pick()
+    master, user.may_reboot = user.pick(), False
     backup = cluster.back_up(user.pick())
     master.type("skiffctl delete pod db-0")
     cluster.write()
@@ -126,12 +133,14 @@ def lost_objects(cluster: Cluster, user: User) -> None:
 
 
 def all_gone(cluster: Cluster, user: User) -> None:
-    """All disks die after a key rotation. A scheduled backup and the recovery key remain."""
+    """All disks die after a key rotation. A scheduled backup and the recovery key remain; the addresses may not."""
     master, directory = user.pick(), f"/mnt/usb/scheduled-{next(cluster.numbers)}"
     user.pick().type("skiff key rotate")
     cluster.write()
     master.type(f"skiff install up --backup-dir {directory} --backup-volumes 2")
     backup = cluster.retain(master, eventually("a scheduled backup with volumes", lambda: master.sh(f"ls {directory}/*.tar")))
+    for machine in user.dice.choice([[], cluster.machines]):
+        machine.number += 10
     each(cluster.machines, Machine.renew)
     master.refused(f"skiff restore {backup.path} --install")
     master.refused(f"skiff restore {backup.path} --recovery-key {backup.pki}/sealing.key --install")
@@ -142,10 +151,11 @@ def all_gone(cluster: Cluster, user: User) -> None:
 
 
 def mistaken_restore(cluster: Cluster, user: User) -> None:
-    """The only master gets the wrong backup, and goes back. Then it loses its store."""
+    """The only master gets a backup from before a key rotation, and goes back. Then it loses its store."""
     master = cluster.home
     wrong = cluster.back_up(master)
     others = user.shrink_to(master)
+    master.type("skiff key rotate")
     master.refused(f"head -c -2000 {wrong.path} >cut.backup; skiff restore cut.backup --replace")
     cluster.write()
     before = set(re.findall(r"former/[\w:.-]*\w", master.type("skiff status")))

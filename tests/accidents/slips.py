@@ -60,6 +60,8 @@ def skip_last_copy(cluster: Cluster, user: User) -> None:
 def failed_join(cluster: Cluster, user: User) -> None:
     """The second master of a cluster joins, but its node cannot start. The user purges it for a clean start."""
     machine, third = user.shrink_to(cluster.home)
+    # Labels count only for a new Node.
+    cluster.home.type(f"skiffctl delete node {machine}")
     for label in ["room=living room", "node-role.kubernetes.io/worker=yes"]:
         machine.refused(f"{INSTALL} {cluster.join_flags(machine)} --node-labels '{label}'")
         cluster.write_secret(cluster.home)

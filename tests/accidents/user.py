@@ -4,10 +4,13 @@ import random
 import re
 
 from cluster import DATA, KEY, Backup, Cluster, serves
-from machines import Machine, Said, eventually, note
+from machines import Machine, Said, each, eventually, note
 
 # These change nothing, or only supply a capital.
 SIDE_COMMANDS = re.compile(r"skiff (status|check|member list|token create)|--list")
+# Kills a background command once it changes the store, which takes too short a time for a random delay to hit.
+KILL_MIDWAY = f"""repair=$!; exec 3<> <(:)
+    while [ -e /proc/$repair ]; do [ ! -e {DATA}/store/RESTORING ] || kill -9 0; read -t 0.002 -u 3 || true; done; wait $repair"""
 
 
 def advice_in(text: str) -> list[str]:
@@ -19,6 +22,8 @@ def advice_in(text: str) -> list[str]:
 class User:
     def __init__(self, cluster: Cluster, dice: random.Random) -> None:
         self.cluster, self.dice = cluster, dice
+        # A step that watches a pod turns this off.
+        self.may_reboot = True
 
     def pick(self) -> Machine:
         return self.dice.choice(self.cluster.machines)
@@ -39,13 +44,20 @@ class User:
         return re.sub(rf"(?<= )({'|'.join(values)})\b", lambda capital: values[capital[0]](), line)
 
     def repair(self, machine: Machine, line: str) -> Said:
-        """Types a command once, or twice, or kills it and types it again."""
-        manner, delay = self.dice.choice(["once", "twice", "killed", "killed"]), round(0.05 * 40 ** self.dice.random(), 2)
-        if manner == "killed":
-            note(f"{machine}$ {line}   # kill -9 after {delay} s")
-            first = machine.run(line, limit=delay)
+        """Types a command once, or twice, or kills it and types it again, perhaps after a reboot."""
+        manner = self.dice.choice(["once", "twice", "killed by time", "killed midway", "killed midway"])
+        delay, reboots = round(0.05 * 80 ** self.dice.random(), 2), self.dice.random() < 0.4 and self.may_reboot
+        if manner.startswith("killed"):
+            note(f"{machine}$ {line}   # {manner}")
+            first = machine.run(line, limit=delay) if manner == "killed by time" else machine.run(f"{line} & {KILL_MIDWAY}")
             note(f"  {first.text} [exit code {first.code}]")
-            return first if first.code >= 0 else machine.attempt(line)
+            if first.code >= 0:
+                return first
+            if reboots:
+                machine.cut_power()
+                machine.power_on()
+            # A repair that has begun to change the store has passed its checks.
+            return Said(0, machine.type(line)) if manner == "killed midway" else machine.attempt(line)
         said = machine.attempt(line)
         if manner == "twice" and said.code == 0:
             machine.attempt(line)
@@ -86,13 +98,11 @@ class User:
         self.follow(machine, eventually(f"{machine} to stop with advice", lambda: self.complaint(machine)))
 
     def bring_back(self, machines: list[Machine]) -> None:
-        """Starts masters whose group has a successor, one at a time."""
-        for machine in machines:
-            if machine.process:
-                machine.type("systemctl start --no-block skiff")
-            else:
-                machine.power_on()
-            self.follow_journal(machine)
+        """Starts masters whose group has a successor. Started together, they have that group's quorum."""
+        for batch in self.dice.choice([[machines], [[machine] for machine in machines]]):
+            each(batch, lambda it: it.type("systemctl start --no-block skiff") if it.process else it.power_on())
+            for machine in batch:
+                self.follow_journal(machine)
 
     def erase(self, machine: Machine) -> str:
         said = machine.type(self.dice.choice(["skiff uninstall", "skiff down --purge"]))
