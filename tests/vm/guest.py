@@ -142,8 +142,8 @@ class Guest:
             self.sh("docker load", stdin=images.stdout)
 
     def check(self):
-        """The findings of `skiff check` that are not ok, but two: guests have no time server, and slow disks."""
-        expected = [("warning", "clock"), ("warning", "store")]
+        """The findings of `skiff check` that are not ok, but these: guests have no time server, no backups, and slow disks."""
+        expected = [("warning", "clock"), ("warning", "backups"), ("warning", "store")]
         findings = json.loads(self.sh("skiff check -o json || true"))["findings"]
         return [finding for finding in findings if finding["level"] != "ok" and (finding["level"], finding["subject"]) not in expected]
 
