@@ -3,6 +3,7 @@
 //! It stops before its disk reaches the eviction threshold, and keeps a predecessor that has the
 //! last copy of a volume.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -177,25 +178,52 @@ pub(crate) fn kind(error: &anyhow::Error) -> ErrorKind {
     error.downcast_ref().map_or(ErrorKind::Other, io::Error::kind)
 }
 
-/// Keeps `file` as `FILE.TIME` if its successor lacks its files of an existing volume or claim, or
-/// of another cluster.
-fn spare(file: &Path, new: &Archive, now: &Catalog, messages: Messages) -> anyhow::Result<()> {
+/// The form of TIME in `FILE.TIME`.
+const TIME: &str = "%Y%m%dT%H%M%SZ";
+
+/// The existing volumes and claims whose files are in `file` and not in `new`. Of another cluster,
+/// all count, by the names of their volumes.
+fn only_in(file: &Path, new: &Archive, now: &Catalog) -> anyhow::Result<Vec<String>> {
     let (old, then, rows) = (Archive::open(file)?, Catalog::open(file).ok(), now.rows());
     let is_foreign = then.as_ref().is_some_and(|then| then.cluster() != now.cluster());
     let mut lost = Vec::new();
     for name in
         old.volumes.keys().filter(|it| old.files_of(it).is_some() && new.files_of(it).is_none())
     {
-        let claim = then.as_ref().and_then(|then| then.volume(name)).map(volumes::argument);
+        let volume = then.as_ref().filter(|_| !is_foreign).and_then(|then| then.volume(name));
+        let claim = volume.map(volumes::argument);
         let exists =
             now.volume(name).is_some() || rows.iter().any(|row| Some(&row.name) == claim.as_ref());
         lost.extend((exists || is_foreign).then(|| claim.unwrap_or(format!("pv/{name}"))));
     }
+    Ok(lost)
+}
+
+/// The files `FILE.TIME`, oldest first.
+fn predecessors(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let file = std::path::absolute(file)?;
+    let is_kept = |path: &PathBuf| {
+        let time = path.extension().unwrap_or_default().as_encoded_bytes();
+        path.with_extension("") == file && jiff::civil::DateTime::strptime(TIME, time).is_ok()
+    };
+    let all = file.parent().unwrap_or(&file).read_dir()?.flatten();
+    Ok(all.map(|entry| entry.path()).filter(is_kept).collect())
+}
+
+/// Keeps `file` as `FILE.TIME` if it has files that its successor lacks. A claim may be emptied
+/// every night, so of the files that stay for the same claims, only the first and the last do.
+fn spare(file: &Path, new: &Archive, now: &Catalog, messages: Messages) -> anyhow::Result<()> {
+    let lost = only_in(file, new, now)?;
     if lost.is_empty() {
         return Ok(());
     }
+    let mut alike = predecessors(file).unwrap_or_default();
+    alike.retain(|older| {
+        only_in(older, new, now)
+            .is_ok_and(|own| !own.is_empty() && own.iter().all(|it| lost.contains(it)))
+    });
     let time = Timestamp::try_from(file.metadata()?.modified()?)?;
-    let mut kept = file.with_added_extension(time.strftime("%Y%m%dT%H%M%SZ").to_string());
+    let mut kept = file.with_added_extension(time.strftime(TIME).to_string());
     while kept.exists() {
         kept.add_extension("1");
     }
@@ -207,5 +235,14 @@ fn spare(file: &Path, new: &Archive, now: &Catalog, messages: Messages) -> anyho
         "the former backup stays as {}, because the new one lacks its files of {names}",
         kept.display()
     ));
+    let is_intact = |all: Archive| {
+        all.volumes.keys().filter_map(|it| all.files_of(it)).all(|it| it.verify(&|_| {}).is_ok())
+    };
+    if alike.len() > 1 && Archive::open(&kept).is_ok_and(is_intact) {
+        for between in alike.iter().skip(1) {
+            std::fs::remove_file(between)?;
+            (messages.warn)(&format!("it replaces {}", between.display()));
+        }
+    }
     Ok(())
 }

@@ -112,7 +112,11 @@ impl Nodes for Generations {
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>> {
         let failed = |error| {
             let is_full = kind(&error) == io::ErrorKind::StorageFull;
-            let hint = if is_full { "; --backup-volumes N needs room for N + 1" } else { "" };
+            let hint = if is_full {
+                "; --backup-volumes N needs room for N + 1 files, and for older ones that hold the last copy of a volume"
+            } else {
+                ""
+            };
             io::Error::new(kind(&error), format!("{error:#}{hint}"))
         };
         Box::pin(async move { self.add(file, older).await.map_err(failed) })
@@ -125,7 +129,9 @@ fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &HashSet<String>, verifi
     if files.len() <= keep.into() {
         return;
     }
-    let (mut unsaved, mut all, mut complete, mut later) = (existing.clone(), 0..keep, 0..keep, 0);
+    let (mut unsaved, mut all, mut complete) = (existing.clone(), 0..keep, 0..keep);
+    // Without a new file, a restore may have followed the newest one.
+    let mut later = if verified.is_some() { 0 } else { u64::MAX };
     files.retain(|path| {
         let is_complete = !path.to_string_lossy().ends_with(INCOMPLETE);
         let is_recent = all.next().is_some() | (is_complete && complete.next().is_some());
@@ -133,14 +139,21 @@ fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &HashSet<String>, verifi
         let contents =
             catalog.as_ref().and_then(|it| skiff_store::inspect(&path_of(&it.objects)).ok());
         let revision = contents.map_or(later, |contents| contents.revision.0);
-        let precedes_restore = std::mem::replace(&mut later, revision) >= revision + RESTORE_GAP;
+        let precedes_restore =
+            std::mem::replace(&mut later, revision).saturating_sub(revision) >= RESTORE_GAP;
+        // The files of a dropped volume may be in an older backup. This one stays to tell of it.
+        for volume in catalog.iter().filter(|_| precedes_restore).flat_map(|it| &it.volumes) {
+            if !existing.contains(&volume.name_any()) {
+                unsaved.insert(volume.name_any());
+                is_last = true;
+            }
+        }
         let pruned = Archive::open(path).and_then(|archive| {
             for (name, member) in
                 archive.volumes.keys().filter_map(|it| Some((it, archive.files_of(it)?)))
             {
                 let claim = catalog.as_ref().and_then(|it| it.volume(name)).map(volumes::argument);
                 let names = [name, claim.as_ref().unwrap_or(name)];
-                is_last |= precedes_restore && !existing.contains(name);
                 if names.iter().any(|it| unsaved.contains(*it))
                     && (verified == Some(path.as_path()) || member.verify(&|_| {}).is_ok())
                 {

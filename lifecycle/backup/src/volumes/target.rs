@@ -50,7 +50,8 @@ pub async fn check_room(
 ) -> anyhow::Result<()> {
     let left = room(client, node, volume).await.unwrap_or(u64::MAX);
     ensure!(
-        bytes <= left,
+        // The agent lets a tiny archive in, which may replace large files.
+        bytes <= left.max(1 << 20),
         "No space left on node {}: the files need {}, and its disk can spare {} without evicting \
          pods; free space there, or use another node",
         node.name_any(),
