@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use kube::Client;
 use skiff_apiserver::{Config, pki};
 use tokio::time::{sleep, timeout};
@@ -51,13 +51,11 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
              or `skiff member recover` if the others have no quorum"
         )
     };
-    let is_here = survey.own.address().is_none_or(|own| is_local(own.ip()));
-    if !is_running && !is_here {
-        bail!(
-            "{} may be a copy. If it is not, {}",
-            data_dir.display(),
-            stays("this machine lacks its address".into())
-        );
+    let doubt = |why: &str| {
+        anyhow!("{} may be a copy. If it is not, {}", data_dir.display(), stays(why.into()))
+    };
+    if !is_running && survey.own.address().is_some_and(|own| !is_local(own.ip())) {
+        return Err(doubt("this machine lacks its address"));
     }
     survey.ask_peers(true).await;
     if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
@@ -66,6 +64,11 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     // A master that has received nothing does not know its group, and has no vote there.
     let is_ours = |it: &Answer| if is_joining { !it.counts_on(id) } else { it.is_in(&survey.own) };
     let others = Vec::from_iter(survey.answers.iter().filter(|it| is_ours(it)).cloned());
+    // Nothing tells a copy of an earlier release's directory, so that leaves only to save the quorum.
+    let is_known = is_running || is_joining || survey.own.path.is_some();
+    if !is_known && survey.facts.peers == Peers::Quorum {
+        return Err(doubt("its record names no directory"));
+    }
     remove(&survey, id, &others).await.map_err(|error| stays(format!("{error:#}")))?;
     Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
 }

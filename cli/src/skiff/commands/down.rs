@@ -126,7 +126,9 @@ async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
             && skiff_lifecycle::disk::is_same_member(&own, data_dir)
     });
     // While it runs, the others keep their quorum.
-    let mut left = if is_running { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
+    // But a removed master exits with an error, which would end its container and this command.
+    let leaves_now = is_running && crate::published::container().is_none();
+    let mut left = if leaves_now { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
     for service in Installed::all(data_dir) {
         service.disable().await?;
     }

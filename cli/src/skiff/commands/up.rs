@@ -1,6 +1,6 @@
 //! `skiff up`: a master and a node in one foreground process.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use skiff_agent::address;
@@ -18,6 +18,10 @@ use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight;
 use crate::skiff::supervise::{Next, Supervisor};
+
+/// Time after which a lab's master gets its vote although its node still waits: the lab may be
+/// paused, or leave the pod ranges to its user.
+const LAB_VOTE: Duration = Duration::from_secs(15);
 
 /// Runs a master and a node until it is stopped. Pods keep running, and the
 /// next start adopts them.
@@ -94,6 +98,14 @@ async fn serve(
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &node, cluster, &mut supervisor);
 
+    if skiff_lab::is_machine() && !control_plane.has_vote() {
+        let api = control_plane.api.clone();
+        supervisor.spawn_cancellable("request for a vote", async move {
+            tokio::time::sleep(LAB_VOTE).await;
+            api.obtain_vote().await?;
+            std::future::pending().await
+        });
+    }
     terminal::waits_for("the node to become Ready and the cluster DNS to answer");
     let names = [name];
     let all_ready = async {
