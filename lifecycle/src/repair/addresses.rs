@@ -62,6 +62,7 @@ pub async fn set_addresses(
     let mut record = Record { members: own.members, ..Record::read(data_dir).unwrap_or_default() };
     record.moved.append(&mut moved);
     record.save(data_dir)?;
+    lines.push("if a master still has no quorum after this, run the same command there".into());
     lines.push(
         "a node that knows none of the masters' addresses needs `skiff install agent --server URL`"
             .into(),

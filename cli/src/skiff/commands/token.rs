@@ -60,7 +60,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
 pub(crate) fn explain(error: anyhow::Error) -> anyhow::Error {
     match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
         Some(kube::Error::Service(_)) => anyhow::anyhow!(
-            "cannot connect to the master: {}; start it, or read its log if it runs",
+            "cannot connect to the master: {}; start it, or read its log, which names any repair",
             error.root_cause()
         ),
         _ => error,

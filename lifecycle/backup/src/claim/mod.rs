@@ -125,7 +125,10 @@ fn find<'a>(backup: &'a Catalog, name: &str) -> anyhow::Result<(&'a PersistentVo
         (None, None) => bail!("the backup has no such claim; --list shows its NAMESPACE/CLAIM"),
     };
     let archives = &backup.archive.volumes;
-    ensure!(!archives.is_empty(), "the backup has only objects; use one made with --volumes");
+    ensure!(
+        !archives.is_empty(),
+        "the backup has only objects; use one made with --volumes, or a scheduled .volumes.tar"
+    );
     let found = backup.volume(volume).zip(archives.get(volume));
     found.context("the backup lacks its files; use another one, whose --list shows their size")
 }

@@ -172,7 +172,7 @@ impl Restore {
         }
     }
 
-    /// Writes the files beside the store. Returns a note if the node cannot have its old name.
+    /// Writes the files beside the store. Returns a note about the node's name.
     fn restore_role(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
         let Source { cluster, settings, .. } = &self.source;
         // The file of a master that once joined stays, because its flags may still have `--join`.
@@ -195,7 +195,7 @@ impl Restore {
         };
         let Some(own) = disk::node_name(data_dir)? else {
             skiff_agent::name::keep(data_dir, old).context("cannot keep the node's name")?;
-            return Ok(None);
+            return Ok(Some(format!("this machine takes the place of the node {old}")));
         };
         Ok((own != *old).then(|| {
             format!("this machine stays the node {own}; if {old} is gone, `skiffctl volume move --from {old} --to {own}` brings its volumes here")

@@ -104,7 +104,7 @@ fn masters(group: &Group) -> Vec<Finding> {
         found.push(Finding::warning(
             format!("master {}", member.name),
             format!("does not answer at {}", member.address),
-            format!("start it, or replace it after `skiff member remove {}`", member.id),
+            format!("start it, or replace it after `skiff member remove {}`; if it has a new address, run `skiff status` there", member.id),
         ));
     }
     if voters > 0 && voters.is_multiple_of(2) {

@@ -50,7 +50,10 @@ async fn row(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Vec<
     let used = used.await;
     let is_lost = used.is_err() && is_missing(client, volume, nodes).await;
     let used = used.map(size).unwrap_or_else(|error| {
-        warn(&format!("{} is not measured: {error:#}", shown(volume)));
+        // Its files are on their way.
+        if !(is_lost && Transfer::of(volume) == Some(Transfer::Restore)) {
+            warn(&format!("{} is not measured: {error:#}", shown(volume)));
+        }
         "<unknown>".to_owned()
     });
     let (namespace, name) = claim(volume).unwrap_or(("<none>", "<none>"));
