@@ -95,7 +95,9 @@ def main() -> int:
             passed = list(pool.map(lambda seed: run_apart(options, seed), range(options.seed, options.seed + options.seeds)))
         return int(not all(passed))
     assert os.getpid() == 1, "a seed needs its own namespaces; omit --cgroup"
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # The kernel ends the machines with this process. A power cut would wait for ever for the interrupted command.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: os._exit(1))
     room = Room(options.image, options.skiff, options.released, options.results / str(options.seed), options.cgroup)
     try:
         play(room, options.seed, plan(options.seed, options.only))
