@@ -98,7 +98,7 @@ mod tests {
         let mut skiff = Cli::command();
         skiff.build();
         let default = |command: &str, flag: &str| {
-            let mut words = command.split(' ').skip(1);
+            let mut words = command.split(' ').skip(1).take_while(|word| *word != "BACKUP");
             let found = words.try_fold(&skiff, |parent, name| parent.find_subcommand(name));
             let flag = found.unwrap().get_arguments().find(|it| it.get_long() == Some(flag));
             let values = flag.unwrap_or_else(|| panic!("{command}")).get_default_values();
