@@ -106,6 +106,9 @@ class User:
 
     def erase(self, machine: Machine) -> str:
         said = machine.type(self.dice.choice(["skiff uninstall", "skiff down --purge"]))
+        if f"{DATA} remains" in said:
+            # An uninstallation erases only the clusters of services.
+            said = machine.type("skiff down --purge")
         assert machine is not self.cluster.home or "default/data" in said, f"the erased claim is not named: {said}"
         assert not machine.file(DATA).exists(), f"the purge leaves {machine.sh(f'ls -A {DATA}')}"
         return said

@@ -47,6 +47,9 @@ const LIMIT: usize = 16 << 10;
 const TRIES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// More revisions than pass between two heartbeats of a node, and fewer than a restore skips.
+const LEAP: u64 = 1_000_000;
+
 /// State of the group, as seen by one member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -340,7 +343,14 @@ async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Bod
 /// Refuses the name of a living node at another address: both machines would run its pods.
 async fn check_node_name(request: &JoinRequest, store: &Store) -> Result<(), ApiError> {
     let key = object_keys::object("", "nodes", "", &request.name);
-    let Some(entry) = store.snapshot_latest().await?.get(&key) else { return Ok(()) };
+    let snapshot = store.snapshot_latest().await?;
+    let Some(entry) = snapshot.get(&key) else { return Ok(()) };
+    // A node that has been silent since a restore or a recovery is Ready only in the old state.
+    let lease =
+        object_keys::object("coordination.k8s.io", "leases", "kube-node-lease", &request.name);
+    if snapshot.get(&lease).is_some_and(|lease| lease.modified.0 + LEAP < snapshot.revision().0) {
+        return Ok(());
+    }
     let status = &object::decode_entry(&entry)?["status"];
     let own = request.address.parse::<SocketAddr>().ok().map(|own| own.ip().to_string());
     let is_ready = |one: &Value| one["type"] == "Ready" && one["status"] == "True";

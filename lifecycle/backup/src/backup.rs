@@ -111,7 +111,9 @@ impl Backup {
         let mut writer =
             Writer::new(&self.client, tar.as_file(), room, &self.output, skipped, self.messages);
         // The objects follow the files, so they know of the moves and deletions meanwhile.
-        writer.add_volumes().await?;
+        if !writer.add_volumes().await?.is_empty() {
+            writer.wait_for_restore().await?;
+        }
         let written = self.fetch(thresholds).await?;
         // They may also have new volumes. Those that failed get another try.
         let failures = writer.add_volumes().await?;

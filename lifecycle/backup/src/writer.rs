@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
+use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use flate2::Compression;
@@ -13,6 +14,7 @@ use kube::{Client, ResourceExt};
 use skiff_api::volume::{home, was_created};
 use skiff_api::volume_transfer::{Transfer, blocked};
 use skiff_client::Api;
+use skiff_client::Delays;
 use skiff_files::output::Output;
 use skiff_files::progress::Progress;
 use skiff_files::room::{Guarded, Room};
@@ -23,6 +25,8 @@ use crate::volumes::{self, Agent, argument, home_among, shown};
 
 /// Tries for a volume whose object changes during each of them.
 const ATTEMPTS: usize = 4;
+/// Time in which a restored master releases the volumes that have kept their files.
+const RELEASE: Duration = Duration::from_secs(20);
 
 pub(crate) struct Writer<'a> {
     client: &'a Client,
@@ -87,6 +91,19 @@ impl<'a> Writer<'a> {
             }
         }
         Ok(failures)
+    }
+
+    /// Gives a restore that has just begun the time to release its volumes.
+    pub(crate) async fn wait_for_restore(&self) -> anyhow::Result<()> {
+        let is_held = |it: &PersistentVolume| Transfer::of(it) == Some(Transfer::Restore);
+        let released = async {
+            let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(2));
+            while volumes::list(self.client).await?.iter().any(is_held) {
+                tokio::time::sleep(pauses.next().unwrap_or(RELEASE)).await;
+            }
+            Ok(())
+        };
+        tokio::time::timeout(RELEASE, released).await.unwrap_or(Ok(()))
     }
 
     /// Ends the file with the plain backup `objects`. Returns the bytes that a stream has already.
