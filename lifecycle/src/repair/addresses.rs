@@ -1,6 +1,6 @@
 //! `skiff member set-address`: tells a master where the others are, after most of them have moved.
 //!
-//! Only the record changes. The masters publish their addresses themselves once they have a quorum.
+//! Only the record changes. The next start dials these addresses, and gives them to the group.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -62,7 +62,7 @@ pub async fn set_addresses(
     let mut record = Record { members: own.members, ..Record::read(data_dir).unwrap_or_default() };
     record.moved.append(&mut moved);
     record.save(data_dir)?;
-    lines.push("if a master still has no quorum after this, run the same command there".into());
+
     lines.push(
         "a node that knows none of the masters' addresses needs `skiff install agent --server URL`"
             .into(),

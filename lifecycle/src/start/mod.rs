@@ -6,9 +6,12 @@ mod tests;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
-use skiff_store::{Store, StoreError};
+use skiff_client::Delays;
+use skiff_store::{Change, Contact, Store, StoreError};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -83,8 +86,11 @@ pub async fn watch(
     let mut members_rx = store.members_changed();
     members_rx.mark_changed();
     successor_rx.mark_changed();
+    let known = Record::read(&data_dir).unwrap_or_default();
+    let mut publishing = std::pin::pin!(publish_addresses(&known, &store).fuse());
     loop {
         tokio::select! {
+            () = &mut publishing => {}
             error = store.failed() => return explain(error.into(), &data_dir),
             Ok(()) = members_rx.changed(), if !store.is_etcd() => {
                 // It warns by itself.
@@ -97,6 +103,29 @@ pub async fn watch(
                 if let Err(refused) = survey.decide(Intent::Start(Flags::default())) {
                     return refused.into();
                 }
+            }
+        }
+    }
+}
+
+/// Gives the group the addresses of `skiff member set-address` once it has a quorum: its leader may
+/// be a master that does not know them. A member corrects a wrong one itself.
+async fn publish_addresses(known: &Record, store: &Store) {
+    for (&id, address) in known.moved.iter().filter(|(id, new)| known.members.get(id) != Some(new))
+    {
+        let publish = async || {
+            store.snapshot_latest().await?;
+            let mut all = store.members().into_iter();
+            let old =
+                all.find(|it| it.id == id && known.members.get(&id) == Some(&it.contact.address));
+            let Some(old) = old else { return Ok(id) };
+            let contact = Contact { address: address.clone(), ..old.contact };
+            store.change_members(Change::Contact { id, contact }).await
+        };
+        for pause in Delays::new(Duration::from_millis(250), Duration::from_secs(5)) {
+            match publish().await {
+                Err(error) if error.is_retryable() => tokio::time::sleep(pause).await,
+                _ => break,
             }
         }
     }
