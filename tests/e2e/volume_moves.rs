@@ -389,7 +389,9 @@ fn archives_and_backups_bring_data_back() {
     let dead = r#"{"status":{"conditions":[{"type":"Ready","status":"Unknown"}]}}"#;
     let patch = ["patch", "node", "node-1", "--subresource=status", "-p", dead];
     run(skiffctl(&lab.kubeconfig(), &patch), None).ok();
-    assert!(one("--volume default/lost").refused().contains("default/lost --node node-2`"));
+    assert!(
+        one("--volume default/lost").refused().contains("default/lost --node node-2 --data-dir")
+    );
     one("--volume default/lost --node node-2").ok();
     lost.wait_for_pod("logs", "kept");
     lab.lab(&["start", "node-1"]).ok();
