@@ -11,6 +11,7 @@ use kube::{Client, ResourceExt};
 use skiff_apiserver::scheduled_backups::{INCOMPLETE, Nodes};
 use skiff_client::Delays;
 use skiff_files::room::Thresholds;
+use skiff_store::REVISION_GAP;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -25,8 +26,6 @@ use crate::{Messages, deliver, stage, volumes};
 const START: Duration = Duration::from_secs(90);
 /// The same for volumes that a restore delivers.
 const DELIVERY: Duration = Duration::from_secs(900);
-/// A step between the revisions of two backups that only a restore causes.
-const RESTORE_GAP: u64 = 1_000_000_000;
 
 const LOG: Messages =
     Messages { say: |line| debug!("{line}"), warn: |line| warn!("{line}"), shows_progress: false };
@@ -140,7 +139,7 @@ fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &HashSet<String>, verifi
             catalog.as_ref().and_then(|it| skiff_store::inspect(&path_of(&it.objects)).ok());
         let revision = contents.map_or(later, |contents| contents.revision.0);
         let precedes_restore =
-            std::mem::replace(&mut later, revision).saturating_sub(revision) >= RESTORE_GAP;
+            std::mem::replace(&mut later, revision).saturating_sub(revision) >= REVISION_GAP;
         // The files of a dropped volume may be in an older backup. This one stays to tell of it.
         for volume in catalog.iter().filter(|_| precedes_restore).flat_map(|it| &it.volumes) {
             if !existing.contains(&volume.name_any()) {

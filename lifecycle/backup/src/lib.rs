@@ -23,7 +23,7 @@ pub use archive::has_volumes;
 pub use backup::{Backup, Written, thresholds};
 pub use catalog::{Catalog, Row};
 pub use generations::Generations;
-pub use stage::{Verified, unstage};
+pub use stage::Verified;
 
 /// Receives the messages of a long operation.
 #[derive(Clone, Copy)]

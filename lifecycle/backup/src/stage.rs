@@ -123,7 +123,7 @@ impl Verified {
 }
 
 /// Removes the volumes that a restore has left in a data directory.
-pub fn unstage(data_dir: &Path) -> io::Result<()> {
+fn unstage(data_dir: &Path) -> io::Result<()> {
     dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
 }
 
