@@ -29,6 +29,7 @@ pub mod pod;
 pub mod pod_security;
 pub mod quantity;
 pub mod quota;
+pub mod restore;
 pub mod scheduling;
 pub mod selector;
 pub mod shape;

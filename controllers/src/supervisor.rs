@@ -55,6 +55,8 @@ pub struct Options {
     pub without: Without,
     /// Lets the waits for lost nodes continue after a change of the leader.
     pub watched: Watched,
+    /// A client that bypasses webhooks, whose pods may wait for the release of a restored volume.
+    pub unreviewed: Option<Client>,
 }
 
 /// Like [`run_with_tokens`], for a caller that cannot sign tokens: token Secrets stay as they are.
@@ -177,7 +179,8 @@ fn task(
 
 /// All controllers, with their triggers set. A new one is one line here.
 fn controllers(context: &Context, options: Options, cancel: &CancellationToken) -> Vec<Start> {
-    let Options { issue, dns, without, .. } = options;
+    let Options { issue, dns, without, unreviewed, .. } = options;
+    let client = unreviewed.unwrap_or_else(|| context.client.clone());
     let starter = Starter { without: &without, cancel };
     let caches = &context.caches;
     let quotas = ResourceQuotas::new(context);
@@ -220,6 +223,7 @@ fn controllers(context: &Context, options: Options, cancel: &CancellationToken) 
         starter.of(EphemeralVolumes::new(context)),
         starter.of(crate::volume::VolumePreparer::new(context)),
         starter.of(crate::volume::VolumeRecorder::new(context)),
+        starter.of(crate::volume::VolumeHolds::new(&Context { client, ..context.clone() })),
         starter.of(ClaimProtection::new(context)),
         starter.of(Attacher::new(context)),
         starter.of(VolumeProtection::new(context)),

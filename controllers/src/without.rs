@@ -53,6 +53,7 @@ const OTHERS: &[Names] = &[
     ("serviceaccount-token", &[]),
     ("shared-volumes", &[]),
     ("token-cleaner", &["bootstrap-token-expiry"]),
+    ("volume-holds", &[]),
     ("volume-preparer", &[]),
     ("volume-recorder", &[]),
 ];

@@ -118,7 +118,9 @@ impl Leader {
             Holder::Skiff => self.without.clone(),
             Holder::Other(_) | Holder::Nobody => self.without.and_manager(),
         };
-        let client = self.api.client(system("kube-controller-manager").in_term(term));
+        let user = system("kube-controller-manager").in_term(term);
+        options.unreviewed = Some(self.api.unreviewed_client(user.clone()));
+        let client = self.api.client(user);
         skiff_controllers::run_with(client, self.config.clone(), options, cancel).await
     }
 

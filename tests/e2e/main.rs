@@ -44,6 +44,7 @@ mod panics;
 mod pod_errors;
 mod pods;
 mod repairs;
+mod restored_claims;
 mod single_node;
 mod skiffctl;
 mod slow_motion;

@@ -197,6 +197,7 @@ impl Lookup for ApiLookup<'_> {
         let node = NodeView { name: &self.ctx.config.node_name, labels: &labels };
         let refused = persistent::refused_volume(&volume, &found);
         let refused = refused.or_else(|| skiff_api::volume_transfer::blocked(&volume));
+        let refused = refused.or_else(|| skiff_api::restore::obstacle(&found, &volume));
         if let Some(why) = refused.or_else(|| persistent::refused_node(&volume, node)) {
             return Err(why);
         }

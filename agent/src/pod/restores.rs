@@ -1,13 +1,13 @@
 //! Tells whether the cluster was restored since this node's last list of pods.
 //!
-//! A restore continues at the microseconds since 1970, so the revision leaps further than writes
-//! could take it. A note has that of the last list, and is as old as that list.
+//! A note has the revision of the last list, and is as old as that list.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
 
 use serde_json::Value;
+use skiff_api::restore::is_leap;
 
 use super::context::Context;
 
@@ -42,27 +42,5 @@ pub(super) fn note(ctx: &Context, revision: u64) {
         .map_or(Ok(()), |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir));
     if let Err(error) = made.and_then(|()| fs::write(file, revision.to_string())) {
         tracing::debug!(%error, "the cluster's revision is not noted");
-    }
-}
-
-/// No cluster keeps up a write per millisecond, and a first restore skips at least a billion.
-fn is_leap(revisions: u64, time: Duration) -> bool {
-    u128::from(revisions) >= time.as_millis().clamp(100_000, 900_000_000)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn writes_do_not_pass_for_a_restore() {
-        for (case, revisions, seconds, expected) in [
-            ("a burst", 20_000, 2, false),
-            ("a busy month", 200_000_000, 2_600_000, false),
-            ("two restores in a row", 2_000_000, 60, true),
-            ("no note", skiff_store::REVISION_GAP, u64::MAX, true),
-        ] {
-            assert_eq!(is_leap(revisions, Duration::from_secs(seconds)), expected, "{case}");
-        }
     }
 }

@@ -353,7 +353,7 @@ fn router(backend: Node, reviewer: token_access::Shared) -> Router {
         .route("/podFacts", get(pod_facts::serve))
         .route("/runningpods/", get(running_pods))
         .route("/serviceTraffic", get(service_traffic::serve))
-        .route("/sharedVolumes", get(shared_volumes::in_use).put(shared_volumes::assign))
+        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign))
         .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_on_nas))
         .route("/configz", get(configz::serve))
         .route("/logs/", get(system_logs::list))

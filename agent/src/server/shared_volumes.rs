@@ -1,6 +1,5 @@
 //! Routes for the controllers' requests about volumes of the class `shared`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
@@ -13,9 +12,7 @@ use skiff_api::shared_volume::{Assignment, NasDirectory, Report};
 
 use super::backend::Backend;
 use super::master::Master;
-use crate::runtime::labels;
 use crate::volume::shared::nas;
-use crate::volume::shared_with;
 
 type Failure = (StatusCode, String);
 
@@ -39,20 +36,6 @@ pub(super) async fn assign(
     }
     let report = shared.assign(desired).await;
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
-}
-
-/// `GET /sharedVolumes`: the shared volumes of running containers, by their pod's UID.
-pub(super) async fn in_use(
-    State(node): State<Arc<dyn Backend>>,
-) -> Result<Json<BTreeMap<String, Vec<String>>>, Failure> {
-    let running = node.running().await;
-    let running = running.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-    let (pods, mut used) = (node.volumes_dir().with_file_name("pods"), BTreeMap::new());
-    for container in running.iter().filter(|one| one.label(labels::CONTAINER) != labels::SANDBOX) {
-        let uid = container.label(labels::POD_UID);
-        used.insert(uid.to_owned(), shared_with(&pods.join(uid)));
-    }
-    Ok(Json(used))
 }
 
 /// `PUT /nasDirectories`

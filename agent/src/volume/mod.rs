@@ -388,12 +388,6 @@ fn bind_empty_dir(pod_dir: &Path, name: &str) {
     }
 }
 
-/// The names of the shared volumes that are set up for the pod.
-pub(crate) fn shared_with(pod_dir: &Path) -> Vec<String> {
-    let records = record::Record::all(pod_dir).unwrap_or_default().into_iter();
-    records.filter(|one| one.plugin == shared::PLUGIN).filter_map(|one| one.persistent).collect()
-}
-
 /// Whether a driver has yet to tear down a volume of the pod.
 pub(crate) fn has_drivers(pod_dir: &Path) -> bool {
     record::dir(pod_dir).exists()

@@ -47,8 +47,8 @@ const LIMIT: usize = 16 << 10;
 const TRIES: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// More revisions than pass between two heartbeats of a node, and fewer than a restore skips.
-const LEAP: u64 = 1_000_000;
+/// Longer than the time between two heartbeats of a node.
+const HEARTBEAT: std::time::Duration = std::time::Duration::from_secs(1000);
 
 /// State of the group, as seen by one member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -348,7 +348,8 @@ async fn check_node_name(request: &JoinRequest, store: &Store) -> Result<(), Api
     // A node that has been silent since a restore or a recovery is Ready only in the old state.
     let lease =
         object_keys::object("coordination.k8s.io", "leases", "kube-node-lease", &request.name);
-    if snapshot.get(&lease).is_some_and(|lease| lease.modified.0 + LEAP < snapshot.revision().0) {
+    let passed = snapshot.get(&lease).map(|lease| snapshot.revision().0.abs_diff(lease.modified.0));
+    if passed.is_some_and(|passed| skiff_api::restore::is_leap(passed, HEARTBEAT)) {
         return Ok(());
     }
     let status = &object::decode_entry(&entry)?["status"];

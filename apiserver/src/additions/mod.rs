@@ -8,6 +8,7 @@ pub mod members;
 pub(crate) mod mesh_certificates;
 pub(crate) mod observability;
 pub mod recovery;
+mod restored;
 pub mod scheduled_backups;
 pub mod scheduling;
 pub(crate) mod slow_motion;

@@ -10,6 +10,7 @@
 //! - `shared` makes such a directory, or one on a NAS, available to all nodes.
 //! - `prepare` has nodes reserve, clone and expand these volumes.
 //! - `created` records that a directory exists, so that its loss is an error.
+//! - `holds` releases restored volumes when the pods that the restore removed have ended.
 //! - `ephemeral` creates the claims of pods that have a template for one.
 //! - `attach` attaches CSI volumes to nodes; `external_resize` reports their expansion.
 //! - `protection` removes the finalizers that admission adds.
@@ -27,6 +28,7 @@ mod claim;
 mod created;
 mod ephemeral;
 mod external_resize;
+mod holds;
 mod local;
 mod prepare;
 mod protection;
@@ -37,6 +39,7 @@ pub(crate) use binder::VolumeBinder;
 pub(crate) use created::VolumeRecorder;
 pub(crate) use ephemeral::EphemeralVolumes;
 pub(crate) use external_resize::report_external_resizes;
+pub(crate) use holds::VolumeHolds;
 pub(crate) use prepare::VolumePreparer;
 pub(crate) use protection::{ClaimProtection, VolumeProtection};
 pub(crate) use shared::SharedVolumes;

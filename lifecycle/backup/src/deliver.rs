@@ -12,6 +12,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::{join, join_all};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{Client, Resource, ResourceExt};
+use skiff_api::restore::HELD_BY;
 use skiff_api::volume::is_home;
 use skiff_api::volume_transfer::{RESTORE_ON, Transfer};
 use skiff_client::{Api, Delays, Recorder, RecorderOptions, Severity};
@@ -31,6 +32,10 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// Marks the volumes at the first start after a restore, and ends the backup's own transfers.
 pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     let [new, marked] = dirs(data_dir);
+    if store.is_etcd() && skiff_apiserver::backup::is_just_restored(store) {
+        let held = skiff_apiserver::backup::reset_volumes(store, &[]).await;
+        return held.context("cannot mark the volumes of the restored etcd");
+    }
     if !new.exists() {
         return Ok(());
     }
@@ -129,13 +134,22 @@ impl Sender {
             Err(_) => false,
         };
         self.check_others(volume, &nodes, has_files).await?;
+        let on_disk = volumes::names(&self.tunnels, home_among(volume, &nodes)?).await;
         drop(look);
+        let was_lost = on_disk.is_some_and(|names| !names.contains(&volume.name_any()));
+        if !has_files && !was_lost {
+            volumes::wait_for_removed_pods(&self.objects, volume).await?;
+        }
         let is_taken = !has_files && self.fill(volume).await?;
         // The node may have registered another data directory than that of the backup.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
         let release = |now: &mut PersistentVolume| {
             ensure!(is_home(now, home), "it has got another node meanwhile");
+            // No earlier pod has the new directory.
+            if is_taken && was_lost {
+                now.annotations_mut().remove(HELD_BY);
+            }
             unmark(now, &Transfer::Restore).and_then(|()| relocate(now, home))
         };
         update(&self.objects, &volume.name_any(), release).await?;

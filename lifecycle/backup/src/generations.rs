@@ -3,15 +3,15 @@
 use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::ensure;
 use futures::future::BoxFuture;
 use kube::{Client, ResourceExt};
+use skiff_api::restore::is_leap;
 use skiff_apiserver::scheduled_backups::{INCOMPLETE, Nodes};
 use skiff_client::Delays;
 use skiff_files::room::Thresholds;
-use skiff_store::REVISION_GAP;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -131,6 +131,7 @@ fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &HashSet<String>, verifi
     let (mut unsaved, mut all, mut complete) = (existing.clone(), 0..keep, 0..keep);
     // Without a new file, a restore may have followed the newest one.
     let mut later = if verified.is_some() { 0 } else { u64::MAX };
+    let mut later_written = SystemTime::now();
     files.retain(|path| {
         let is_complete = !path.to_string_lossy().ends_with(INCOMPLETE);
         let is_recent = all.next().is_some() | (is_complete && complete.next().is_some());
@@ -138,8 +139,10 @@ fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &HashSet<String>, verifi
         let contents =
             catalog.as_ref().and_then(|it| skiff_store::inspect(&path_of(&it.objects)).ok());
         let revision = contents.map_or(later, |contents| contents.revision.0);
-        let precedes_restore =
-            std::mem::replace(&mut later, revision).saturating_sub(revision) >= REVISION_GAP;
+        let written = path.metadata().and_then(|it| it.modified()).unwrap_or(later_written);
+        let time = later_written.duration_since(written).unwrap_or_default();
+        let precedes_restore = is_leap(later.saturating_sub(revision), time);
+        (later, later_written) = (revision, written);
         // The files of a dropped volume may be in an older backup. This one stays to tell of it.
         for volume in catalog.iter().filter(|_| precedes_restore).flat_map(|it| &it.volumes) {
             if !existing.contains(&volume.name_any()) {

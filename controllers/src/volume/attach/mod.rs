@@ -31,10 +31,12 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{ListParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::json;
+use skiff_api::restore::Holders;
 use skiff_client::Api;
 use tokio::time::Instant;
 use tracing::info;
 
+pub(super) use self::plan::used_volumes;
 use self::plan::{Step, User, Volume, plan};
 use crate::framework::context::Context;
 use crate::framework::countdown::Countdowns;
@@ -71,6 +73,10 @@ impl Controller for Attacher {
 
     async fn pass(&self, name: &String) -> Result<Next, Error> {
         self.repeat_undecided(name).await?;
+        // After a restore, the objects do not show yet where the volume is in use.
+        if self.context.caches.volumes.indexed(name).iter().any(|one| Holders::of(one).is_some()) {
+            return Ok(Next::OnChange);
+        }
         let mut volume = observe::volume(&self.context.caches, name, None);
         let (overdue, next_count) = self.count_down(&volume);
         if !plan(&volume, &overdue).is_empty() {

@@ -182,6 +182,6 @@ pub(super) fn is_out_of_service(node: &Node) -> bool {
     taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-pub(super) fn used_volumes(node: &Node) -> &[String] {
+pub(crate) fn used_volumes(node: &Node) -> &[String] {
     node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default()
 }

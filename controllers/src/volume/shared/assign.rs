@@ -23,7 +23,8 @@ use kube::api::{Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::node::{is_hollow, is_ready};
-use skiff_api::shared_volume::{Access, Assignment, SENDER};
+use skiff_api::restore::Holders;
+use skiff_api::shared_volume::{Access, Assignment, Client, SENDER};
 use skiff_api::volume::{
     SELECTED_NODE, SHARED_PROVISIONER, WAIT_FOR_CONSUMER, class_of_claim, home, is_bound_to,
     is_shared,
@@ -33,7 +34,6 @@ use tracing::warn;
 
 use super::AgentError;
 use super::plan::{Answer, Answers, InUse, address, boot_id, plan};
-use super::vanished::{self, Asked, Vanished};
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Severity::Warning;
@@ -67,8 +67,6 @@ pub(crate) enum Task {
     Node(String),
     /// The time for an unmount is over.
     Left(Leaving),
-    /// The search for vanished pods, which precedes the first assignment.
-    Vanished,
 }
 
 /// The shared volume controller.
@@ -79,9 +77,6 @@ pub(crate) struct SharedVolumes {
     queue: Queue<Task>,
     answers: Mutex<Answers>,
     leaving: Arc<Mutex<HashSet<Leaving>>>,
-    /// `None` until the agents have been asked.
-    vanished: Mutex<Option<Vanished>>,
-    asked: Mutex<Asked>,
 }
 
 /// The claims that a pod needs on its node. The agent reports the end of a deleted pod, then
@@ -100,6 +95,15 @@ fn plan_leaving(old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) -> Vec<Leaving> 
     pods::claims(pod).map(leaving).collect()
 }
 
+/// The claims that may still be mounted although the pods that a restore removed have ended.
+fn plan_released(old: &PersistentVolume, new: &PersistentVolume) -> Vec<Leaving> {
+    let [before, now] = [old, new].map(|volume| Holders::of(volume).unwrap_or_default().0);
+    let ended = before.into_iter().filter(|(node, pod)| pod.is_some() && !now.contains_key(node));
+    ended
+        .filter_map(|(node, _)| Some(Leaving { claim: claim_key(new)?, node, pod_uid: None }))
+        .collect()
+}
+
 /// The facts of a node that assignments depend on.
 fn facts(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
     (is_ready(node), address(node), boot_id(node))
@@ -109,7 +113,17 @@ impl SharedVolumes {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
         let (queue, caches) = (Queue::new(), &context.caches);
-        queue.watches(&caches.volumes, |old, new| {
+        let leaving: Arc<Mutex<HashSet<Leaving>>> = Arc::default();
+        let (noted, timers) = (leaving.clone(), queue.clone());
+        let note = move |one: Leaving| {
+            noted.lock().insert(one.clone());
+            timers.add_after(Task::Left(one), UNMOUNT);
+        };
+        let note_released = note.clone();
+        queue.watches(&caches.volumes, move |old, new| {
+            if let Some((old, new)) = old.zip(new) {
+                plan_released(old, new).into_iter().for_each(&note_released);
+            }
             old.into_iter().chain(new).any(|volume| is_shared(volume)).then_some(Task::All)
         });
         queue.watches(&caches.nodes, |old, new| {
@@ -122,31 +136,15 @@ impl SharedVolumes {
             let unbound = new.filter(|claim| volume_name(claim).is_none());
             unbound.map(|claim| Task::Claim(Key::of(&claim.metadata)))
         });
-        let leaving: Arc<Mutex<HashSet<Leaving>>> = Arc::default();
-        let (noted, timers) = (leaving.clone(), queue.clone());
         queue.watches(&caches.pods, move |old, new| {
-            for one in plan_leaving(old, new) {
-                noted.lock().insert(one.clone());
-                timers.add_after(Task::Left(one), UNMOUNT);
-            }
+            plan_leaving(old, new).into_iter().for_each(&note);
             let [old, new] = [old, new].map(|pod| Some((pods::node_name(pod?), claims_of(pod?))));
             let changed = if old == new { [None, None] } else { [old, new] };
             Vec::from_iter(changed.into_iter().flatten().flat_map(|one| one.1).map(Task::Claim))
         });
         let (context, answers) = (context.clone(), Mutex::default());
         let id = uuid::Uuid::new_v4().to_string();
-        (
-            Arc::new(Self {
-                context,
-                id,
-                queue: queue.clone(),
-                answers,
-                leaving,
-                vanished: Mutex::default(),
-                asked: Mutex::default(),
-            }),
-            queue,
-        )
+        (Arc::new(Self { context, id, queue: queue.clone(), answers, leaving }), queue)
     }
 
     /// The nodes that are machines, and have described themselves.
@@ -178,12 +176,9 @@ impl SharedVolumes {
             let claim = claim.filter(|_| Transfer::of(&volume).is_none());
             let leaving = self.leaving.lock();
             let late = leaving.iter().filter(|one| Some(&one.claim) == claim.as_ref());
+            let holders = Holders::of(&volume).unwrap_or_default().0.into_keys();
             let users = pods.iter().map(|pod| pods::node_name(pod).to_owned());
-            let vanished = self.vanished.lock();
-            let ending =
-                vanished.iter().flatten().filter(|one| one.0 == meta::name(&volume.metadata));
-            let users = users.chain(late.map(|one| one.node.clone()));
-            let users = users.chain(ending.map(|one| one.1.clone())).collect();
+            let users = users.chain(late.map(|one| one.node.clone())).chain(holders).collect();
             (volume, users)
         };
         volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
@@ -220,45 +215,17 @@ impl SharedVolumes {
         self.context.patch(claim, patch, false).await.map(drop)
     }
 
-    async fn follow_vanished(&self) -> Next {
-        let before = self.vanished.lock().clone();
-        let mut asked = self.asked.lock().clone();
-        let now = vanished::find(&self.context, self.nodes(), &mut asked, before.as_ref()).await;
-        *self.asked.lock() = asked;
-        for (volume, node) in before.iter().flat_map(|before| before.difference(&now)) {
-            let volume = self.context.caches.volumes.get(&Key::new("", volume));
-            if let Some(claim) = volume.and_then(|volume| claim_key(&volume)) {
-                let one = Leaving { claim, node: node.clone(), pod_uid: None };
-                self.leaving.lock().insert(one.clone());
-                self.queue.add_after(Task::Left(one), UNMOUNT);
-            }
-        }
-        if self.vanished.lock().replace(now.clone()).as_ref() != Some(&now) {
-            self.queue.add(Task::All);
-        }
-        if now.is_empty() { Next::OnChange } else { Next::After(vanished::PAUSE) }
-    }
-
     async fn assign(&self, name: &str) -> Next {
-        let Some(vanished) = self.vanished.lock().clone() else {
-            self.queue.add(Task::Vanished);
-            return Next::OnChange;
-        };
         let nodes = self.nodes();
         let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
         let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
         let volumes = self.in_use(self.context.caches.volumes.all());
-        let mut desired = plan(node, &nodes, &volumes, &self.answers.lock());
-        vanished::hold_back(&mut desired, name, &vanished, &|volume| {
-            let volume = self.context.caches.volumes.get(&Key::new("", volume));
-            let modes = volume.as_ref().and_then(|it| it.spec.as_ref()?.access_modes.as_ref());
-            !modes.into_iter().flatten().any(|mode| mode.ends_with("Many"))
-        });
-        for held in desired.held.values_mut() {
-            let pods = self.pods_of(self.own_claim(&held.volume));
-            let has_pod = |node: &str| pods.iter().any(|pod| pods::node_name(pod) == node);
-            vanished::grant_nothing(&mut held.clients, &has_pod);
+        // After a restore, the exports stay as they are until their users are known.
+        if volumes.iter().any(|one| Holders::of(&one.0).is_some_and(|all| all.0.is_empty())) {
+            return Next::OnChange;
         }
+        let mut desired = plan(node, &nodes, &volumes, &self.answers.lock());
+        self.grant_only_to_pods(&mut desired);
         let answer = self.send(node, desired).await.map_err(|error| error.to_string());
         let before = self.answers.lock().insert(name.to_owned(), answer.clone());
         if before.as_ref() != Some(&answer) {
@@ -276,6 +243,20 @@ impl SharedVolumes {
             !all.any(|access| matches!(access, Access::Refused(_)))
         });
         if is_done { Next::OnChange } else { Next::After(RETRY) }
+    }
+
+    /// Lets a node without a pod in the API keep its export, but not gain one by its own word.
+    fn grant_only_to_pods(&self, desired: &mut Assignment) {
+        for held in desired.held.values_mut() {
+            let pods = self.pods_of(self.own_claim(&held.volume));
+            for (node, client) in &mut held.clients {
+                if let Client::Guarded(ip) = *client
+                    && pods.iter().all(|pod| pods::node_name(pod) != node)
+                {
+                    *client = Client::Unconfirmed(ip);
+                }
+            }
+        }
     }
 
     async fn send(&self, object: &Node, desired: Assignment) -> Result<Answer, AgentError> {
@@ -332,7 +313,6 @@ impl Controller for SharedVolumes {
         let caches = &self.context.caches;
         match task {
             Task::Node(name) => return Ok(self.assign(name).await),
-            Task::Vanished => return Ok(self.follow_vanished().await),
             Task::Claim(key) => {
                 let volumes = self.in_use(caches.volumes.indexed(&by_claim(key)));
                 volumes.iter().for_each(|one| self.queue_nodes(one));
@@ -350,7 +330,6 @@ impl Controller for SharedVolumes {
                     self.answers
                         .lock()
                         .retain(|node, _| caches.nodes.get(&Key::new("", node)).is_some());
-                    self.queue.add(Task::Vanished);
                     for node in self.nodes() {
                         self.queue.add(Task::Node(meta::name(&node.metadata).to_owned()));
                     }

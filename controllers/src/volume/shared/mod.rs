@@ -7,7 +7,6 @@
 mod assign;
 pub(super) mod nas;
 mod plan;
-mod vanished;
 
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
 use crate::framework::error::{chain, is_not_found};
 use crate::framework::meta;
 pub(crate) use assign::SharedVolumes;
+pub(super) use plan::{boot_id, is_same_disk};
 
 /// The `spec.nfs.server` of a volume with a home. The source is immutable, while homes and
 /// their addresses change; this name never resolves.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use skiff_api::load_balancer::node_addresses;
 use skiff_api::node::is_ready;
+use skiff_api::restore::Holders;
 use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
 use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
 use skiff_sort::CollectByInsert;
@@ -70,6 +71,8 @@ pub(super) fn plan(
             (_, Some(Err(why))) if home != own => Some(Access::Refused(why.clone())),
             _ => None,
         };
+        // For older agents, which do not know the mark.
+        let access = Holders::of(volume).map(|all| Access::Refused(all.explain(name))).or(access);
         let used = access.map(|access| (name.to_owned(), Used { home: home.to_owned(), access }));
         desired.used.extend(used);
     }
@@ -81,7 +84,7 @@ pub(super) fn address(node: &Node) -> Option<IpAddr> {
     node_addresses(node).first().copied()
 }
 
-pub(super) fn boot_id(node: &Node) -> Option<&str> {
+pub(crate) fn boot_id(node: &Node) -> Option<&str> {
     Some(node.status.as_ref()?.node_info.as_ref()?.boot_id.as_str()).filter(|id| !id.is_empty())
 }
 
@@ -98,7 +101,7 @@ fn client(home: &Node, user: &Node, answers: &Answers) -> Option<Client> {
 /// Whether both nodes see the same files, as in a lab. Nodes in containers share a kernel
 /// too, but each has its own files at the same path. This is the nodes' own word, so an agent
 /// checks it on its disk before it mounts.
-fn is_same_disk(one: &Node, other: &Node) -> bool {
+pub(crate) fn is_same_disk(one: &Node, other: &Node) -> bool {
     let dirs = [one, other].map(|node| meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR));
     one.metadata.name == other.metadata.name
         || (boot_id(one) == boot_id(other) && dirs[0] != dirs[1])

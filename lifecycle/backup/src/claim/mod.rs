@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::runtime::watcher::Config;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
+use skiff_api::restore::HELD_BY;
 use skiff_api::volume::{CREATED, is_shared, size_limit};
 use skiff_api::volume_transfer::{COPIES, Transfer};
 use skiff_client::{Api, Change, Delays, Reflector};
@@ -57,6 +58,7 @@ pub async fn restore(
         size(needed)
     );
     let place = Place::find(client, &objects, node, overwrite, bytes).await?;
+    crate::volumes::wait_for_removed_pods(client, &objects.volume).await?;
     pods::in_the_way(client, &objects.volume, &place).await?;
     if place.former.is_some() && !is_shared(&objects.volume) {
         place.warn(client, &objects.volume, messages).await?;
@@ -99,7 +101,14 @@ pub async fn restore(
     let is_filled = is_filled.map_err(|error| {
         anyhow!("{error:#}; its pods wait until you repeat the command or run `skiffctl volume cancel pv/{volume}`")
     })?;
-    update(client, &volume, |now| unmark(now, &transfer)).await?;
+    let release = |now: &mut PersistentVolume| {
+        // No earlier pod has the new directory.
+        if is_filled {
+            now.annotations_mut().remove(HELD_BY);
+        }
+        unmark(now, &transfer)
+    };
+    update(client, &volume, release).await?;
     (messages.say)(&match is_filled {
         true => format!("restored {name} on node {to}"),
         false => {

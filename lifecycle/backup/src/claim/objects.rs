@@ -9,6 +9,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
+use skiff_api::restore::HELD_BY;
 use skiff_api::volume::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, class_of_claim, home, is_bound_to,
     is_built_in, mismatch,
@@ -189,7 +190,9 @@ fn new_claim(saved: &PersistentVolumeClaim) -> PersistentVolumeClaim {
 /// Metadata without passing state, and without owners, whose absence would delete the object.
 fn anew(saved: &ObjectMeta) -> ObjectMeta {
     let ObjectMeta { name, namespace, labels, mut annotations, .. } = saved.clone();
-    for key in [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, TRANSFER, COPIES, RESTORE_ON] {
+    for key in
+        [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, TRANSFER, COPIES, RESTORE_ON, HELD_BY]
+    {
         annotations.get_or_insert_default().remove(key);
     }
     ObjectMeta { name, namespace, labels, annotations, ..ObjectMeta::default() }

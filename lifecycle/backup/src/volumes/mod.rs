@@ -2,6 +2,7 @@
 //! objects here, and their data in `agent`.
 
 mod agent;
+mod holds;
 mod nodes;
 mod target;
 mod users;
@@ -15,6 +16,7 @@ use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
 pub use agent::{Agent, Exported};
+pub use holds::wait_for_removed_pods;
 pub(crate) use nodes::elsewhere;
 pub use nodes::{names, node_named};
 pub use target::{check_room, targets};

@@ -12,7 +12,7 @@ use skiff_api::volume_transfer::{COPIES, TRANSFER, Transfer, blocked, copies};
 
 use crate::skiffctl::shared::connect::warn;
 pub(super) use crate::volumes::{attempt, is_running, pods_of};
-use crate::volumes::{shown, unmark, update};
+use crate::volumes::{shown, unmark, update, wait_for_removed_pods};
 
 /// The error after Ctrl-C.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +41,7 @@ pub(super) async fn with_mark<T>(
 ) -> anyhow::Result<T> {
     let name = volume.name_any();
     let marked = async {
+        wait_for_removed_pods(client, volume).await?;
         update(client, &name, |now| mark(now, volume, transfer)).await?;
         work.await
     };

@@ -1,0 +1,115 @@
+//! The traces that the restore of a backup leaves in the API.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+
+use crate::volume::annotated;
+
+/// Annotation of a restored volume: the nodes on which a pod that the restore removed may still
+/// use it. It keeps pods from starting on the volume.
+pub const HELD_BY: &str = "skiff.dev/held-by";
+
+/// Whether pods on several nodes can reach the volume. A host's path may be a network mount.
+pub fn needs_hold(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().is_some_and(|spec| spec.local.is_none())
+}
+
+/// Whether the claim was unbound in the backup, and has [`HELD_BY`] in place of its volume.
+pub fn is_marked(claim: &PersistentVolumeClaim) -> bool {
+    claim.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(HELD_BY))
+}
+
+/// The reason why no pod may start on the claim's volume after a restore.
+pub fn obstacle(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<String> {
+    let inherited = (is_marked(claim) && needs_hold(volume)).then(Holders::default);
+    Some(Holders::of(volume).or(inherited)?.explain(volume.metadata.name.as_deref()?))
+}
+
+/// Whether only a restore or a recovery explains that so many revisions passed in this time.
+///
+/// They continue at the microseconds since 1970, and the first skips at least a billion. No
+/// cluster keeps up a write per millisecond.
+pub fn is_leap(revisions: u64, time: Duration) -> bool {
+    u128::from(revisions) >= time.as_millis().clamp(100_000, 900_000_000)
+}
+
+/// The value of [`HELD_BY`], such as `a=shop/db-0,b`: a node with its pod, and a silent one.
+/// It is empty until the nodes have been asked.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Holders(pub BTreeMap<String, Option<String>>);
+
+impl Holders {
+    /// `None` for a volume that is not held.
+    pub fn of(volume: &PersistentVolume) -> Option<Self> {
+        let mut holders = Self::default();
+        for entry in annotated(volume, HELD_BY)?.split_terminator(',') {
+            let (node, pod) = entry.split_once('=').unzip();
+            holders.0.insert(node.unwrap_or(entry).to_owned(), pod.map(str::to_owned));
+        }
+        Some(holders)
+    }
+
+    /// The reason why no pod may start on the volume. A way out is named only where waiting may
+    /// not help.
+    pub fn explain(&self, volume: &str) -> String {
+        let ending = self.0.iter().find_map(|(node, pod)| Some((node, pod.as_ref()?)));
+        let silent = Vec::from_iter(self.0.keys().map(String::as_str)).join(" and ");
+        match ending {
+            Some((node, pod)) => format!(
+                "volume {volume} waits for the end of pod {pod} on node {node}, which a restore \
+                 has removed"
+            ),
+            None if silent.is_empty() => {
+                format!("volume {volume} waits a few seconds for the nodes after a restore")
+            }
+            None => format!(
+                "volume {volume} waits for an answer from node {silent}, where a pod that a \
+                 restore has removed may still write to it; start Skiff there, or switch the \
+                 machine off and then delete its Node or run \
+                 `skiffctl annotate pv {volume} {HELD_BY}-`"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Holders {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let entries = self.0.iter().map(|(node, pod)| match pod {
+            Some(pod) => format!("{node}={pod}"),
+            None => node.clone(),
+        });
+        out.write_str(&Vec::from_iter(entries).join(","))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_do_not_pass_for_a_restore() {
+        for (case, revisions, seconds, expected) in [
+            ("a burst", 20_000, 2, false),
+            ("a busy month", 200_000_000, 2_600_000, false),
+            ("two restores in a row", 2_000_000, 60, true),
+            ("an unknown time", 1_000_000_000, u64::MAX, true),
+        ] {
+            assert_eq!(is_leap(revisions, Duration::from_secs(seconds)), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn no_release_is_advised_beside_a_running_pod() {
+        let mut volume = PersistentVolume::default();
+        assert_eq!(Holders::of(&volume), None);
+        for (text, has_advice) in [("", false), ("a,b", true), ("a,b=shop/db-0", false)] {
+            volume.metadata.annotations = Some([(HELD_BY.into(), text.into())].into());
+            let holders = Holders::of(&volume).unwrap();
+            assert_eq!(holders.to_string(), text);
+            assert_eq!(holders.explain("v").contains("skiffctl"), has_advice, "{text}");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Volume holds: releases a restored volume once no pod that the restore removed can use it.
+//!
+//! The master marks the volumes with [`HELD_BY`] before it serves, and agents start no pod on
+//! them. No object tells of the removed pods, so this controller asks the nodes, by routes that
+//! older agents and kubelets have too. It rests while no volume is marked.
+//!
+//! Time releases nothing: a node that is cut off from its new master goes on running its pods.
+
+mod plan;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use http::Request;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::restore::{HELD_BY, Holders, is_marked, needs_hold};
+use skiff_api::volume::claim_name;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use self::plan::{Removed, plan};
+use super::attach::used_volumes;
+use super::shared::boot_id;
+use super::volume_name;
+use crate::framework::context::Context;
+use crate::framework::error::Error;
+use crate::framework::indexes::claim_key;
+use crate::framework::meta::{self, Key};
+use crate::framework::pods;
+use crate::framework::queue::Queue;
+use crate::framework::runner::{Controller, Next};
+
+/// Time for nodes that joined after the backup to register again: a heartbeat and its time-out.
+const REGISTRATION: Duration = Duration::from_secs(15);
+/// Time for a node to answer.
+const ANSWER: Duration = Duration::from_secs(5);
+/// Pause between two questions to a node that holds a volume.
+const PAUSE: Duration = Duration::from_secs(2);
+/// The same if the node is silent and not ready.
+const LONG_PAUSE: Duration = Duration::from_secs(60);
+
+/// The controller. One pass is about all volumes.
+pub(crate) struct VolumeHolds {
+    context: Context,
+    start: Instant,
+    /// The UIDs of the nodes that have answered, and run no removed pod.
+    cleared: Mutex<HashSet<String>>,
+}
+
+impl Controller for VolumeHolds {
+    type Key = ();
+    const NAME: &'static str = "volume-holds";
+
+    async fn pass(&self, (): &()) -> Result<Next, Error> {
+        let mut volumes = self.context.caches.volumes.all();
+        volumes.retain(|volume| Holders::of(volume).is_some());
+        let mut claims = self.context.caches.claims.all();
+        claims.retain(|claim| is_marked(claim));
+        if volumes.is_empty() && claims.is_empty() {
+            self.cleared.lock().clear();
+            return Ok(Next::OnChange);
+        }
+        if let Some(rest) = REGISTRATION.checked_sub(self.start.elapsed()) {
+            return Ok(Next::After(rest));
+        }
+        let nodes = self.context.caches.nodes.all();
+        let answers = join_all(Vec::from_iter(nodes.iter().map(|node| self.ask(node)))).await;
+        let answers = Vec::from_iter(nodes.into_iter().zip(answers));
+
+        let (mut holding, mut outcome) = (HashSet::new(), Ok(()));
+        for volume in &volumes {
+            let holders = plan(volume, &answers);
+            holding.extend(holders.0.keys().cloned());
+            outcome = self.write(volume, holders).await.and(outcome);
+        }
+        if !claims.is_empty() {
+            // An unbound claim can get any volume.
+            let holders = plan(&PersistentVolume::default(), &answers).0;
+            for claim in &claims {
+                outcome = self.pass_on(claim, !holders.is_empty()).await.and(outcome);
+            }
+            holding.extend(holders.into_keys());
+        }
+        let pauses =
+            answers.iter().filter(|(node, _)| holding.contains(meta::name(&node.metadata))).map(
+                |(node, answer)| {
+                    if answer.is_some() || is_ready(node) { PAUSE } else { LONG_PAUSE }
+                },
+            );
+        outcome.map(|()| pauses.min().into())
+    }
+}
+
+impl VolumeHolds {
+    /// The controller and the queue that the caches feed.
+    pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
+        let queue = Queue::new();
+        queue.watches(&context.caches.volumes, |_, new| Holders::of(new?).map(drop));
+        queue.watches(&context.caches.claims, |_, new| is_marked(new?).then_some(()));
+        queue.watches(&context.caches.nodes, |old, new| {
+            let state =
+                |node: Option<&Arc<Node>>| node.filter(|it| is_machine(it)).map(|it| is_ready(it));
+            (state(old) != state(new)).then_some(())
+        });
+        let (start, cleared) = (Instant::now(), Mutex::default());
+        (Arc::new(Self { context: context.clone(), start, cleared }), queue)
+    }
+
+    /// The pods that run on the node although the API has none there; `None` if it is silent.
+    async fn ask(&self, node: &Node) -> Option<Vec<Removed>> {
+        if !is_machine(node) || self.cleared.lock().contains(meta::uid(&node.metadata)) {
+            return Some(Vec::new());
+        }
+        let name = meta::name(&node.metadata);
+        let mut running = self.list(name, "runningpods/").await?;
+        let known = self.context.caches.pods.indexed(&pods::on_node(name));
+        running.retain(|pod| known.iter().all(|one| one.metadata.uid != pod.metadata.uid));
+        let mounted = self.still_mounted(node, &known);
+        if running.is_empty() && mounted.is_empty() {
+            self.cleared.lock().insert(meta::uid(&node.metadata).to_owned());
+            return Some(Vec::new());
+        }
+        let whole = self.list(name, "pods").await?;
+        let removed = running.iter().map(|pod| {
+            let whole = whole.iter().find(|one| one.metadata.uid == pod.metadata.uid);
+            let volumes = whole.and_then(|whole| self.volumes_of(whole));
+            Removed { name: Key::of(&pod.metadata).to_string(), volumes }
+        });
+        Some(removed.chain(mounted).collect())
+    }
+
+    /// The removed pods that have ended, but whose CSI volumes may have unwritten data.
+    fn still_mounted(&self, node: &Node, known: &[Arc<Pod>]) -> Vec<Removed> {
+        let needed = Vec::from_iter(known.iter().flat_map(|pod| pods::claims(pod)));
+        let mounted =
+            used_volumes(node).iter().flat_map(|name| self.context.caches.volumes.indexed(name));
+        let left = mounted.filter(|it| claim_key(it).is_none_or(|key| !needed.contains(&key)));
+        left.filter_map(|volume| {
+            let last = Holders::of(&volume)?.0.remove(meta::name(&node.metadata)).flatten();
+            let name = last.unwrap_or_else(|| "(unknown)".to_owned());
+            Some(Removed { name, volumes: Some(vec![volume.metadata.name.clone()]) })
+        })
+        .collect()
+    }
+
+    async fn list(&self, node: &str, route: &str) -> Option<Vec<Pod>> {
+        let request = Request::get(format!("/api/v1/nodes/{node}/proxy/{route}"));
+        let answer = self.context.client.request_text(request.body(Vec::new()).ok()?);
+        let list: Value = serde_json::from_str(&timeout(ANSWER, answer).await.ok()?.ok()?).ok()?;
+        let items = skiff_api::untyped::items(list.get("items")?);
+        items.iter().map(|pod| skiff_codec::decode(pod).ok()).collect()
+    }
+
+    /// See [`Removed::volumes`].
+    fn volumes_of(&self, pod: &Pod) -> Option<Vec<Option<String>>> {
+        let spec = pod.spec.as_ref().filter(|spec| !spec.containers.is_empty())?;
+        let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
+        let bound = |claim: String| {
+            let claim = self.context.caches.claims.get(&Key::new(namespace, &claim))?;
+            volume_name(&claim).map(str::to_owned)
+        };
+        Some(
+            spec.volumes
+                .iter()
+                .flatten()
+                .filter_map(|it| claim_name(name, it))
+                .map(bound)
+                .collect(),
+        )
+    }
+
+    /// Moves the mark of a claim that was unbound in the backup to the volume that it gets. That
+    /// can have the same files as the one that it got after the backup.
+    async fn pass_on(&self, claim: &PersistentVolumeClaim, is_held: bool) -> Result<(), Error> {
+        if is_held {
+            let key = Key::new("", volume_name(claim).unwrap_or_default());
+            let Some(volume) = self.context.caches.volumes.get(&key) else { return Ok(()) };
+            if needs_hold(&volume) && Holders::of(&volume).is_none() {
+                self.context.patch(&*volume, mark(Some("")), false).await?;
+            }
+        }
+        self.context.patch(claim, mark(None), false).await.map(drop)
+    }
+
+    async fn write(&self, volume: &PersistentVolume, holders: Holders) -> Result<(), Error> {
+        let holders = Some(holders).filter(|holders| !holders.0.is_empty());
+        if Holders::of(volume) == holders {
+            return Ok(());
+        }
+        let text = holders.as_ref().map(Holders::to_string);
+        self.context.patch(volume, mark(text.as_deref()), false).await?;
+        if let Some(holders) = holders {
+            warn!("{}", holders.explain(meta::name(&volume.metadata)));
+        }
+        Ok(())
+    }
+}
+
+fn mark(value: Option<&str>) -> Value {
+    json!({"metadata": {"annotations": {HELD_BY: value}}})
+}
+
+fn is_machine(node: &Node) -> bool {
+    !is_hollow(node) && boot_id(node).is_some()
+}

@@ -1,0 +1,112 @@
+//! Plans the nodes for which a restored volume waits. Pure.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use skiff_api::node::is_ready;
+use skiff_api::placement::NodeView;
+use skiff_api::restore::Holders;
+use skiff_api::volume::{is_home, is_shared};
+
+use crate::framework::meta;
+use crate::volume::shared::is_same_disk;
+
+/// A running pod that the restore has removed.
+pub(super) struct Removed {
+    pub(super) name: String,
+    /// The volume of each of its claims, where the API has one. `None` if its node lacks the spec.
+    pub(super) volumes: Option<Vec<Option<String>>>,
+}
+
+/// A node with its removed pods; `None` if it is silent.
+pub(super) type Answer = (Arc<Node>, Option<Vec<Removed>>);
+
+/// A volume without a name stands for any.
+pub(super) fn plan(volume: &PersistentVolume, answers: &[Answer]) -> Holders {
+    let home = answers.iter().map(|answer| &answer.0).find(|node| is_home(volume, node));
+    let before = Holders::of(volume).unwrap_or_default().0;
+    // The home of a shared volume ends its export to a lost machine, after its second silence.
+    let is_cut_off = |node: &Node| {
+        is_shared(volume)
+            && !is_ready(node)
+            && !home.is_some_and(|it| is_same_disk(it, node))
+            && !before.is_empty()
+            && before.get(meta::name(&node.metadata)).is_none_or(Option::is_none)
+    };
+    let mut holders = Holders::default();
+    for (node, removed) in answers.iter().filter(|(node, _)| reaches(node, volume)) {
+        let user = removed.iter().flatten().find(|pod| may_use(pod, volume));
+        if user.is_some() || removed.is_none() && !is_cut_off(node) {
+            let name = meta::name(&node.metadata).to_owned();
+            holders.0.insert(name, user.map(|pod| pod.name.clone()));
+        }
+    }
+    holders
+}
+
+fn reaches(node: &Node, volume: &PersistentVolume) -> bool {
+    let view = NodeView { name: meta::name(&node.metadata), labels: meta::labels(&node.metadata) };
+    let required = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
+    required.is_none_or(|required| view.matches(required))
+}
+
+fn may_use(pod: &Removed, volume: &PersistentVolume) -> bool {
+    let Some(used) = &pod.volumes else { return true };
+    // A claim that is newer than the backup may have got a free or retained volume.
+    let may_be_rebound = volume.spec.as_ref().is_none_or(|spec| {
+        spec.claim_ref.is_none()
+            || spec.persistent_volume_reclaim_policy.as_deref() != Some("Delete")
+    });
+    let is_this = |name: &String| volume.metadata.name.as_ref().is_none_or(|own| own == name);
+    used.iter().any(|name| name.as_ref().map_or(may_be_rebound, is_this))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use skiff_api::restore::HELD_BY;
+    use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+
+    use super::*;
+    use crate::testing::typed;
+
+    #[test]
+    fn a_volume_waits_for_each_node_that_may_write() {
+        let volume = |annotations: Value, spec: Value| -> PersistentVolume {
+            typed(json!({"metadata": {"name": "v", "annotations": annotations}, "spec": spec}))
+        };
+        let marked = |home, mark| {
+            volume(
+                json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: home, HELD_BY: mark}),
+                json!({}),
+            )
+        };
+        let shared = |home| marked(home, "a");
+        let plain = |spec| volume(json!({}), spec);
+        let kept = plain(json!({}));
+        let made = plain(json!({"claimRef": {}, "persistentVolumeReclaimPolicy": "Delete"}));
+        let term = json!({"matchExpressions": [{"key": "zone", "operator": "Exists"}]});
+        let zoned = plain(json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}));
+        let pod = |volumes| Some(vec![Removed { name: "ns/p".into(), volumes }]);
+        let with = |name: Option<&str>| pod(Some(vec![name.map(str::to_owned)]));
+        for (case, volume, ready, answer, expected) in [
+            ("no pod", &kept, "True", Some(vec![]), ""),
+            ("its pod", &made, "False", with(Some("v")), "a=ns/p"),
+            ("another's pod", &kept, "True", with(Some("w")), ""),
+            ("an unknown spec", &made, "True", pod(None), "a=ns/p"),
+            ("a newer claim", &made, "True", with(None), ""),
+            ("a newer claim and a retained volume", &kept, "True", with(None), "a=ns/p"),
+            ("a lost node", &made, "Unknown", None, "a"),
+            ("a lost node elsewhere", &zoned, "Unknown", None, ""),
+            ("a late client", &shared("b"), "True", None, "a"),
+            ("a lost client", &shared("b"), "Unknown", None, ""),
+            ("a first silence", &marked("b", ""), "Unknown", None, "a"),
+            ("a client that falls silent", &marked("b", "a=ns/p"), "Unknown", None, "a"),
+            ("a lost home", &shared("a"), "Unknown", None, "a"),
+        ] {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            let node = Arc::new(typed(json!({"metadata": {"name": "a"}, "status": status})));
+            assert_eq!(plan(volume, &[(node, answer)]).to_string(), expected, "{case}");
+        }
+    }
+}

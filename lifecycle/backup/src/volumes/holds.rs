@@ -1,0 +1,33 @@
+//! Keeps transfers from a volume on which a pod that a restore removed may still write.
+
+use std::time::Duration;
+
+use anyhow::anyhow;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::{Client, ResourceExt};
+use skiff_api::restore::Holders;
+use skiff_client::{Api, Delays};
+
+/// Enough for the nodes' answers, and for the usual grace period.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Waits for the end of such pods. A silent node is no obstacle: the volume may have to leave it.
+pub async fn wait_for_removed_pods(
+    client: &Client,
+    volume: &PersistentVolume,
+) -> anyhow::Result<()> {
+    let (api, name) = (Api::<PersistentVolume>::all(client.clone()), volume.name_any());
+    let is_used = |all: &Holders| all.0.is_empty() || all.0.values().any(Option::is_some);
+    let mut holders = Holders::of(volume);
+    let ended = async {
+        let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(2));
+        while holders.as_ref().is_some_and(is_used) {
+            tokio::time::sleep(pauses.next().unwrap_or(PATIENCE)).await;
+            holders = api.get_opt(&name).await?.as_ref().and_then(Holders::of);
+        }
+        Ok(())
+    };
+    let ended = tokio::time::timeout(PATIENCE, ended).await;
+    ended
+        .map_err(|_| anyhow!("{}; repeat this later", holders.unwrap_or_default().explain(&name)))?
+}

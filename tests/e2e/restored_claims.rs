@@ -1,0 +1,100 @@
+//! A claim has one writer although a restore brings back an earlier pod on another node.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skiff_tests::{Lab, run, skiff, step};
+
+const LIMIT: Duration = Duration::from_secs(120);
+/// Claims with their class, mode, and the node of their newer pod. In a lab, all nodes reach a
+/// host's path, as they would a NAS.
+const CLAIMS: [[&str; 4]; 3] = [
+    ["once", "shared", "ReadWriteOnce", "node-2"],
+    ["many", "shared", "ReadWriteMany", "node-2"],
+    ["static", "", "ReadWriteOnce", "node-3"],
+];
+
+/// A pod that fails beside another one, or after one that was killed. It ends once `gate` is open.
+fn writer(claim: &str, node: &str, gate: &str) -> Value {
+    let script = "mkdir /data/lock || exit; \
+        trap 'while [ -e /gate/closed ]; do sleep 0.5; done; rmdir /data/lock; exit' TERM; \
+        echo alone; sleep 3600 & wait";
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": claim},
+        "spec": {
+            "nodeName": node, "terminationGracePeriodSeconds": 600,
+            "containers": [{
+                "name": "c", "image": "skiff-example/busybox", "imagePullPolicy": "Never",
+                "command": ["sh", "-c", format!("echo {node} >>/data/starts; {script}")],
+                "volumeMounts": [{"name": "v", "mountPath": "/data"}, {"name": "g", "mountPath": "/gate"}],
+            }],
+            "volumes": [
+                {"name": "v", "persistentVolumeClaim": {"claimName": claim}},
+                {"name": "g", "hostPath": {"path": gate}},
+            ],
+        },
+    })
+}
+
+#[test]
+fn a_restored_pod_waits_for_late_and_newer_nodes() {
+    let scratch = tempfile::tempdir().unwrap();
+    let lab = Lab::up(2);
+    let (gate, master) = (scratch.path().to_str().unwrap(), lab.path().join("master-1"));
+    let (dir, file) = (master.to_str().unwrap(), format!("{gate}/backup"));
+    let all_write = || {
+        for [claim, ..] in CLAIMS {
+            lab.wait("the writer", LIMIT, &["logs", claim], |said| said == "alone");
+        }
+    };
+    let held_by = |expected: &[&str]| {
+        let marks = r"-o=jsonpath={.items[*].metadata.annotations.skiff\.dev/held-by}";
+        lab.wait("the holds", LIMIT, &["get", "pv", marks], |said| {
+            let mut found = Vec::from_iter(said.split_whitespace());
+            found.sort_unstable();
+            found == expected
+        });
+    };
+    lab.apply(&[json!({
+        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "static"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": gate}},
+    })]);
+    for [name, class, mode, _] in CLAIMS {
+        let claim = json!({
+            "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
+            "spec": {"storageClassName": class, "accessModes": [mode],
+                     "resources": {"requests": {"storage": "1Gi"}}},
+        });
+        lab.apply(&[claim, writer(name, "node-1", gate)]);
+    }
+    all_write();
+
+    step("the pods move after the backup");
+    let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
+    lab.exec("master-1", &[&program, "backup", &file, "--data-dir", dir]).ok();
+    lab.kubectl_line("delete pods --all").ok();
+    lab.lab(&["add"]).ok();
+    lab.apply(&CLAIMS.map(|[claim, .., node]| writer(claim, node, gate)));
+    all_write();
+    std::fs::write(scratch.path().join("closed"), "").unwrap();
+
+    step("a silent node holds all volumes");
+    lab.lab(&["kill", "node-2", "master-1"]).ok();
+    run(skiff(&["restore", &file, "--replace", "--data-dir", dir]), None).ok();
+    lab.lab(&["start", "master-1"]).ok();
+    held_by(&["node-2", "node-2", "node-2,node-3=default/static"]);
+    lab.wait("the reason", LIMIT, &["describe", "pod", "once"], |it| it.contains("a restore"));
+
+    step("each removed pod holds its own, also for the next leader");
+    lab.lab(&["kill", "master-1"]).ok();
+    lab.lab(&["start", "master-1", "node-2"]).ok();
+    held_by(&["node-2=default/many", "node-2=default/once", "node-3=default/static"]);
+
+    step("the restored pods follow");
+    std::fs::remove_file(scratch.path().join("closed")).unwrap();
+    all_write();
+    for [claim, .., node] in CLAIMS {
+        let starts = lab.kubectl(&["exec", claim, "--", "cat", "/data/starts"]).ok();
+        assert_eq!(starts, format!("node-1\n{node}\nnode-1"), "{claim}");
+    }
+}
