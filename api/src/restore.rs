@@ -63,7 +63,10 @@ impl Holders {
                  has removed"
             ),
             None if silent.is_empty() => {
-                format!("volume {volume} waits a few seconds for the nodes after a restore")
+                format!(
+                    "volume {volume} waits after a restore, until the controller volume-holds has \
+                 asked the nodes and removed its annotation {HELD_BY}"
+                )
             }
             None => format!(
                 "volume {volume} waits for an answer from node {silent}, where a pod that a \

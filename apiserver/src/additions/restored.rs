@@ -48,6 +48,11 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
     // Drivers attach again: a volume may have left its node, or become another device.
     all.extend(changes(&snapshot, "storage.k8s.io", "volumeattachments", &|mut attachment| {
         attachment.put(&["status"], json!({"attached": false}));
+        // A later pod may have attached it anew.
+        attachment
+            .place(&["metadata"])
+            .as_object_mut()?
+            .retain(|key, _| !key.starts_with("deletion"));
         Some(attachment)
     })?);
     commit(store, all).await

@@ -42,13 +42,13 @@ const ANSWER: Duration = Duration::from_secs(5);
 /// Pause between two questions to a node that holds a volume.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The same if the node is silent and not ready.
-const LONG_PAUSE: Duration = Duration::from_secs(60);
+const LONG_PAUSE: Duration = Duration::from_secs(20);
 
 /// The controller. One pass is about all volumes.
 pub(crate) struct VolumeHolds {
     context: Context,
     start: Instant,
-    /// The UIDs of the nodes that have answered, and run no removed pod.
+    /// The UIDs of the nodes that have answered, and run no removed pod with claims.
     cleared: Mutex<HashSet<String>>,
 }
 
@@ -100,7 +100,9 @@ impl VolumeHolds {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
-        queue.watches(&context.caches.volumes, |_, new| Holders::of(new?).map(drop));
+        queue.watches(&context.caches.volumes, |_, new| {
+            Holders::of(new?)?.0.is_empty().then_some(())
+        });
         queue.watches(&context.caches.claims, |_, new| is_marked(new?).then_some(()));
         queue.watches(&context.caches.nodes, |old, new| {
             let state =
@@ -120,18 +122,18 @@ impl VolumeHolds {
         let mut running = self.list(name, "runningpods/").await?;
         let known = self.context.caches.pods.indexed(&pods::on_node(name));
         running.retain(|pod| known.iter().all(|one| one.metadata.uid != pod.metadata.uid));
-        let mounted = self.still_mounted(node, &known);
-        if running.is_empty() && mounted.is_empty() {
-            self.cleared.lock().insert(meta::uid(&node.metadata).to_owned());
-            return Some(Vec::new());
-        }
-        let whole = self.list(name, "pods").await?;
+        let whole = if running.is_empty() { Vec::new() } else { self.list(name, "pods").await? };
         let removed = running.iter().map(|pod| {
             let whole = whole.iter().find(|one| one.metadata.uid == pod.metadata.uid);
             let volumes = whole.and_then(|whole| self.volumes_of(whole));
             Removed { name: Key::of(&pod.metadata).to_string(), volumes }
         });
-        Some(removed.chain(mounted).collect())
+        let removed = removed.filter(|pod| !pod.volumes.as_ref().is_some_and(Vec::is_empty));
+        let removed = Vec::from_iter(removed.chain(self.still_mounted(node, &known)));
+        if removed.is_empty() {
+            self.cleared.lock().insert(meta::uid(&node.metadata).to_owned());
+        }
+        Some(removed)
     }
 
     /// The removed pods that have ended, but whose CSI volumes may have unwritten data.

@@ -52,13 +52,9 @@ fn reaches(node: &Node, volume: &PersistentVolume) -> bool {
 
 fn may_use(pod: &Removed, volume: &PersistentVolume) -> bool {
     let Some(used) = &pod.volumes else { return true };
-    // A claim that is newer than the backup may have got a free or retained volume.
-    let may_be_rebound = volume.spec.as_ref().is_none_or(|spec| {
-        spec.claim_ref.is_none()
-            || spec.persistent_volume_reclaim_policy.as_deref() != Some("Delete")
-    });
     let is_this = |name: &String| volume.metadata.name.as_ref().is_none_or(|own| own == name);
-    used.iter().any(|name| name.as_ref().map_or(may_be_rebound, is_this))
+    // A claim that is newer than the backup may have taken over any volume.
+    used.iter().any(|name| name.as_ref().is_none_or(is_this))
 }
 
 #[cfg(test)]
@@ -83,20 +79,18 @@ mod tests {
         };
         let shared = |home| marked(home, "a");
         let plain = |spec| volume(json!({}), spec);
-        let kept = plain(json!({}));
-        let made = plain(json!({"claimRef": {}, "persistentVolumeReclaimPolicy": "Delete"}));
+        let nas = plain(json!({}));
         let term = json!({"matchExpressions": [{"key": "zone", "operator": "Exists"}]});
         let zoned = plain(json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}));
         let pod = |volumes| Some(vec![Removed { name: "ns/p".into(), volumes }]);
         let with = |name: Option<&str>| pod(Some(vec![name.map(str::to_owned)]));
         for (case, volume, ready, answer, expected) in [
-            ("no pod", &kept, "True", Some(vec![]), ""),
-            ("its pod", &made, "False", with(Some("v")), "a=ns/p"),
-            ("another's pod", &kept, "True", with(Some("w")), ""),
-            ("an unknown spec", &made, "True", pod(None), "a=ns/p"),
-            ("a newer claim", &made, "True", with(None), ""),
-            ("a newer claim and a retained volume", &kept, "True", with(None), "a=ns/p"),
-            ("a lost node", &made, "Unknown", None, "a"),
+            ("no pod", &nas, "True", Some(vec![]), ""),
+            ("its pod", &nas, "False", with(Some("v")), "a=ns/p"),
+            ("another's pod", &nas, "True", with(Some("w")), ""),
+            ("an unknown spec", &nas, "True", pod(None), "a=ns/p"),
+            ("a newer claim", &nas, "True", with(None), "a=ns/p"),
+            ("a lost node", &nas, "Unknown", None, "a"),
             ("a lost node elsewhere", &zoned, "Unknown", None, ""),
             ("a late client", &shared("b"), "True", None, "a"),
             ("a lost client", &shared("b"), "Unknown", None, ""),

@@ -6,18 +6,22 @@ use anyhow::anyhow;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::{Client, ResourceExt};
 use skiff_api::restore::Holders;
+use skiff_api::volume::home;
 use skiff_client::{Api, Delays};
 
 /// Enough for the nodes' answers, and for the usual grace period.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Waits for the end of such pods. A silent node is no obstacle: the volume may have to leave it.
+/// Waits for the end of such pods. A silent home is no obstacle: the volume may have to leave it.
 pub async fn wait_for_removed_pods(
     client: &Client,
     volume: &PersistentVolume,
 ) -> anyhow::Result<()> {
     let (api, name) = (Api::<PersistentVolume>::all(client.clone()), volume.name_any());
-    let is_used = |all: &Holders| all.0.is_empty() || all.0.values().any(Option::is_some);
+    let is_used = |all: &Holders| {
+        all.0.is_empty()
+            || all.0.iter().any(|(node, pod)| pod.is_some() || home(volume) != Some(node))
+    };
     let mut holders = Holders::of(volume);
     let ended = async {
         let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(2));
@@ -29,5 +33,5 @@ pub async fn wait_for_removed_pods(
     };
     let ended = tokio::time::timeout(PATIENCE, ended).await;
     ended
-        .map_err(|_| anyhow!("{}; repeat this later", holders.unwrap_or_default().explain(&name)))?
+        .map_err(|_| anyhow!("{}; then repeat this", holders.unwrap_or_default().explain(&name)))?
 }
