@@ -11,6 +11,7 @@ mod catalog;
 
 mod backup;
 mod generations;
+mod prune;
 mod writer;
 
 pub mod claim;
