@@ -199,6 +199,12 @@ impl<L: LogStore> Core<L> {
                 Ok(entry) => {
                     incoming.entries.insert(entry.key.clone(), Arc::new(entry));
                 }
+                // The checksum has matched, so another attempt would lack the same key.
+                Err(error @ wire::WireError::Encryption(_)) => {
+                    let why = format!("the snapshot of member {from}: {error}");
+                    self.damage = Some(crate::StoreError::Damaged(why));
+                    return;
+                }
                 Err(error) => {
                     tracing::warn!(%error, from, "a record of a snapshot cannot be decoded");
                     self.incoming = None;
