@@ -86,8 +86,9 @@ async fn commit(store: &Store, mut changes: Vec<(Compare, Write)>) -> Result<(),
         let txn =
             next.fold(Txn::default(), |txn, (unchanged, write)| txn.when(unchanged).write(write));
         match store.commit(txn).await {
+            Ok(_) => {}
             // Another master of the same etcd was first.
-            Ok(_) | Err(StoreError::Conflict { .. }) => {}
+            Err(StoreError::Conflict { .. }) if store.is_etcd() => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -109,7 +110,7 @@ fn plan_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> Value {
             "a volume gets the policy Retain: its claim is deleted in the backup"
         );
     }
-    if skiff_codec::decode(saved).is_ok_and(|typed| needs_hold(&typed)) {
+    if skiff_codec::decode(saved).ok().is_none_or(|typed| needs_hold(&typed)) {
         marked(volume)
     } else {
         volume

@@ -100,8 +100,10 @@ impl VolumeHolds {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
-        queue.watches(&context.caches.volumes, |_, new| {
-            Holders::of(new?)?.0.is_empty().then_some(())
+        queue.watches(&context.caches.volumes, |old, new| {
+            // Only a new mark: this controller's own writes must not shorten its pauses.
+            let was_held = old.is_some_and(|old| Holders::of(old).is_some());
+            (!was_held && Holders::of(new?).is_some()).then_some(())
         });
         queue.watches(&context.caches.claims, |_, new| is_marked(new?).then_some(()));
         queue.watches(&context.caches.nodes, |old, new| {
