@@ -21,7 +21,7 @@ DIFFERENCES: dict[str, dict[str, str]] = {
         "http2_ping_to_deaf_server/headless": "ping answered",
         "http2_ping_to_deaf_server/outsider": "ping answered",
     },
-    "A member's own hop acknowledges its data and keep-alives, and resets it when the peer has been silent for 30 s.": {
+    "A member's own hop acknowledges its data and keep-alives, and resets it when the peer has been silent for 40 to 70 s.": {
         "power_cut_postgres_query/service": "closed or reset",
         "power_cut_postgres_query/headless": "closed or reset",
         "power_cut_redis_subscriber/service": "reset",

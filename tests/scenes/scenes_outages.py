@@ -10,11 +10,11 @@ from psql import Psql
 from scene import HEADLESS, Peer, Server, scene
 from wire import GET, PATIENCE, POST, Connection, outcome, require, response
 
-# The pause exceeds the 30 s after which the mesh gives up a silent peer. The bulk exceeds the
+# The pause exceeds the 42 s after which the mesh gives up a silent peer. The bulk exceeds the
 # buffers of three TCP connections and two hops.
 PAUSE, BULK_MIB = 45, 64
-# The mesh resets the connections of a dead node within about 45 s.
-NOTICED = 30 + PATIENCE
+# The mesh resets the connections of a dead node within about 70 s.
+NOTICED = 55 + PATIENCE
 # Bytes that make a connection opaque.
 OPAQUE = b"\x00\r\n\r\n"
 
