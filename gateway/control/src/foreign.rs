@@ -1,25 +1,31 @@
 //! Finds guards among the annotations of other ingress controllers.
 //!
 //! Skiff applies none of these annotations, so a route that one of them guards must close. For
-//! Traefik, HAProxy and Kong the harmless names are listed, and every other name counts as a
-//! guard. For the remaining controllers only the known guards count.
+//! Traefik, HAProxy, Kong and F5's NGINX the harmless names are listed, and every other name counts
+//! as a guard. For the remaining controllers only the known guards count.
+
+use std::sync::Arc;
 
 use serde_json::Value;
-use skiff_gateway::table::{ConfigResult, Policy, Route, invalid};
+use skiff_gateway::table::{ConfigResult, Policy, invalid};
 
 use crate::json::Json as _;
 
 /// Domains, with their subdomains, whose harmless annotations are listed.
-const LISTED: [(&str, &str); 6] = [
+const LISTED: [(&str, &str); 8] = [
     ("traefik.ingress.kubernetes.io", TRAEFIK),
     ("haproxy.org", HAPROXY),
     ("haproxy.com", HAPROXY),
     ("haproxy-ingress.github.io", HAPROXY),
     ("haproxy.router.openshift.io", HAPROXY),
     ("konghq.com", KONG),
+    ("nginx.org", F5),
+    ("nginx.com", F5),
 ];
 /// Domains, with their subdomains, of the remaining controllers.
-const UNLISTED: [&str; 3] = ["ingress.kubernetes.io", "nginx.org", "nginx.com"];
+const UNLISTED: [&str; 2] = ["ingress.kubernetes.io", "f5.com"];
+/// Annotations of controllers whose classes Skiff does not serve by default. They get an Event.
+const REPORTED: &str = "k8s.apisix.apache.org/* ingress.pomerium.io/* zalando.org/skipper-*";
 
 // In these lists `*` stands for any text. A name in `GUARDS` is never harmless.
 const TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
@@ -39,16 +45,21 @@ const HAPROXY: &str = "abortonclose acme-* affinity agent-check-* allowlist-sour
 const KONG: &str = "ca-certificates* client-cert headers-separator host-* https-redirect-status-code \
     path path-handling preserve-host protocol protocols regex-* *-buffering retries rewrite snis \
     strip-path tags *-timeout tls-verify* upstream-policy";
+const F5: &str = "add-header* app-root *-realm client-body-* client-max-body-size cors-* enable-cors \
+    fail-timeout health-checks* hsts* http2 http-redirect-code jwt-login-url jwt-token keepalive* \
+    lb-method limit-req-* max-* path-regex proxy-* redirect-to-https rewrite* server-tokens \
+    *-services slow-start *-ciphers ssl-redirect upstream-* use-cluster-ip";
 
-const ENTRY_POINTS: &str = "router.entrypoints frontend-entry-points";
-/// Traefik's usual names for ports 80 and 443. Any other entry point may be a private port.
-const PUBLIC_ENTRY_POINTS: &str = "web websecure web-secure http https";
+const ENTRY_POINTS: &str = "router.entrypoints frontend-entry-points listen-ports listen-ports-ssl";
+/// Ports 80 and 443, and Traefik's usual names for them. Any other entry point may be a private port.
+const PUBLIC_ENTRY_POINTS: &str = "80 443 web websecure web-secure http https";
 
 const GUARDS: [(Guard, &str); 7] = [
     (Guard::AllowList, ENTRY_POINTS),
     (
         Guard::AllowList,
-        "allow-list whitelist allowlist-source-range whitelist-source-range ip_allowlist ip_whitelist",
+        "allow-list whitelist allow-source-range allowlist-source-range whitelist-source-range \
+         ip_allowlist ip_whitelist",
     ),
     (Guard::DenyList, "deny-list blacklist denylist-source-range"),
     (Guard::Login, "auth-type auth-secret auth-url basic-auth-secret jwt-key oauth"),
@@ -56,7 +67,8 @@ const GUARDS: [(Guard, &str); 7] = [
     (Guard::Match, "allowed-hosts headers.* http-header-match* methods route-acl"),
     (
         Guard::Unknown,
-        "*middlewares plugins *config-snippet config-backend* cr-backend enable-modsecurity waf",
+        "*middlewares plugins *config-snippet config-backend* cr-backend enable-modsecurity waf \
+         app-protect-enable",
     ),
 ];
 
@@ -72,15 +84,42 @@ enum Guard {
     Unknown,
 }
 
+/// The kinds of guard that a route has of its own. Charts spell one guard for several controllers,
+/// so one of the same kind replaces a foreign one. A default of the cluster never does.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct OwnGuards {
+    pub(crate) allow_list: bool,
+    pub(crate) deny_list: bool,
+    pub(crate) login: bool,
+    pub(crate) certificate: bool,
+}
+
+impl OwnGuards {
+    pub(crate) fn with(mut self, policies: &[Arc<Policy>]) -> Self {
+        for policy in policies {
+            let traffic = policy.traffic.as_deref();
+            let certificate = traffic.and_then(|it| it.access.client_certificate.as_ref());
+            let admits_all = certificate.is_some_and(|it| it.is_optional && it.subject.is_none());
+            self.allow_list |= !policy.allow.is_empty();
+            self.deny_list |= !policy.deny.is_empty();
+            self.login |= policy.basic_auth.is_some()
+                || (traffic.is_some_and(|it| it.authenticates()) && !admits_all);
+            self.certificate |= certificate.is_some();
+        }
+        self
+    }
+}
+
 /// Whether an annotation is meant for an ingress controller.
 pub(crate) fn is_for_controller(name: &str) -> bool {
     LISTED.iter().map(|(domain, _)| domain).chain(&UNLISTED).any(|domain| is_in(name, domain))
+        || lists(REPORTED, name)
 }
 
-/// Fails for an annotation that guards more than `route` does.
-pub(crate) fn check(name: &str, value: &str, route: &Route) -> ConfigResult<()> {
+/// Fails for an annotation that guards more than `own` does.
+pub(crate) fn check(name: &str, value: &str, own: OwnGuards) -> ConfigResult<()> {
     match Guard::of(name, value) {
-        Some(guard) if !route.policies.iter().any(|policy| guard.is_replaced_by(policy)) => {
+        Some(guard) if !guard.is_replaced_by(own) && !lists(REPORTED, name) => {
             Err(invalid!("Skiff cannot enforce {name}; replace it with {}", guard.replacement()))
         }
         _ => Ok(()),
@@ -88,10 +127,10 @@ pub(crate) fn check(name: &str, value: &str, route: &Route) -> ConfigResult<()> 
 }
 
 /// Checks a Service or a Gateway API route, where Kong, HAProxy and Traefik read guards too.
-pub(crate) fn check_object(object: &Value, route: &Route) -> ConfigResult<()> {
+pub(crate) fn check_object(object: &Value, own: OwnGuards) -> ConfigResult<()> {
     let all = object["metadata"]["annotations"].entries();
-    all.filter(|(name, _)| is_for_controller(name) && !name.starts_with("nginx."))
-        .try_for_each(|(name, value)| check(name, value.text(), route))
+    all.filter(|(name, _)| is_for_controller(name) && !name.starts_with("nginx.ingress."))
+        .try_for_each(|(name, value)| check(name, value.text(), own))
 }
 
 impl Guard {
@@ -113,19 +152,12 @@ impl Guard {
         (!lists(harmless, &key)).then_some(Self::Unknown)
     }
 
-    /// Charts spell one guard for several controllers, so an own guard of the same kind suffices.
-    fn is_replaced_by(self, policy: &Policy) -> bool {
-        let traffic = policy.traffic.as_deref();
-        let either = traffic.and_then(|it| it.access.satisfy_any.as_ref());
+    fn is_replaced_by(self, own: OwnGuards) -> bool {
         match self {
-            Self::AllowList => !either.map_or(&policy.allow, |it| &it.allow).is_empty(),
-            Self::DenyList => !either.map_or(&policy.deny, |it| &it.deny).is_empty(),
-            Self::Login | Self::Unknown => {
-                policy.basic_auth.is_some() || traffic.is_some_and(|it| it.authenticates())
-            }
-            Self::ClientCertificate => {
-                traffic.is_some_and(|it| it.access.client_certificate.is_some())
-            }
+            Self::AllowList => own.allow_list,
+            Self::DenyList => own.deny_list,
+            Self::Login | Self::Unknown => own.login,
+            Self::ClientCertificate => own.certificate,
             Self::Match => false,
         }
     }

@@ -1,7 +1,7 @@
 //! Resolves the `backendRefs` of a route.
 
 use serde_json::Value;
-use skiff_gateway::table::{Backend, ConfigError, ConfigResult, Route, Upstream, Within as _};
+use skiff_gateway::table::{Backend, ConfigError, ConfigResult, Upstream, Within as _};
 
 use super::gateway::Gateway;
 use super::route::Rules;
@@ -52,9 +52,9 @@ impl Builder<'_> {
         };
         let service = permitted(reader, key, reference, &[Kind::Service], "InvalidKind")
             .map_err(|problem| self.unresolved(problem))?;
-        let own = Route { policies: policies.traffic_of(reader, key, ""), ..Route::default() };
+        let own = foreign::OwnGuards::default().with(&policies.traffic_of(reader, key, ""));
         for annotated in [key, &service] {
-            foreign::check_object(&reader.get(annotated).unwrap_or_default(), &own)
+            foreign::check_object(&reader.get(annotated).unwrap_or_default(), own)
                 .within(annotated)
                 .map_err(|error| self.unresolved(Problem::new("UnsupportedValue", error)))?;
         }

@@ -16,7 +16,7 @@ use skiff_gateway::table::{
 use skiff_sort::CollectByInsert;
 
 use super::defaults::Defaults;
-use crate::foreign;
+use crate::foreign::{self, OwnGuards};
 use crate::json::Json as _;
 use crate::problem::{Effect, Problem};
 use crate::settings::{Dialect, flag};
@@ -160,8 +160,23 @@ impl<'a> Annotations<'a> {
         self.peek(name).is_none() && [PREFIX, OLD_PREFIX].iter().any(has)
     }
 
-    /// Returns an error for each guard that nothing has read and that `route` lacks.
-    pub(super) fn unenforced_guards(&mut self, route: &Route) -> Vec<ConfigError> {
+    /// The address lists and logins among the unread annotations.
+    pub(super) fn own_guards(&self) -> OwnGuards {
+        let (defaults, has) = (self.defaults, |name| self.peek(name).is_some());
+        // With `satisfy: any`, a default admits clients past the Ingress's own guards.
+        let openers = ["allowlist-source-range", "whitelist-source-range", "auth-url"];
+        let hold = self.peek("satisfy") != Some("any")
+            || openers.iter().all(|name| defaults.get(name, self.dialect).is_none());
+        OwnGuards {
+            allow_list: hold && defaults.has_allowlist,
+            deny_list: hold && has("denylist-source-range"),
+            login: hold && (has("auth-type") || has("auth-url")),
+            certificate: false,
+        }
+    }
+
+    /// Returns an error for each guard that nothing has read and that `own` does not replace.
+    pub(super) fn unenforced_guards(&mut self, own: OwnGuards) -> Vec<ConfigError> {
         let mut errors = Vec::new();
         self.unread.retain(|name, value| {
             let is_on = !matches!(*value, "" | "none") && flag(value) != Some(false);
@@ -170,7 +185,7 @@ impl<'a> Annotations<'a> {
             } else if name.starts_with(PREFIX) {
                 Ok(())
             } else {
-                foreign::check(name, value, route)
+                foreign::check(name, value, own)
             };
             checked.map_err(|error| errors.push(error)).is_ok()
         });

@@ -12,6 +12,7 @@ use skiff_gateway::table::{
 use super::annotations::Annotations;
 use super::authentication::Authentication;
 use super::{access, cors, edits, mutual_tls};
+use crate::foreign::OwnGuards;
 use crate::problem::Effect;
 use crate::settings::Dialect;
 
@@ -20,6 +21,7 @@ use crate::settings::Dialect;
 pub(super) struct Options {
     /// A route without matches and backends.
     pub(super) route: Route,
+    pub(super) own_guards: OwnGuards,
     pub(super) authentication: Option<Authentication>,
     /// As `Plan::host_policies`.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
@@ -46,11 +48,14 @@ impl Options {
         let scope = annotations.scope;
         let mut options = Self::default();
         options.route.source = scope.key.source();
+        let attached = scope.policies.traffic_of(scope.reader, scope.key, "");
         if is_canary {
             // `join` compares them with those of the main Ingress.
-            options.route.policies = scope.policies.traffic_of(scope.reader, scope.key, "");
+            options.own_guards = OwnGuards::default().with(&attached);
+            options.route.policies = attached;
             return options;
         }
+        options.own_guards = annotations.own_guards().with(&attached);
         let (cors, mut cors_lines) = (cors::read(annotations), Vec::new());
         match (cors, annotations.dialect) {
             (Some(cors), Dialect::Nginx) => cors_lines = cors::directives(&cors),
@@ -60,10 +65,11 @@ impl Options {
         let planned = edits::read(annotations, &cors_lines);
         options.authentication = access::read(annotations, &mut options.route);
         if let Some(policy) = mutual_tls::clients(annotations) {
+            options.own_guards = options.own_guards.with(std::slice::from_ref(&policy));
             options.route.policies.insert(0, policy.clone());
             options.host_policies.push(("auth-tls".to_owned(), policy));
         }
-        options.route.policies.extend(scope.policies.traffic_of(scope.reader, scope.key, ""));
+        options.route.policies.extend(attached);
         let has_limits = !(options.route.policies.is_empty() && options.route.filters.is_empty());
         options.add_edits(annotations, planned);
         options.passes_tls = annotations.flag("ssl-passthrough") == Some(true);
@@ -105,7 +111,7 @@ impl Options {
         if !planned.own.is_empty() {
             self.route.policies.push(policy("edits", planned.own));
         }
-        let unread = annotations.unenforced_guards(&self.route);
+        let unread = annotations.unenforced_guards(self.own_guards);
         let global = scope.settings.closed().map(ConfigError::from);
         for error in planned.errors.into_iter().chain(unread).chain(global) {
             annotations.warnings.push(access::refuse(&mut self.route, error));

@@ -1,8 +1,9 @@
 //! Groups the Ingresses by host, and finds the namespace that owns each.
 //!
 //! A free host goes to the namespace of its oldest Ingress, which keeps it for as long as it
-//! names it. Other namespaces may add paths, and both sides are told. Whatever affects the whole
-//! host is the owner's: the default backend, aliases and `ssl-passthrough`.
+//! names it. Other namespaces may add paths, and both sides are told; the setting
+//! `exclusive-hosts` forbids it. Whatever affects the whole host is the owner's: the default
+//! backend, aliases and `ssl-passthrough`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -130,10 +131,13 @@ pub(super) fn group<'a>(
             }
         }
     }
-    for (host, site) in sites.iter() {
-        warn_of_guests(host, site, conflicts);
+    for (host, site) in &mut sites.all {
         let may_be_contested = aliases.contains(host) || site.has_guests();
         holders.grant_namespace(host, &site.owner().namespace, may_be_contested);
+        if site.members[0].plan.is_exclusive && !host.is_empty() {
+            remove_guests(host, site, conflicts);
+        }
+        warn_of_guests(host, site, conflicts);
     }
     if sites.has_wide {
         warn_of_wildcards(&sites, conflicts);
@@ -187,6 +191,16 @@ fn add_alias<'a>(
     let members = [site.members.as_slice(), others].concat();
     *sites.members_mut(alias) = members;
     Ok(())
+}
+
+fn remove_guests(host: &str, site: &mut Site<'_>, conflicts: &mut Conflicts) {
+    let owner = site.owner();
+    for guest in site.members.extract_if(.., |one| one.key.namespace != owner.namespace) {
+        let message = format!(
+            "{host} is not served: it belongs to the namespace of {owner}, and the gateway has the setting exclusive-hosts; choose another host"
+        );
+        warn(conflicts, guest.key, Problem::ignored("HostConflict", message));
+    }
 }
 
 fn warn_of_guests(host: &str, site: &Site<'_>, conflicts: &mut Conflicts) {

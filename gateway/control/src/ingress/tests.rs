@@ -257,6 +257,13 @@ fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
         ("haproxy.com/backend-config-snippet=x", Some("TrafficPolicy")),
         ("haproxy.org/of-a-later-version=x", Some("TrafficPolicy")),
         ("ingress.kubernetes.io/auth-secret=users", Some("auth-type")),
+        ("nginx.org/listen-ports=80,81 nginx.org/websocket-services=web", None),
+        ("nginx.org/listen-ports=8080", Some("allowlist-source-range")),
+        ("nginx.org/server-snippets=x", Some("TrafficPolicy")),
+        ("nginx.org/location-snippets=x", Some("TrafficPolicy")),
+        ("nginx.com/policies=x", Some("TrafficPolicy")),
+        ("nginx.org/mergeable-ingress-type=minion", Some("TrafficPolicy")),
+        ("appprotect.f5.com/app-protect-enable=True", Some("TrafficPolicy")),
         ("konghq.com/plugins=a", Some("TrafficPolicy")),
         ("plugins.konghq.com=a", Some("TrafficPolicy")),
         ("konghq.com/headers.x-outside=false", Some("HTTPRoute")),
@@ -271,6 +278,37 @@ fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
         assert_eq!(is_closed, replacement.is_some(), "{words}: {said}");
         assert!(said.contains(replacement.unwrap_or_default()), "{words}: {said}");
     }
+}
+
+#[test]
+fn a_default_of_the_cluster_replaces_no_guard() {
+    let (wide, login) = ("whitelist-source-range: 0.0.0.0/0", "global-auth-url: 'http://l.test'");
+    for (setting, words, is_closed) in [
+        (wide, "haproxy.org/allow-list=x", true),
+        (wide, "haproxy.org/allow-list=x guard", false),
+        ("denylist-source-range: 192.0.2.1", "haproxy.org/deny-list=x", true),
+        (login, "konghq.com/plugins=x", true),
+        (login, "konghq.com/plugins=x auth-url=http://own.test", false),
+        (wide, "konghq.com/plugins=x auth-url=http://own.test satisfy=any", true),
+    ] {
+        let mut cluster = cluster(false, &format!("a/1 h.x/ {words}"));
+        cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", &format!("data: {{{setting}}}"));
+        let got = answer(&cluster.node_table(), "http://h.x/");
+        assert_eq!(got == Answer::Status(503), is_closed, "{setting}, {words}");
+    }
+}
+
+#[test]
+fn an_exclusive_host_serves_only_its_owner() {
+    let mut cluster = cluster(false, "a/1 h.x/ server-alias=i.x; b/2 h.x/b i.x/b own.x/b");
+    let is_owners = |cluster: &Cluster| {
+        let ask = |url| answer(&cluster.node_table(), url);
+        ["http://h.x/b", "http://i.x/b", "http://own.x/b"].map(|url| ask(url) == ask("http://h.x/"))
+    };
+    assert_eq!(is_owners(&cluster), [false; 3]);
+    cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", "data: {exclusive-hosts: 'true'}");
+    assert_eq!(is_owners(&cluster), [true, true, false]);
+    assert_eq!(reasons(&cluster, "b/2"), ["HostConflict"; 2]);
 }
 
 #[test]

@@ -46,6 +46,8 @@ pub(super) struct Plan {
     pub(super) passes_tls: bool,
     /// Whether it redirects to HTTPS if another Ingress gives its host TLS.
     pub(super) follows_tls: bool,
+    /// Whether other namespaces may not add paths to the hosts that it owns.
+    pub(super) is_exclusive: bool,
     pub(super) warnings: Vec<Problem>,
 }
 
@@ -105,6 +107,7 @@ pub(super) fn plan(scope: Scope<'_>, ingress: &Value, now: i64) -> Option<Plan> 
         host_policies: options.host_policies.clone(),
         passes_tls: options.passes_tls,
         follows_tls: dialect == Dialect::Nginx && options.requires_https.is_none(),
+        is_exclusive: scope.settings.flag("exclusive-hosts") == Some(true),
         warnings: annotations.finish(canary.is_some()),
         canary,
         ..Plan::default()
@@ -341,7 +344,9 @@ impl Builder<'_> {
     fn unenforced_guard(&self, backend: &Value) -> Option<ConfigError> {
         let name = backend["service"]["name"].as_str()?;
         let key = Key::new(Kind::Service, &self.scope.key.namespace, name);
-        foreign::check_object(&self.scope.reader.get(&key)?, &self.options.route).within(key).err()
+        foreign::check_object(&self.scope.reader.get(&key)?, self.options.own_guards)
+            .within(key)
+            .err()
     }
 
     fn backend(&mut self, backend: &Value) -> Backend {

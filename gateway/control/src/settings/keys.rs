@@ -17,7 +17,7 @@ pub(super) enum Form {
 pub(super) const OBEYED: [(Form, &str); 5] = [
     (
         Form::Flag,
-        "ingress-nginx-defaults share-ingress-address \
+        "ingress-nginx-defaults share-ingress-address exclusive-hosts \
          use-forwarded-headers use-proxy-protocol enable-real-ip \
          compute-full-forwarded-for ssl-redirect force-ssl-redirect hsts \
          hsts-include-subdomains hsts-preload use-gzip proxy-request-buffering \
