@@ -17,8 +17,12 @@ use socket2::TcpKeepalive;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// A connection ends when its peer has answered nothing for this long.
-const LIMIT: Duration = Duration::from_secs(30);
+/// A peer is lost if it ignores a packet that was sent this long after its last answer. An outage
+/// may begin just before the first keep-alive, so a connection outlasts one of 30 s.
+const LIMIT: Duration = Duration::from_secs(30 + FIRST_PROBE.as_secs());
+/// The limit for probes of a full window, whose times the kernel does not tell. Their pauses
+/// double, so by now the unanswered ones span more than 30 s.
+const WINDOW_LIMIT: Duration = Duration::from_secs(120);
 /// The time until the first keep-alive, and until the first look after a write.
 const FIRST_PROBE: Duration = Duration::from_secs(10);
 const NEXT_PROBE: Duration = Duration::from_secs(2);
@@ -26,7 +30,7 @@ const NEXT_PROBE: Duration = Duration::from_secs(2);
 /// Gives an idle connection the same limit.
 pub(crate) fn keepalive() -> TcpKeepalive {
     let probes = (LIMIT.saturating_sub(FIRST_PROBE)).div_duration_f32(NEXT_PROBE) as u32;
-    TcpKeepalive::new().with_time(FIRST_PROBE).with_interval(NEXT_PROBE).with_retries(probes)
+    TcpKeepalive::new().with_time(FIRST_PROBE).with_interval(NEXT_PROBE).with_retries(probes + 1)
 }
 
 /// The timer of one socket. It runs only while written bytes may be unacknowledged.
@@ -45,6 +49,8 @@ struct Sender {
     /// Retransmissions or window probes in a row without an answer.
     unanswered: u8,
     since_answer: Duration,
+    /// Since data was last sent or repeated.
+    since_sent: Duration,
 }
 
 impl Watchdog {
@@ -80,8 +86,11 @@ impl Watchdog {
 
 /// Returns the time until the next look; `None` if the peer has acknowledged everything.
 fn plan_next_look(sender: &Sender) -> io::Result<Option<Duration>> {
-    // Probes of a full window are up to two minutes apart, and the last may be on its way.
-    if sender.unanswered >= 2 && sender.since_answer >= LIMIT {
+    // The network may have returned in the long pause between two retransmissions.
+    let has_failed_late = sender.since_sent >= NEXT_PROBE
+        && sender.since_answer.saturating_sub(sender.since_sent) >= LIMIT;
+    // A single probe may be on its way.
+    if sender.unanswered >= 2 && (has_failed_late || sender.since_answer >= WINDOW_LIMIT) {
         return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer's machine is silent"));
     }
     Ok(sender.has_queue.then(|| LIMIT.saturating_sub(sender.since_answer).max(NEXT_PROBE)))
@@ -97,11 +106,13 @@ impl Sender {
     fn of(stream: &TcpStream) -> io::Result<Self> {
         let info = getsockopt(stream, TcpInfo)?;
         let [_state, _congestion_state, retransmits, probes] = info[0].to_ne_bytes();
-        let (unacked, last_ack_recv, notsent_bytes) = (info[6], info[14], info[36]);
+        let [unacked, last_data_sent, last_data_recv, last_ack_recv, notsent_bytes] =
+            [6, 11, 13, 14, 36].map(|word| info[word]);
         Ok(Self {
             has_queue: unacked > 0 || notsent_bytes > 0,
             unanswered: retransmits.max(probes),
-            since_answer: Duration::from_millis(last_ack_recv.into()),
+            since_answer: Duration::from_millis(last_ack_recv.min(last_data_recv).into()),
+            since_sent: Duration::from_millis(last_data_sent.into()),
         })
     }
 }
@@ -115,13 +126,17 @@ mod tests {
     #[test]
     fn only_a_peer_that_answers_nothing_is_lost() {
         for (name, has_queue, unanswered, seconds, expected) in [
-            ("acknowledged", false, 0, 5, Some(None)),
-            ("brief partition", true, 5, 12, Some(Some(18))),
-            ("does not read", true, 1, 100, Some(Some(2))),
-            ("without power", true, 7, 30, None),
+            ("acknowledged", false, 0, [5, 5], Some(None)),
+            ("brief partition", true, 5, [12, 5], Some(Some(28))),
+            ("quiet, then an outage of 30 s", true, 7, [60, 24], Some(Some(2))),
+            ("the deciding packet is on its way", true, 8, [52, 0], Some(Some(2))),
+            ("without power", true, 8, [54, 2], None),
+            ("does not read", true, 1, [130, 300], Some(Some(2))),
+            ("does not read, brief partition", true, 2, [80, 300], Some(Some(2))),
+            ("does not read, without power", true, 2, [240, 300], None),
         ] {
-            let since_answer = Duration::from_secs(seconds);
-            let next = plan_next_look(&Sender { has_queue, unanswered, since_answer });
+            let [since_answer, since_sent] = seconds.map(Duration::from_secs);
+            let next = plan_next_look(&Sender { has_queue, unanswered, since_answer, since_sent });
             assert_eq!(next.ok().map(|wait| wait.map(|it| it.as_secs())), expected, "{name}");
         }
     }
@@ -152,6 +167,7 @@ mod tests {
         tokio::time::timeout(skiff_test_needs::scaled(LIMIT), unanswered).await.unwrap();
         let [slow, silent] = [&to_slow, &to_silent].map(|it| Sender::of(it).unwrap());
         assert!(slow.has_queue && slow.unanswered < 2);
+        assert!(silent.since_sent < silent.since_answer);
         assert!(silent.has_queue && silent.since_answer > Duration::from_millis(400));
     }
 }

@@ -60,12 +60,14 @@ impl Socket {
         Self { stream, reset, watchdog, ahead, is_behind: false, ignores_broken_pipe: false }
     }
 
-    /// A socket whose fate another connection shares. It fails when its peer goes silent, and the
-    /// death of the process resets it, so that no cut stream looks complete.
-    pub(crate) fn relayed(stream: TcpStream, reset: &Reset) -> io::Result<Self> {
+    /// A socket whose fate another connection shares. The death of the process resets it, so that
+    /// no cut stream looks complete. It fails when its peer goes silent, unless that is in the same
+    /// pod: older kernels answer nothing for an application whose buffer is full.
+    pub(crate) fn relayed(stream: TcpStream, reset: &Reset, is_local: bool) -> io::Result<Self> {
         SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
         let mut socket = Self::new(stream);
-        (socket.reset, socket.watchdog) = (Some(reset.clone()), Some(Watchdog::default()));
+        socket.reset = Some(reset.clone());
+        socket.watchdog = (!is_local).then(Watchdog::default);
         Ok(socket)
     }
 

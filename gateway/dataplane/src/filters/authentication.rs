@@ -32,10 +32,11 @@ pub(super) async fn authenticate(
         issuers::authenticate(&traffic.access.issuers, &state.key_sets, request).await?;
     }
     if let Some(jwt) = &traffic.jwt {
-        jwt.authenticate(&state.key_sets, request).await?;
+        jwt.authenticate(traffic.digest, &state.key_sets, request).await?;
     }
     if let Some(external) = external.filter(|_| traffic.access.satisfy_any.is_none()) {
-        Box::pin(external_auth::check_with(&state.answers, external, request, grant)).await?;
+        Box::pin(external_auth::check_with(&state.answers, policy, external, request, grant))
+            .await?;
     }
     Ok(())
 }
@@ -69,7 +70,8 @@ async fn any(
         }
         return Ok(());
     };
-    let remote = Box::pin(external_auth::check_with(&state.answers, external, request, grant));
+    let remote =
+        Box::pin(external_auth::check_with(&state.answers, policy, external, request, grant));
     // The browser should still prompt for the password.
     let prompts = local.status == StatusCode::UNAUTHORIZED;
     remote.await.map_err(|remote| match remote.status.as_u16() {

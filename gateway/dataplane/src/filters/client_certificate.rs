@@ -34,6 +34,7 @@ pub(super) fn refusal(route: &Route, request: &Request) -> Option<Refusal> {
 impl ClientCertificate {
     pub(super) fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
         let (verdict, chain) = (self.judge(request)?, &request.peer.certificates);
+        request.proofs.keep(self.authorities.id, verdict.clone());
         for (name, variable) in [
             ("ssl-client-verify", Some("verify")),
             ("ssl-client-subject-dn", Some("s_dn")),
@@ -62,7 +63,8 @@ impl ClientCertificate {
             let reason = "client certificates need a connection with the host as SNI";
             return Err(Refusal::new(StatusCode::MISDIRECTED_REQUEST, reason));
         }
-        let verdict = verdict(&self.authorities, &peer.certificates);
+        let earlier = request.proofs.recall(self.authorities.id);
+        let verdict = earlier.unwrap_or_else(|| verdict(&self.authorities, &peer.certificates));
         match &verdict.verified {
             Ok(()) => {}
             Err(Error::NoCertificatesPresented) if self.is_optional => {}

@@ -13,7 +13,7 @@ use super::Grant;
 use crate::message::{self, Refusal, digest, headers};
 use crate::request::{Remembered, Request, escape};
 use crate::table::traffic::{AuthCache, Subrequest, SubrequestOptions};
-use crate::table::{AuthTarget, Dialler, ExternalAuth, Variable};
+use crate::table::{AuthTarget, Dialler, ExternalAuth, Policy, Variable};
 use crate::upstream;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,36 +26,57 @@ const MAX_DEPTH: u16 = 3;
 pub(super) type Answers = Remembered<Arc<Response<Bytes>>>;
 
 /// Asks the service of a route's filter.
-pub(crate) async fn check(
+pub(super) async fn check(
+    answers: &Answers,
     auth: &ExternalAuth,
     request: &mut Request,
     grant: &mut Grant,
 ) -> Result<(), Refusal> {
     let options = SubrequestOptions::default();
-    let response = ask(auth, &request.dialler, &subrequest(auth, &options, request)?).await?;
+    let response = answer(answers, 0, auth, &options, request).await?;
     obey(auth, &options, &response, request, grant)
 }
 
-/// Asks the service of a policy, unless its answer is known.
+/// Asks the service of a policy.
 pub(super) async fn check_with(
     answers: &Answers,
+    policy: &Policy,
     Subrequest { service, options }: &Subrequest,
     request: &mut Request,
     grant: &mut Grant,
 ) -> Result<(), Refusal> {
-    let head = subrequest(service, options, request)?;
-    let cached = options.cache.as_ref().and_then(|cache| Some((cache, cache.key(&head, request)?)));
-    if let Some(known) = cached.and_then(|(_, key)| answers.get(key)) {
-        return obey(service, options, &known, request, grant);
-    }
-    let response = ask(service, &request.dialler, &head).await?;
-    if let Some((cache, key)) = cached
-        && let Some(lifetime) = cache.lifetime(&response)
-    {
-        let (copy, size_bytes) = detached(&response);
-        answers.insert(key, Arc::new(copy), lifetime, size_bytes);
-    }
+    let policy = policy.traffic.as_ref().map_or(0, |traffic| traffic.digest);
+    let response = answer(answers, policy, service, options, request).await?;
     obey(service, options, &response, request, grant)
+}
+
+/// Returns the answer that this request has got before, or a cached one, or a new one.
+async fn answer(
+    answers: &Answers,
+    policy: u128,
+    auth: &ExternalAuth,
+    options: &SubrequestOptions,
+    request: &mut Request,
+) -> Result<Arc<Response<Bytes>>, Refusal> {
+    let server = (&auth.upstream.name, auth.upstream.tls.as_ref().map(|tls| tls.fingerprint));
+    let question = (&auth.target, &auth.request_headers, &options.method, &options.headers);
+    let settings = digest(format!("{policy}{server:?}{question:?}").as_bytes());
+    let head = subrequest(auth, options, request)?;
+    let cached = options.cache.as_ref().and_then(|cache| Some((cache, cache.key(&head, request)?)));
+    let response = match request.proofs.recall(settings).or_else(|| answers.get(cached?.1)) {
+        Some(known) => known,
+        None => {
+            let (response, size_bytes) = detached(&ask(auth, &request.dialler, &head).await?);
+            if let Some((cache, key)) = cached
+                && let Some(lifetime) = cache.lifetime(&response)
+            {
+                answers.insert(key, response.clone(), lifetime, size_bytes);
+            }
+            response
+        }
+    };
+    request.proofs.keep(settings, response.clone());
+    Ok(response)
 }
 
 async fn ask(
@@ -249,14 +270,15 @@ impl AuthCache {
 }
 
 /// Copies a response out of its connection's buffer, and returns its size.
-fn detached(response: &Response<Bytes>) -> (Response<Bytes>, usize) {
-    let mut copy = Response::new(Bytes::copy_from_slice(response.body()));
-    let mut size_bytes = response.body().len();
+fn detached(response: &Response<Bytes>) -> (Arc<Response<Bytes>>, usize) {
+    // Only the body of a refusal reaches the client.
+    let body = if response.status().is_success() { &[][..] } else { response.body() };
+    let (mut copy, mut size_bytes) = (Response::new(Bytes::copy_from_slice(body)), body.len());
     *copy.status_mut() = response.status();
     for (name, value) in response.headers() {
         size_bytes += 128 + name.as_str().len() + value.len();
         let value = HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone());
         copy.headers_mut().append(name, value);
     }
-    (copy, size_bytes)
+    (Arc::new(copy), size_bytes)
 }

@@ -22,9 +22,9 @@ pub(super) async fn authenticate(
     if !scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer")) {
         return Ok(());
     }
-    for issuer in issuers {
-        let Some(jwt) = issuer.traffic.as_ref().and_then(|it| it.jwt.as_ref()) else { continue };
-        match jwt.authenticate(key_sets, request).await {
+    for issuer in issuers.iter().flat_map(|issuer| &issuer.traffic) {
+        let Some(jwt) = &issuer.jwt else { continue };
+        match jwt.authenticate(issuer.digest, key_sets, request).await {
             Ok(()) => return Ok(()),
             Err(cause) => refusal = cause,
         }

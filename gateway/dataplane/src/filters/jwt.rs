@@ -35,11 +35,24 @@ struct KeySet {
 }
 
 impl Jwt {
+    /// `policy` is the digest of the policy.
     pub(super) async fn authenticate(
         &self,
+        policy: u128,
         key_sets: &KeySets,
         request: &mut Request,
     ) -> Result<(), Refusal> {
+        let claims = match request.proofs.recall(policy) {
+            Some(claims) => claims,
+            None => Arc::new(self.verify(key_sets, request).await?),
+        };
+        (request.user, request.claims) =
+            (Some(message::json_text(&claims["sub"])), Value::clone(&claims));
+        request.proofs.keep(policy, claims);
+        Ok(())
+    }
+
+    async fn verify(&self, key_sets: &KeySets, request: &Request) -> Result<Value, Refusal> {
         let headers = &request.head.headers;
         let token = message::credentials(headers, "Bearer")
             .or_else(|| message::cookie(headers, self.cookie.as_ref()?));
@@ -60,8 +73,7 @@ impl Jwt {
                 format!("the claim {} lacks a required value", unmet.claim),
             ));
         }
-        (request.user, request.claims) = (Some(message::json_text(&claims["sub"])), claims);
-        Ok(())
+        Ok(claims)
     }
 
     fn validate(&self, claims: &Value, now: f64) -> Result<(), Refusal> {

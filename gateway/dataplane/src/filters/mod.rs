@@ -4,7 +4,7 @@
 //! one state for the process, by name, so that a new table resets none of them.
 
 mod authentication;
-pub(crate) mod authorization;
+mod authorization;
 mod basic_auth;
 mod breaker;
 pub(crate) mod cache;
@@ -14,7 +14,7 @@ mod cors;
 pub(crate) mod delivery;
 pub(crate) mod edit;
 pub(crate) mod error_page;
-pub(crate) mod external_auth;
+mod external_auth;
 pub(crate) mod fault;
 pub(crate) mod grpc_web;
 mod issuers;
@@ -36,11 +36,13 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 pub use scale::Scale;
 use tokio::sync::mpsc;
 
+use crate::message::body::BodyError;
+use crate::message::headers::dashed;
 use crate::message::{Refusal, digest};
 use crate::peers::Peers;
 use crate::request::Request;
 use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
-use crate::table::{Policy, RateLimit, Upstream, Variable};
+use crate::table::{Filter, Match, Policy, RateLimit, Upstream, Variable};
 
 #[derive(Default)]
 pub(crate) struct State {
@@ -76,17 +78,22 @@ pub(crate) struct Grant {
     cookies: Vec<(HeaderValue, bool)>,
 }
 
-/// Applies authorization, and the address lists, limits and authentication of all policies.
-pub(crate) async fn guard(
+/// Judges a request by its policies and filters: at its start, and with each new table while it
+/// is open. Only the first judgement counts against limits.
+pub(crate) async fn judge(
     state: &State,
     policies: Policies<'_>,
+    (filters, matched): ([&[Filter]; 2], &Match),
+    body_bytes: u64,
     request: &mut Request,
     grant: &mut Grant,
 ) -> Result<(), Refusal> {
-    // Rules go first if they can, so that refused clients use up no limits.
+    snippet::input(request);
+    // Rules judge the authenticated request. If authentication cannot change their verdict, they
+    // give it at once, so that refused clients use up no limits.
     let guards = Guards(policies.gateway);
-    let needs_token = guards.uses(Attribute::needs_token);
-    if !needs_token {
+    let rules_wait = guards.uses(|attribute| policies.vouch_for(attribute));
+    if !rules_wait {
         authorization::check(guards, request)?;
     }
     for policy in policies.iter() {
@@ -95,17 +102,32 @@ pub(crate) async fn guard(
             Box::pin(admit(state, policy, request, grant)).await?;
         }
     }
-    if needs_token { authorization::check(guards, request) } else { Ok(()) }
+    if rules_wait {
+        authorization::check(guards, request)?;
+    }
+    if policies.iter().any(|policy| policy.max_body_bytes.is_some_and(|max| body_bytes > max)) {
+        return Err(BodyError::TooLarge.into());
+    }
+    for filter in filters[0].iter().chain(filters[1]) {
+        match filter {
+            Filter::ExternalAuth(auth) => {
+                Box::pin(external_auth::check(&state.answers, auth, request, grant)).await?
+            }
+            _ => edit::request(filter, matched, request)?,
+        }
+    }
+    Ok(())
 }
 
 /// Applies a policy's limits and authentication.
-pub(crate) async fn admit(
+async fn admit(
     state: &State,
     policy: &Policy,
     request: &mut Request,
     grant: &mut Grant,
 ) -> Result<(), Refusal> {
-    let limited = !policy.unlimited.iter().any(|range| range.contains(&request.client));
+    let limited = request.proofs.is_first()
+        && !policy.unlimited.iter().any(|range| range.contains(&request.client));
     if let Some(limit) = policy.max_concurrent_per_client.filter(|_| limited) {
         let slot = state.slots.take(format!("{} {}", policy.name, request.client), limit);
         grant.slots.push(slot.ok_or_else(|| policy.over_limit("concurrency"))?);
@@ -221,6 +243,14 @@ impl<'a> Policies<'a> {
 
     pub(crate) fn traffic(self) -> impl DoubleEndedIterator<Item = &'a Traffic> {
         self.iter().filter_map(|policy| policy.traffic.as_deref())
+    }
+
+    /// Whether authentication sets an attribute: a claim, or a header of a service's response.
+    fn vouch_for(self, attribute: &Attribute) -> bool {
+        let Attribute::Header(name) = attribute else { return attribute.needs_token() };
+        let services = self.traffic().flat_map(|traffic| &traffic.access.external);
+        let mut set = services.flat_map(|external| &external.service.response_headers);
+        set.any(|other| dashed(other.as_str()).eq(dashed(name.as_str())))
     }
 
     /// See `Delivery::serves_pods`.

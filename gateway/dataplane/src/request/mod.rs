@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 mod hop;
 mod peer;
+mod proofs;
 mod remembered;
 mod routing;
 mod snippet;
@@ -55,6 +56,7 @@ pub(crate) struct Request {
     /// Set by authentication, and empty if that yields no name.
     pub(crate) user: Option<String>,
     pub(crate) claims: Value,
+    pub(crate) proofs: proofs::Proofs,
     captures: Vec<String>,
     pub(crate) snippets: Option<Box<snippet::Run>>,
 }
@@ -84,6 +86,7 @@ impl Request {
             id,
             user: None,
             claims: Value::Null,
+            proofs: proofs::Proofs::default(),
             captures: Vec::new(),
             snippets: None,
         }

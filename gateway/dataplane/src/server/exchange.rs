@@ -21,7 +21,7 @@ use crate::filters::{Grant, edit, error_page};
 use crate::message::body::{Body, BodyError, Polled};
 use crate::message::{self, Interim, Refusal, headers};
 use crate::request::Request;
-use crate::table::{Listener, Port, Protocol, Route, Source};
+use crate::table::{Backend, Listener, Port, Protocol, Route, Source};
 use crate::telemetry::access_log::Entry;
 use crate::telemetry::consumers::Naming;
 use crate::telemetry::observer::{Flow, Notes, Outcome};
@@ -163,16 +163,17 @@ impl Exchange {
             edge.add_headers(request, connection);
         }
         self.admitted = unrouted.map(|request| {
-            Box::new(Admitted { request, routed: routed.clone(), is_tunnel: false })
+            Box::new(Admitted { request, routed: routed.clone(), upstream: None, is_tunnel: false })
         });
         Ok(routed)
     }
 
     /// Notes that the request has passed its guards. From now on, a hop ends it if they change.
-    pub(super) fn admit(&mut self) {
+    pub(super) fn admit(&mut self, backend: Option<&Backend>) {
         let Some(admitted) = &mut self.admitted else { return };
         admitted.request.dialler = self.request.dialler.clone();
-        admitted.request.claims = self.request.claims.clone();
+        admitted.request.proofs = self.request.proofs.next();
+        admitted.upstream = backend.and_then(|it| Some(it.upstream.as_ref().ok()?.name.clone()));
         let connection = &self.busy.connection;
         if let Some(session) = connection.hop_session() {
             self.in_flight =

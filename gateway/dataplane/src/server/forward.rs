@@ -10,14 +10,12 @@ use http_body::Body as _;
 use super::Shared;
 use super::exchange::Exchange;
 use crate::filters::compress::Compressor;
-use crate::filters::{
-    self, Policies, cache, edit, error_page, external_auth, grpc_web, mirror, snippet,
-};
-use crate::message::body::{Body, BodyError, Limits, Progress};
+use crate::filters::{self, Policies, cache, edit, error_page, grpc_web, mirror, snippet};
+use crate::message::body::{Body, Limits, Progress};
 use crate::message::{self, Refusal};
 use crate::request::Request;
 use crate::table::traffic::Traffic;
-use crate::table::{Filter, Policy, Route, Upstream};
+use crate::table::{Policy, Route, Upstream};
 use crate::telemetry::consumers::Naming;
 use crate::upstream::{Call, balance};
 
@@ -53,19 +51,12 @@ pub(super) async fn forward(
     let backend = balance::backend(route, &request.head);
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
     edit::before_policies(route, request)?;
-    snippet::input(request);
-    filters::guard(&shared.filters, policies, request, &mut exchange.grant).await?;
-    exchange.admit();
+    let steps = ([&route.filters[..], backend_filters], &route.matches[routed.position]);
+    let (body_bytes, grant) = (body.size_hint().lower(), &mut exchange.grant);
+    filters::judge(&shared.filters, policies, steps, body_bytes, request, grant).await?;
+    exchange.admit(backend.filter(|_| route.backends.len() > 1));
     let request = &mut exchange.request;
-    let (body, upload) = limit(shared, policies, request, body)?;
-    for filter in route.filters.iter().chain(backend_filters) {
-        match filter {
-            Filter::ExternalAuth(auth) => {
-                Box::pin(external_auth::check(auth, request, &mut exchange.grant)).await?
-            }
-            _ => edit::request(filter, &route.matches[routed.position], request)?,
-        }
-    }
+    let (body, upload) = limit(shared, policies, request, body);
     snippet::request(request);
     let policies = backend.iter().flat_map(|it| &it.upstream).fold(policies, Policies::towards);
     if let Some((policy, fault)) = policies.closest(|traffic| traffic.fault.as_ref()) {
@@ -215,27 +206,19 @@ fn limit(
     policies: Policies<'_>,
     request: &Request,
     body: Body,
-) -> Result<(Body, Option<Arc<Progress>>), Refusal> {
+) -> (Body, Option<Arc<Progress>>) {
     if body.is_end_stream() {
-        return Ok((Body::empty(), None));
+        return (Body::empty(), None);
     }
     let max_bytes = policies.iter().filter_map(|policy| policy.max_body_bytes).min();
-    if max_bytes.is_some_and(|max| body.size_hint().lower() > max) {
-        return Err(BodyError::TooLarge.into());
-    }
     if matches!(body, Body::Full(_)) {
-        return Ok((body, None));
+        return (body, None);
     }
     let is_http2 = request.head.version == http::Version::HTTP_2;
     // A gRPC stream may be silent for as long as it likes, and a hop sets no limits.
     let streams = request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
     let (idle, progress) =
         ((!streams).then_some(shared.options.client_timeout), Some(Arc::default()));
-    Ok((
-        Body::limited(
-            body,
-            Limits { max_bytes, idle, progress: progress.clone(), ..Limits::default() },
-        ),
-        progress,
-    ))
+    let limits = Limits { max_bytes, idle, progress: progress.clone(), ..Limits::default() };
+    (Body::limited(body, limits), progress)
 }

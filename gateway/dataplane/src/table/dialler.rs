@@ -21,6 +21,11 @@ pub trait Dial: Send + Sync {
         to
     }
 
+    /// Whether the connection stays inside one pod, so that no outage can part its ends.
+    fn is_local(&self, _to: SocketAddr) -> bool {
+        false
+    }
+
     /// Waits before a new connection, until [`Self::identity`] knows its answer.
     fn ready(&self, _to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
@@ -75,6 +80,10 @@ impl Dial for Dialler {
 
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
         self.0.as_ref().map_or(to, |dial| dial.redirect(to))
+    }
+
+    fn is_local(&self, to: SocketAddr) -> bool {
+        self.0.as_ref().is_some_and(|dial| dial.is_local(to))
     }
 
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {

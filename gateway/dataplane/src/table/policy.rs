@@ -54,20 +54,6 @@ impl Policy {
         Arc::new(wrapper)
     }
 
-    /// Whether two tables have the same policy. One that joins the issuers of several is made
-    /// anew for each look-up.
-    pub(crate) fn is_same(self: &Arc<Self>, other: &Arc<Self>) -> bool {
-        let issuers = |policy: &Self| {
-            let all = policy.traffic.iter().flat_map(|traffic| &traffic.access.issuers);
-            Vec::from_iter(all.flat_map(|issuer| &issuer.traffic).map(Arc::as_ptr))
-        };
-        Arc::ptr_eq(self, other) || (!issuers(self).is_empty() && issuers(self) == issuers(other))
-    }
-
-    pub(crate) fn verifies_tokens(&self) -> bool {
-        self.traffic.iter().any(|it| it.jwt.is_some() || !it.access.issuers.is_empty())
-    }
-
     pub(super) fn is_guard(&self) -> bool {
         self.invalid.is_some()
             || self.basic_auth.is_some()

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::pool::mark_down;
 
-use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES, tune_for_cluster};
+use crate::socket::{Io, Reset, Socket, TLS_QUEUE_BYTES, tune, tune_for_cluster};
 use crate::table::{Address, ClientTls, Dial, Dialler, MESH_HTTP, MESH_TCP, Upstream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ pub(super) async fn connect(
             Purpose::Stream => (None, false),
             Purpose::Http { alpn, is_shared } => (Some(alpn), is_shared),
         };
-        let mut socket = Socket::relayed(stream, &reset)?;
+        let mut socket = Socket::relayed(stream, &reset, dialler.is_local(to))?;
         socket.ignores_broken_pipe = alpn == Some("h2");
         let mut io: Box<dyn Io> = Box::new(socket);
         let identity = dialler.identity(to)?;
@@ -115,7 +115,8 @@ async fn dial(dialler: &Dialler, addresses: &[SocketAddr]) -> io::Result<(TcpStr
         };
         match connecting.await {
             Ok(stream) => {
-                tune_for_cluster(&socket2::SockRef::from(&stream))?;
+                let tune = if dialler.is_local(address) { tune } else { tune_for_cluster };
+                tune(&socket2::SockRef::from(&stream))?;
                 return Ok((stream, address));
             }
             Err(err) => error = err,

@@ -21,6 +21,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A hop soon lets go of an application: it may serve one connection at a time, or close idle
 /// ones just as a request arrives.
 const HOP_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// For such a server's other clients, a hop also closes a busy connection of this age. It closes
+/// only one for each server in this time, so that a large pool does not use up the ports.
+const HOP_TURN: Duration = Duration::from_millis(300);
 /// A sweep tests all connections, so a pause follows it.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
 /// A request waits this long for an HTTP/2 connection that another one is opening.
@@ -48,6 +51,8 @@ struct Pool {
     /// Each is cancelled when its HTTP/2 connection is open or has failed.
     opening: HashMap<Key, CancellationToken>,
     down_since: HashMap<(Dialler, Address), Instant>,
+    /// The last close for [`HOP_TURN`].
+    turns: HashMap<Address, Instant, foldhash::fast::RandomState>,
     last_change: Option<Instant>,
     /// Wakes the sweeper.
     changed: Rc<Notify>,
@@ -116,7 +121,17 @@ pub(super) async fn take_when_open(key: &Key) -> Option<Connection> {
 }
 
 /// Keeps an idle HTTP/1 connection.
-pub(super) fn put(connection: Box<http1::Connection>) {
+pub(super) fn put(mut connection: Box<http1::Connection>) {
+    let (address, is_over) =
+        (&connection.key.address, |since: &Instant| since.elapsed() >= HOP_TURN);
+    if connection.origin.is_some()
+        && !connection.link.is_trunk
+        && is_over(&connection.opened_at)
+        && POOL.with_borrow(|pool| pool.turns.get(address).is_none_or(is_over))
+    {
+        change(|pool, now| _ = pool.turns.insert(address.clone(), now));
+        return connection.close();
+    }
     add(connection.key.clone(), Connection::Http1(connection));
 }
 
@@ -233,6 +248,7 @@ impl Pool {
             }
             !list.is_empty()
         });
+        self.turns.retain(|_, since| now < after(*since, HOP_TURN));
         self.opening.retain(|_, opened| !opened.is_cancelled());
         self.down_since.retain(|_, since| now < after(*since, DOWN_PERIOD));
         let expiries = self.connections.values().flatten().filter_map(Pooled::expiry);

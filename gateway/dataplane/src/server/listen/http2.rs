@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, ready};
 use std::time::SystemTime;
 
@@ -62,11 +63,14 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
     // try takes a new connection.
     let closing = connection.hop_session().map(|_| connection.stop.cancelled().fuse());
     let mut closing = pin!(OptionFuture::from(closing));
+    let (mut is_draining, mut hold) = (false, None);
     poll_fn(|cx| {
         if connection.take_shutdown() || closing.as_mut().poll(cx) == Poll::Ready(Some(())) {
             server.graceful_shutdown();
+            is_draining = true;
         }
-        while let Some((request, client)) = ready!(server.poll_accept(cx)).transpose()? {
+        while let Poll::Ready(next) = server.poll_accept(cx) {
+            let Some((request, client)) = next.transpose()? else { return Poll::Ready(Ok(())) };
             let mut busy = Busy::new(connection.clone());
             let stream = if connection.hop_session().is_some_and(|session| session.is_inbound()) {
                 let (abort, registration) = AbortHandle::new_pair();
@@ -77,7 +81,14 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
             };
             tokio::spawn(guard(Work::Connection, || "an HTTP/2 stream".into(), stream));
         }
-        Poll::Ready(Ok(()))
+        // Flow control may keep the responses of an ended server here, where no socket shows them.
+        let session = connection.hop_session().filter(|_| is_draining && server.has_streams());
+        hold = session.and_then(|session| hold.take().or_else(|| session.hop.hold_network()));
+        if hold.is_some() {
+            // The close has to linger, or the client's window updates would cause a reset.
+            connection.uploading.store(true, Relaxed);
+        }
+        Poll::Pending
     })
     .await
 }

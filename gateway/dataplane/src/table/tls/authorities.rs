@@ -13,6 +13,7 @@ use skiff_sort::Order;
 use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::{PROVIDER, certificates, roots};
+use crate::message::digest;
 
 /// The authorities that may sign a client's certificate; none by default.
 #[derive(Default)]
@@ -53,7 +54,9 @@ impl Authorities {
             known.next_update = known.next_update.max(end);
         }
         let (subjects, bundle) = (roots(ca_pem)?.subjects(), certificates(ca_pem)?);
-        Ok(Self { id: rand::random(), subjects, bundle, revocations, max_intermediates })
+        let parts = (digest(ca_pem), digest(crl_pem), max_intermediates);
+        let id = digest(format!("{parts:?}").as_bytes());
+        Ok(Self { id, subjects, bundle, revocations, max_intermediates })
     }
 
     /// Verifies the chain that a client has sent.

@@ -45,6 +45,8 @@ pub struct Traffic {
     pub edits: Edits,
     /// The way to a backend.
     pub delivery: Delivery,
+    /// Of a TrafficPolicy's spec without its targets, and of the keys that it names.
+    pub(crate) digest: u128,
     pub(crate) api_keys: Option<ApiKeys>,
     pub(crate) jwt: Option<Jwt>,
     pub(crate) request: Transform,

@@ -3,8 +3,8 @@
 //! The API server has checked types and ranges against the definition in `gateway/control/`.
 //! Any other mistake makes the policy invalid, which closes its routes.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,8 +42,18 @@ pub fn translate_with_error(
     read: Read<'_>,
 ) -> (Policy, Option<ConfigError>) {
     let name = format!("TrafficPolicy {namespace}/{name}");
-    match policy(namespace, spec, read) {
-        Ok(policy) => (Policy { name, ..policy }, None),
+    let sum = Cell::new(0);
+    let add = |part: &dyn std::fmt::Debug| sum.set(digest(format!("{sum:?}{part:?}").as_bytes()));
+    spec.as_object()
+        .into_iter()
+        .flatten()
+        .filter(|it| it.0 != "targetRefs")
+        .for_each(|it| add(&it));
+    match policy(namespace, spec, &|kind, name| read(kind, name).inspect(|data| add(data))) {
+        Ok(mut policy) => {
+            policy.traffic_mut().digest = sum.get();
+            (Policy { name, ..policy }, None)
+        }
         Err(error) => {
             (Policy { name, invalid: Some(error.to_string()), ..Policy::default() }, Some(error))
         }

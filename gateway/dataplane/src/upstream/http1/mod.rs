@@ -40,6 +40,7 @@ use parking_lot::Mutex;
 use skiff_panics::{Work, guard};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::pool::{self, Key};
 use super::{CLOSED, Failure, Link, Opened, Origin, answered};
@@ -59,6 +60,7 @@ pub(super) struct Connection {
     pub(super) link: Link,
     /// The client of the last request, in a hop.
     pub(super) origin: Option<Arc<Origin>>,
+    pub(super) opened_at: Instant,
     is_half_closed: bool,
     io: Box<dyn Io>,
     reset: Reset,
@@ -94,6 +96,7 @@ impl Connection {
             key,
             link,
             origin: None,
+            opened_at: Instant::now(),
             is_half_closed: false,
             io,
             reset,

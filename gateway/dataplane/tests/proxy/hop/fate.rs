@@ -236,3 +236,50 @@ async fn an_ended_pod_leaves_no_connection_open() {
         assert_eq!(end_of(stream).await, ErrorKind::ConnectionReset);
     }
 }
+
+#[tokio::test]
+async fn rules_see_the_login_and_only_a_changed_policy_repeats_it() {
+    let (scene, group) = (Scene::new(Path::Outside).await, Arc::new(Mutex::new("staff")));
+    let named = group.clone();
+    let login = server(move |mut stream| {
+        let answer = format!("HTTP/1.0 200 OK|X-Group: {}||", named.lock());
+        async move {
+            read_until(&mut stream, "\r\n\r\n").await;
+            say(&mut stream, &answer).await;
+        }
+    });
+    let policy = format!(
+        "externalAuth: {{url: 'http://{}', responseHeaders: [X-Group]}}\n\
+         authorization: {{allow: [{{headers: {{x-group: [staff]}}}}]}}",
+        login.await
+    );
+    scene.ends[1].guard(&policy);
+    let (mut client, mut server) = (scene.client(GET).await, scene.server().await);
+    *group.lock() = "guest";
+    hear(&mut scene.client("GET / HTTP/1.1|Host: a|X-Group: staff||").await, "HTTP/1.1 403").await;
+    for part in ["HTTP/1.1 200 OK|Transfer-Encoding: chunked||1|a|", "1|b|"] {
+        scene.ends[1].guard(&policy);
+        tokio::time::sleep(BRIEF).await;
+        say(&mut server, part).await;
+        hear(&mut client, part).await;
+    }
+    scene.ends[1].guard(&policy.replace("[staff]", "[staff, admin]"));
+    assert_eq!(end_of(&mut client).await, ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn a_busy_client_leaves_a_server_to_others_in_turn() {
+    let scene = Scene::new(Path::Service).await;
+    let [mut client, mut server] = scene.asked(GET, OK).await;
+    soon(async {
+        say(&mut client, GET).await;
+        while server.peek(&mut [0]).await.unwrap() > 0 {
+            hear(&mut server, GET).await;
+            say(&mut server, OK).await;
+            hear(&mut client, OK).await;
+            say(&mut client, GET).await;
+        }
+    })
+    .await;
+    hear(&mut scene.server().await, GET).await;
+}

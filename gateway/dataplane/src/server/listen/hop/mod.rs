@@ -26,6 +26,7 @@ mod stream;
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -87,6 +88,11 @@ pub trait Hop: Send + Sync {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
 
+    /// Asks that a stopping pod keep its network until the result is dropped.
+    fn hold_network(&self) -> Option<OwnedFd> {
+        None
+    }
+
     /// Returns the observer that takes the place of the metrics by route.
     fn observer(&self) -> Option<&dyn Observer> {
         None
@@ -110,7 +116,7 @@ pub(super) async fn serve(
     // Find the address that the client has dialled, and its routes and guards.
     Arc::make_mut(&mut connection.peer).destination = Some(original_destination(&stream)?);
     let reset = Reset::default();
-    let io = Box::new(Socket::relayed(stream, &reset)?);
+    let io = Box::new(Socket::relayed(stream, &reset, listener.side == Side::Outbound)?);
     listener.hop.ready(&connection.peer).await;
     let session = Session::new(listener, &connection, reset.clone()).inspect_err(|reason| {
         tracing::debug!(client = %connection.peer.address, reason, "refused");

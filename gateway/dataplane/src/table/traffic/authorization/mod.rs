@@ -168,7 +168,7 @@ impl<'a> Guards<'a> {
     }
 
     /// Whether a rule has an attribute that passes the test.
-    pub(crate) fn uses(self, test: fn(&Attribute) -> bool) -> bool {
+    pub(crate) fn uses(self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
         self.authorizations()
             .flat_map(|(_, own)| own.deny.iter().chain(own.allow.iter().flatten()))
             .any(|rule| rule.uses(test))

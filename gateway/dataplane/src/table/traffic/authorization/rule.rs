@@ -118,7 +118,7 @@ impl Rule {
         (http.is_some() || !self.uses(Attribute::needs_http)) && self.holds(caller, http, false)
     }
 
-    pub(super) fn uses(&self, test: fn(&Attribute) -> bool) -> bool {
+    pub(super) fn uses(&self, test: impl Fn(&Attribute) -> bool + Copy) -> bool {
         match self {
             Self::All(parts) | Self::Any(parts) => parts.iter().any(|part| part.uses(test)),
             Self::Not(part) => part.uses(test),
