@@ -98,7 +98,8 @@ pub async fn run(
 
     // If one part ends, all end: a node without DNS or without updates should restart.
     let cancel = cancel.child_token();
-    let serving = server.serve_cluster(client.clone(), cancel.clone());
+    let copy = config.data_dir.join("network/dns.json");
+    let serving = server.serve_cluster(client.clone(), Some(copy), cancel.clone());
     let names = async {
         let ended = serving.await.context("the DNS server ended");
         cancel.cancel();

@@ -50,7 +50,7 @@ async fn serve(
     let server = DnsServer::bind_at(address, zone, Arc::clone(&view), listed_rx, Some(kubelets))?;
     info!(%address, "serving cluster DNS for kubelets");
     tokio::select! {
-        ended = server.serve_cluster(client.clone(), CancellationToken::new()) => ended?,
+        ended = server.serve_cluster(client.clone(), None, CancellationToken::new()) => ended?,
         never = crate::watch::follow_services(client, view, listed_tx) => match never {},
     }
     anyhow::bail!("the server ended")

@@ -26,7 +26,7 @@ volumes/pvc-????????-????-????-????-????????????.img
 volumes/pvc-????????-????-????-????-????????????.grow
 network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-former-settings
 agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
-agent/kubelet agent/log agent/devices.json agent/shared
+agent/kubelet agent/log agent/devices.json agent/shared network/dns.json
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
 store/FORMAT store/MEMBER store/FORCED store/REPLACED store/RESTORING store/volumes
 store.restoring pki.restoring

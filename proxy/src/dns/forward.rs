@@ -5,6 +5,9 @@
 //! changes. If there is none other than this one, the response is SERVFAIL at once, so
 //! that clients in a cluster without network do not wait for a time-out. The same
 //! applies when too many queries are pending.
+//!
+//! A resolver on the host's loopback also serves `/etc/hosts`, whose loopback addresses would
+//! lead a pod to itself. For such a name the servers behind systemd-resolved decide.
 
 use std::convert::Infallible;
 use std::fs;
@@ -19,12 +22,17 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::debug;
 
-use super::own_names::{self, OwnNames};
+use super::answer::lower_case;
+use super::exchange::{Question, Response};
+use super::own_names::{self, Known};
 use super::places::Places;
 use super::upstream::{Server, ask_any};
 
+/// The servers behind systemd-resolved.
+const UPLINKS: &str = "/run/systemd/resolve/resolv.conf";
+
 /// Parts of a DNS response that a server sets.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Reply {
     /// The response code.
     pub code: ResponseCode,
@@ -38,24 +46,6 @@ pub struct Reply {
     pub additionals: Vec<Record>,
 }
 
-impl Default for Reply {
-    fn default() -> Self {
-        Self {
-            code: ResponseCode::NoError,
-            authoritative: false,
-            answers: Vec::new(),
-            authorities: Vec::new(),
-            additionals: Vec::new(),
-        }
-    }
-}
-
-impl Reply {
-    pub(super) fn failure(code: ResponseCode) -> Self {
-        Self { code, ..Self::default() }
-    }
-}
-
 /// Forwards queries to upstream servers.
 pub struct Forwarder {
     resolv_conf: PathBuf,
@@ -64,8 +54,7 @@ pub struct Forwarder {
     /// Locked for look-ups and updates, never across an await.
     upstream: Mutex<Upstream>,
     places: Places,
-    /// `None` while the settings are awaited.
-    names_tx: watch::Sender<Option<Arc<OwnNames>>>,
+    names_tx: watch::Sender<Known>,
 }
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
@@ -87,29 +76,51 @@ impl Forwarder {
             own: own.collect(),
             upstream: Mutex::default(),
             places: Places::default(),
-            names_tx: watch::Sender::new(Some(Arc::default())),
+            names_tx: watch::Sender::new(Known::Names(Arc::default())),
         }
     }
 
     /// Keeps the cluster's own names current. Queries wait for them from this call on.
-    pub(super) fn follow(&self, client: kube::Client) -> impl Future<Output = Infallible> + use<> {
-        self.names_tx.send_replace(None);
-        own_names::follow(client, self.own.clone(), self.names_tx.clone())
+    pub(super) fn follow(
+        &self,
+        client: kube::Client,
+        copy: Option<PathBuf>,
+    ) -> impl Future<Output = Infallible> + use<> {
+        self.names_tx.send_replace(Known::Soon);
+        own_names::follow(client, self.own.clone(), copy, self.names_tx.clone())
     }
 
     /// Forwards a query of `client`. Returns SERVFAIL on errors.
     pub async fn forward(&self, client: IpAddr, name: Name, kind: RecordType) -> Reply {
+        self.relay(client, &Question::plain(name, kind)).await.reply
+    }
+
+    pub(super) async fn relay(&self, client: IpAddr, question: &Question) -> Response {
         let Some(_place) = self.places.take(client) else {
             debug!(%client, "too many queries wait for upstream name servers");
-            return Reply::failure(ResponseCode::ServFail);
+            return ResponseCode::ServFail.into();
         };
         let mut names_rx = self.names_tx.subscribe();
-        let names = names_rx.wait_for(Option::is_some).await.ok().and_then(|names| names.clone());
-        let names = names.unwrap_or_default();
-        if let Some(reply) = names.answer(&name, kind) {
-            return reply;
+        let names = match names_rx.wait_for(|it| !matches!(it, Known::Soon)).await.as_deref() {
+            Ok(Known::Names(names)) => names.clone(),
+            _ => return ResponseCode::ServFail.into(),
+        };
+        if let Some(reply) = names.answer(&question.name, question.kind) {
+            return reply.into();
         }
-        ask_any(&names.servers(&name).unwrap_or_else(|| self.servers()), &name, kind).await
+        match names.servers(&question.name) {
+            Some(servers) => ask_any(&servers, question).await,
+            None => ask_host(&self.servers(), || self.uplinks(), question).await,
+        }
+    }
+
+    /// The servers behind systemd-resolved. Its proxy, which old versions lack, comes first
+    /// because it knows the domains of a VPN.
+    fn uplinks(&self) -> Vec<Arc<Server>> {
+        let Ok(text) = fs::read_to_string(UPLINKS) else { return Vec::new() };
+        let real = plan_upstream(&text, &self.own).into_iter().filter(|ip| !ip.is_loopback());
+        let all = [IpAddr::from([127, 0, 0, 54])].into_iter().chain(real);
+        all.map(|ip| Server::new((ip, 53).into())).collect()
     }
 
     /// The servers of the current resolv.conf.
@@ -119,10 +130,31 @@ impl Forwarder {
         if upstream.read_at != changed_at || upstream.servers.is_empty() {
             let text = fs::read_to_string(&self.resolv_conf).unwrap_or_default();
             let servers = plan_upstream(&text, &self.own).into_iter();
-            let servers = servers.filter_map(|ip| Server::new((ip, 53).into())).collect();
+            let servers = servers.map(|ip| Server::new((ip, 53).into())).collect();
             *upstream = Upstream { read_at: changed_at, servers };
         }
         upstream.servers.clone()
+    }
+}
+
+/// Asks the host's `servers`, and the `uplinks` if the answer may come from `/etc/hosts`.
+async fn ask_host(
+    servers: &[Arc<Server>],
+    uplinks: impl FnOnce() -> Vec<Arc<Server>>,
+    question: &Question,
+) -> Response {
+    let response = ask_any(servers, question).await;
+    let mut addresses = response.reply.answers.iter().filter_map(|record| record.data.ip_addr());
+    let is_local = servers.iter().any(|server| server.address.ip().is_loopback());
+    let Some(loopback) = addresses.find(|ip| is_local && ip.is_loopback()) else { return response };
+    let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
+    // Debian gives the machine's names this address.
+    let is_machine = loopback == IpAddr::from([127, 0, 1, 1])
+        || lower_case(&question.name).split('.').next() == host.split('.').next();
+    match uplinks().as_slice() {
+        [] if is_machine => ResponseCode::NXDomain.into(),
+        [] => response,
+        uplinks => ask_any(uplinks, question).await,
     }
 }
 
@@ -131,7 +163,7 @@ fn plan_upstream(resolv_conf: &str, own: &[SocketAddr]) -> Vec<IpAddr> {
     resolv_conf
         .lines()
         .filter_map(|line| line.trim().strip_prefix("nameserver"))
-        // The resolver library does not support IPv6 zones (`%eth0`).
+        // Left out: IPv6 zones (`%eth0`).
         .filter_map(|rest| {
             rest.split(['%', '#', ';']).next()?.split_whitespace().next()?.parse().ok()
         })
@@ -164,6 +196,27 @@ mod tests {
         for (text, expected) in cases {
             let expected: Vec<IpAddr> = expected.iter().map(|ip| ip.parse().unwrap()).collect();
             assert_eq!(plan_upstream(text, &own), expected, "{text:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pod_gets_no_loopback_address_from_the_hosts_file() {
+        let fake =
+            async |ip| crate::dns::upstream::tests::fake(ip, Some(ResponseCode::NoError)).await.0;
+        let question = Question::plain("no-such-host.test.".parse().unwrap(), RecordType::A);
+        let (machine, loopback, real) = ([127, 0, 1, 1], [127, 0, 0, 1], [192, 0, 2, 1]);
+        for (stub, uplink, expected) in [
+            (machine, Some(real), Some(real)),
+            (loopback, Some(real), Some(real)),
+            (real, Some(loopback), Some(real)),
+            (loopback, Some(loopback), Some(loopback)),
+            (loopback, None, Some(loopback)),
+            (machine, None, None),
+        ] {
+            let uplinks = futures::future::join_all(uplink.map(fake)).await;
+            let reply = ask_host(&[fake(stub).await], || uplinks, &question).await.reply;
+            let found = reply.answers.first().and_then(|record| record.data.ip_addr());
+            assert_eq!(found, expected.map(IpAddr::from), "{stub:?} {uplink:?}");
         }
     }
 

@@ -6,11 +6,11 @@
 //! pure; [`forward`] sends all other queries to the host's name servers.
 //!
 //! Until all Services are listed, a missing name proves nothing, and clients would treat
-//! NXDOMAIN as final. Queries for cluster names therefore wait after a start. If no
-//! master answers in time they get NXDOMAIN after all: musl would end its search at a
-//! SERVFAIL, and never ask for the external name that the client means.
+//! NXDOMAIN as final. Queries that depend on Services therefore wait after a start, and get
+//! SERVFAIL if no master answers in time, as from CoreDNS.
 
 pub mod answer;
+mod exchange;
 pub mod forward;
 mod own_names;
 mod places;
@@ -20,11 +20,11 @@ mod wire;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::{Name, RecordType};
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
@@ -40,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::view::View;
 use answer::{Answer, Zone, answer};
+use exchange::{Question, Response};
 use forward::{Forwarder, Reply};
 use places::Places;
 
@@ -115,9 +116,10 @@ impl DnsServer {
     pub(crate) async fn serve_cluster(
         self,
         client: kube::Client,
+        copy: Option<PathBuf>,
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
-        let follow = self.handler.forwarder.follow(client);
+        let follow = self.handler.forwarder.follow(client, copy);
         tokio::select! {
             ended = self.serve(cancel) => ended,
             never = follow => match never {},
@@ -175,46 +177,49 @@ impl Handler {
     }
 
     /// The complete response to a query.
-    async fn respond(&self, client: IpAddr, name: &Name, kind: RecordType) -> Reply {
-        let look_up = || {
-            let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
-            answer(name, kind, &self.zone, &view)
-        };
-        let is_listed = *self.listed.borrow();
-        if !is_listed && look_up() != Answer::Elsewhere {
-            let Some(_place) = self.waiting.take(client) else {
-                return Reply::failure(ResponseCode::ServFail);
-            };
+    async fn respond(&self, client: IpAddr, question: &Question) -> Response {
+        let is_unknown = || !*self.listed.borrow() && self.zone.needs_services(&question.name);
+        if is_unknown()
+            && let Some(_place) = self.waiting.take(client)
+        {
             let mut listed = self.listed.clone();
             let _ = timeout_at(self.grace_ends, listed.wait_for(|listed| *listed)).await;
         }
-        let mut reply = match look_up() {
+        if is_unknown() {
+            return ResponseCode::ServFail.into();
+        }
+        let found = {
+            let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+            answer(&question.name, question.kind, &self.zone, &view)
+        };
+        let mut response = match found {
             Answer::Records { answers, additionals } => {
-                Reply { authoritative: true, answers, additionals, ..Reply::default() }
+                Reply { authoritative: true, answers, additionals, ..Reply::default() }.into()
             }
             Answer::NoData => self.negative(ResponseCode::NoError),
             Answer::NoName => self.negative(ResponseCode::NXDomain),
-            Answer::Elsewhere => self.forwarder.forward(client, name.clone(), kind).await,
+            Answer::Elsewhere => self.forwarder.relay(client, question).await,
             Answer::Alias { records, target } => {
                 // The alias belongs to the cluster, but its target does not.
-                let mut reply = self.forwarder.forward(client, target, kind).await;
+                let mut reply = self.forwarder.forward(client, target, question.kind).await;
                 reply.answers.splice(0..0, records);
                 // After NXDOMAIN a client would search on, and might find another host.
                 if reply.code == ResponseCode::NXDomain {
                     reply.code = ResponseCode::NoError;
                 }
-                reply
+                reply.into()
             }
         };
         // Most clients take the first address. Aliases stay in front of them.
-        let last = reply.answers.iter().rposition(|record| !record.record_type().is_ip_addr());
-        reply.answers[last.map_or(0, |at| at + 1)..].shuffle(&mut rand::rng());
-        reply
+        let answers = &mut response.reply.answers;
+        let last = answers.iter().rposition(|record| !record.record_type().is_ip_addr());
+        answers[last.map_or(0, |at| at + 1)..].shuffle(&mut rand::rng());
+        response
     }
 
-    fn negative(&self, code: ResponseCode) -> Reply {
+    fn negative(&self, code: ResponseCode) -> Response {
         let authorities = vec![self.zone.authority()];
-        Reply { authoritative: true, code, authorities, ..Reply::default() }
+        Reply { authoritative: true, code, authorities, ..Reply::default() }.into()
     }
 }
 
@@ -226,14 +231,14 @@ impl RequestHandler for Handler {
         responses: R,
     ) -> ResponseInfo {
         let reply = match wire::question(request) {
-            Ok(_) if !self.admits(request.src().ip()) => Reply::failure(ResponseCode::Refused),
-            Ok(query) => {
-                let name = query.name();
-                let reply = self.respond(request.src().ip(), name, query.query_type());
+            Ok(_) if !self.admits(request.src().ip()) => ResponseCode::Refused.into(),
+            Ok(question) => {
+                let name = &question.name;
+                let reply = self.respond(request.src().ip(), &question);
                 let reply = guard(Work::Request, || format!("DNS query for {name}"), reply).await;
-                reply.unwrap_or_else(|_| Reply::failure(ResponseCode::ServFail))
+                reply.unwrap_or_else(|_| ResponseCode::ServFail.into())
             }
-            Err(code) => Reply::failure(code),
+            Err(code) => code.into(),
         };
         wire::send(request, reply, responses).await
     }
@@ -242,6 +247,7 @@ impl RequestHandler for Handler {
 #[cfg(test)]
 mod tests {
     use hickory_proto::op::{Message, Query};
+    use hickory_proto::rr::RecordType;
 
     use super::*;
 

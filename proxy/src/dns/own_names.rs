@@ -1,8 +1,9 @@
 //! Follows the cluster's own host names and stub zones ([`skiff_api::dns`]).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use kube::Client;
 use kube::runtime::watcher::Config;
 use skiff_api::dns::{NAME, NAMESPACE, Settings};
 use skiff_client::{Api, Change, Delays, Reflector};
+use skiff_files::Access;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -21,8 +23,17 @@ use super::answer::{address_data, lower_case, parse_reversed, record};
 use super::forward::Reply;
 use super::upstream::Server;
 
-/// Pauses after failed lists. A master of an earlier release refuses them.
-const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::from_secs(30));
+/// Pauses after failed lists.
+const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// The state of the settings. Without them any name may be one of the cluster's own.
+pub(super) enum Known {
+    /// Queries wait.
+    Soon,
+    /// Queries fail.
+    Nothing,
+    Names(Arc<OwnNames>),
+}
 
 /// The settings, with the name servers of the stub zones.
 #[derive(Default)]
@@ -36,7 +47,7 @@ impl OwnNames {
     fn new(settings: Settings, own: &[SocketAddr]) -> Self {
         let addresses = settings.stub_zones.iter().map(|(_, address)| *address);
         let others = addresses.filter(|address| !own.contains(address));
-        let servers = others.filter_map(|at| Some((at, Server::new(at)?))).collect();
+        let servers = others.map(|at| (at, Server::new(at))).collect();
         Self { settings, servers }
     }
 
@@ -50,7 +61,11 @@ impl OwnNames {
             let names = hosts.filter_map(|(host, _)| Name::from_ascii(format!("{host}.")).ok());
             all.extend(names.map(PTR).map(RData::PTR));
         }
-        let is_known = !all.is_empty();
+        if all.is_empty() && name.is_localhost() && self.settings.servers(&text).is_empty() {
+            all.extend([Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].map(address_data));
+        }
+        // A wildcard must not hide the records of `_acme-challenge` or `_dmarc`.
+        let is_known = !all.is_empty() && (kind.is_ip_addr() || !text.starts_with('_'));
         let asked = all.into_iter().filter(|data| data.record_type() == kind);
         let answers = asked.map(|data| record(name, data)).collect();
         is_known.then(|| Reply { authoritative: true, answers, ..Reply::default() })
@@ -64,34 +79,52 @@ impl OwnNames {
     }
 }
 
-/// Publishes the ConfigMap's settings, or empty ones if no master answers soon. Until then
-/// queries wait, because the host's name servers would answer that the names do not exist.
+/// Publishes the ConfigMap's settings. The file `copy` keeps them for a start without a master.
 pub(super) async fn follow(
     client: Client,
     own: Vec<SocketAddr>,
-    names_tx: watch::Sender<Option<Arc<OwnNames>>>,
+    copy: Option<PathBuf>,
+    names_tx: watch::Sender<Known>,
 ) -> Infallible {
     let only = Config::default().fields(&format!("metadata.name={NAME}"));
     let mut changes = Reflector::new(Api::<ConfigMap>::namespaced(client, NAMESPACE), only)
         .list_delays(LIST_DELAYS);
     let grace_ends = skiff_clock::after(Instant::now(), LISTING_GRACE);
-    loop {
-        let is_awaited = names_tx.borrow().is_none();
-        let data = tokio::select! {
-            () = sleep_until(grace_ends), if is_awaited => None,
-            change = changes.next() => match change {
-                Change::Put(map) => map.data,
-                Change::Delete(_) => None,
-                Change::Listed(found) if found.is_empty() => None,
-                Change::Listing | Change::Listed(_) => continue,
-            },
-        };
-        let data = data.iter().flatten().map(|(key, text)| (key.as_str(), text.as_str()));
+    let read = |data: &BTreeMap<String, String>| {
+        let data = data.iter().map(|(key, text)| (key.as_str(), text.as_str()));
         let settings = Settings::read(data).unwrap_or_else(|mistake| {
             warn!(%mistake, "the ConfigMap {NAMESPACE}/{NAME} is ignored");
             Settings::default()
         });
-        names_tx.send_replace(Some(Arc::new(OwnNames::new(settings, &own))));
+        Known::Names(Arc::new(OwnNames::new(settings, &own)))
+    };
+    let recall = || serde_json::from_slice(&std::fs::read(copy.as_ref()?).ok()?).ok();
+    loop {
+        let is_awaited = matches!(*names_tx.borrow(), Known::Soon);
+        let change = tokio::select! {
+            () = sleep_until(grace_ends), if is_awaited => {
+                names_tx.send_replace(recall().as_ref().map_or(Known::Nothing, read));
+                continue;
+            }
+            change = changes.next() => change,
+        };
+        let data = match (change, changes.list_error()) {
+            (Change::Put(map), _) => map.data.unwrap_or_default(),
+            (Change::Delete(_), _) => BTreeMap::new(),
+            (Change::Listed(found), _) if found.is_empty() => BTreeMap::new(),
+            // A master of a release without these settings refuses the list.
+            (_, Some(kube::Error::Api(status))) if status.code == 403 => {
+                recall().unwrap_or_default()
+            }
+            _ => continue,
+        };
+        names_tx.send_replace(read(&data));
+        let Some(file) = copy.clone() else { continue };
+        let write =
+            move || skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+            warn!(%error, ?copy, "cannot keep the DNS settings for a start without a master");
+        }
     }
 }
 
@@ -111,6 +144,8 @@ mod tests {
         assert_eq!(ask("NAS.home.", RecordType::A).unwrap(), "10.0.0.1");
         assert_eq!(ask("nas.home.", RecordType::AAAA).unwrap(), "");
         assert_eq!(ask("1.0.0.10.in-addr.arpa.", RecordType::PTR).unwrap(), "nas.home.");
+        assert_eq!(ask("app.localhost.", RecordType::AAAA).unwrap(), "::1");
+        assert_eq!(ask("_dmarc.home.", RecordType::TXT), None);
         assert_eq!(ask("nas.corp.", RecordType::A), None);
         let servers = |name: &str| names.servers(&name.parse().unwrap()).map(|all| all.len());
         assert_eq!((servers("a.corp."), servers("example.")), (Some(0), None));

@@ -1,6 +1,6 @@
 //! Checks the form of requests, and fits responses into the size that the client accepts.
 
-use hickory_proto::op::{Edns, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::op::{Edns, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncoder;
 use hickory_server::net::xfer::Protocol;
@@ -9,6 +9,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use skiff_client::chain;
 use tracing::warn;
 
+use super::exchange::{Question, Response};
 use super::forward::Reply;
 
 /// The largest UDP payload. Fragments are harmless within a node, and clients such as HAProxy
@@ -21,7 +22,7 @@ const EDNS_BYTES: u16 = 11;
 const NO_SOA: [&Record; 0] = [];
 
 /// The question of a request, or the code that rejects it.
-pub(super) fn question(request: &Request) -> Result<&Query, ResponseCode> {
+pub(super) fn question(request: &Request) -> Result<Question, ResponseCode> {
     if request.metadata.op_code != OpCode::Query {
         return Err(ResponseCode::NotImp);
     }
@@ -33,23 +34,31 @@ pub(super) fn question(request: &Request) -> Result<&Query, ResponseCode> {
     if is_transfer || query.query_class() != DNSClass::IN {
         return Err(ResponseCode::Refused);
     }
-    Ok(query)
+    let (name, kind) = (query.name().clone(), query.query_type());
+    let checking_disabled = request.metadata.checking_disabled;
+    Ok(Question { name, kind, dnssec_ok: wants_dnssec(request), checking_disabled })
+}
+
+fn wants_dnssec(request: &Request) -> bool {
+    request.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
 }
 
 /// Sends as much of `reply` as the client accepts.
 pub(super) async fn send(
     request: &Request,
-    mut reply: Reply,
+    Response { mut reply, is_authentic }: Response,
     mut responses: impl ResponseHandler,
 ) -> ResponseInfo {
     let mut metadata = Metadata::response_from_request(&request.metadata);
     metadata.response_code = reply.code;
     metadata.authoritative = reply.authoritative;
     metadata.recursion_available = true;
+    metadata.authentic_data =
+        is_authentic && (request.metadata.authentic_data || wants_dnssec(request));
     let payload = request.max_payload().min(MAX_PAYLOAD);
     let mut room = if request.protocol() == Protocol::Udp { payload } else { u16::MAX };
     let mut edns = Edns::new();
-    edns.set_max_payload(payload);
+    edns.set_max_payload(payload).set_dnssec_ok(wants_dnssec(request));
     let mut builder = MessageResponseBuilder::from_message_request(request);
     if request.edns.is_some() {
         builder.edns(&edns);
@@ -85,7 +94,7 @@ fn truncate(reply: &mut Reply, request: &Request, room: u16) -> bool {
 #[cfg(test)]
 mod tests {
     use futures::StreamExt;
-    use hickory_proto::op::{Message, MessageType};
+    use hickory_proto::op::{Message, MessageType, Query};
     use hickory_proto::rr::rdata::A;
     use hickory_proto::rr::{Name, RData};
     use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
@@ -134,7 +143,8 @@ mod tests {
             let record = |last| Record::from_rdata(name(), 5, RData::A(A::new(10, 244, 0, last)));
             let reply = Reply { answers: (0..100).map(record).collect(), ..Reply::default() };
             let (sent_tx, mut sent_rx) = BufDnsStreamHandle::new(request.src());
-            send(&request, reply, ResponseHandle::new(request.src(), sent_tx, protocol)).await;
+            send(&request, reply.into(), ResponseHandle::new(request.src(), sent_tx, protocol))
+                .await;
             let sent = sent_rx.next().await.unwrap();
             let mut decoder = BinDecoder::new(sent.bytes());
             let message = Message::read(&mut decoder).unwrap();

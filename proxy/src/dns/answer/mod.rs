@@ -64,6 +64,13 @@ impl Zone {
         Record::from_rdata(name(""), TTL, RData::SOA(soa))
     }
 
+    /// Whether the answer for a name depends on Services. An endpoint may have any address.
+    pub(super) fn needs_services(&self, name: &Name) -> bool {
+        parse_reversed(&lower_case(name)).is_some()
+            || self.name("svc").zone_of(name)
+            || self.name("pod") == name.base_name()
+    }
+
     /// The name for these labels in the domain. Validation rules out invalid labels;
     /// for one the domain itself is returned.
     fn name(&self, labels: &str) -> Name {

@@ -1,0 +1,170 @@
+//! One query to another name server: over UDP, and over TCP if the response is truncated.
+//!
+//! Each query has its own socket and a random id, so a response is hard to forge.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use hickory_proto::op::{Edns, Header, Message, MessageType, Query, ResponseCode};
+use hickory_proto::rr::{Name, Record, RecordType};
+use hickory_proto::serialize::binary::BinDecodable;
+use skiff_ip::Family;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+use super::forward::Reply;
+
+/// The largest datagram that no common network splits into fragments.
+const PAYLOAD: u16 = 1232;
+/// Time after which a datagram counts as lost.
+const RESEND: Duration = Duration::from_millis(700);
+
+/// The parts of a query on which its response depends.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Question {
+    pub(super) name: Name,
+    pub(super) kind: RecordType,
+    pub(super) dnssec_ok: bool,
+    pub(super) checking_disabled: bool,
+}
+
+impl Question {
+    pub(super) fn plain(name: Name, kind: RecordType) -> Self {
+        Self { name, kind, dnssec_ok: false, checking_disabled: false }
+    }
+}
+
+/// A reply, and whether its server has validated it with DNSSEC.
+#[derive(Clone)]
+pub(super) struct Response {
+    pub(super) reply: Reply,
+    pub(super) is_authentic: bool,
+}
+
+impl From<Reply> for Response {
+    fn from(reply: Reply) -> Self {
+        Self { reply, is_authentic: false }
+    }
+}
+
+impl From<ResponseCode> for Response {
+    fn from(code: ResponseCode) -> Self {
+        Reply { code, ..Reply::default() }.into()
+    }
+}
+
+impl Response {
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self.reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
+    }
+
+    pub(super) fn records(&mut self) -> impl Iterator<Item = &mut Record> {
+        let Reply { answers, authorities, additionals, .. } = &mut self.reply;
+        answers.iter_mut().chain(authorities).chain(additionals)
+    }
+}
+
+/// The server's response with all its records. The caller sets the time-out.
+pub(super) async fn exchange(server: SocketAddr, question: &Question) -> anyhow::Result<Response> {
+    let mut query = Message::query();
+    query.add_query(Query::query(question.name.clone(), question.kind)).queries[0]
+        .name
+        .set_fqdn(true);
+    query.metadata.recursion_desired = true;
+    query.metadata.authentic_data = true;
+    query.metadata.checking_disabled = question.checking_disabled;
+    query.edns.insert(Edns::new()).set_max_payload(PAYLOAD).set_dnssec_ok(question.dnssec_ok);
+    let mut message = send(server, &query).await?;
+    // Old routers do not know EDNS.
+    if matches!(message.response_code, ResponseCode::FormErr | ResponseCode::NotImp) {
+        query.edns = None;
+        message = send(server, &query).await?;
+    }
+    let Message { metadata, answers, authorities, additionals, .. } = message;
+    let (code, authoritative) = (metadata.response_code, metadata.authoritative);
+    let reply = Reply { code, authoritative, answers, authorities, additionals };
+    Ok(Response { reply, is_authentic: metadata.authentic_data })
+}
+
+async fn send(server: SocketAddr, query: &Message) -> anyhow::Result<Message> {
+    let read = |bytes: &[u8]| {
+        let message = Message::from_vec(bytes).ok().filter(|message| message.id == query.id)?;
+        // A refusal may omit the question.
+        let is_bare = message.queries.is_empty() && message.answers.is_empty();
+        let fits = is_bare || message.queries == query.queries;
+        (fits && message.message_type == MessageType::Response).then_some(message)
+    };
+    let (bytes, mut buffer) = (query.to_vec()?, vec![0; 4096]);
+    let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
+    socket.connect(server).await?;
+    socket.send(&bytes).await?;
+    loop {
+        let Ok(length) = timeout(RESEND, socket.recv(&mut buffer)).await else {
+            socket.send(&bytes).await?;
+            continue;
+        };
+        let datagram = &buffer[..length?];
+        let is_cut = Header::from_bytes(datagram).is_ok_and(|header| header.metadata.truncation);
+        if is_cut || datagram.len() == buffer.len() {
+            break;
+        } else if let Some(message) = read(datagram) {
+            return Ok(message);
+        }
+    }
+    let mut stream = TcpStream::connect(server).await?;
+    stream.write_all(&[&u16::try_from(bytes.len())?.to_be_bytes()[..], &bytes].concat()).await?;
+    buffer.resize(stream.read_u16().await?.into(), 0);
+    stream.read_exact(&mut buffer).await?;
+    read(&buffer).context("the response does not fit the query")
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::rr::RData;
+    use hickory_proto::rr::rdata::{A, CNAME, NULL};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_response_arrives_whole_after_loss_forgery_and_truncation() {
+        let bind = |_| crate::dns::bind_both(([127, 0, 0, 1], 0).into()).ok();
+        let (udp, tcp, address) = (0..9).find_map(bind).unwrap();
+        let name = Name::from_ascii("_sip._tcp.example.onion.").unwrap();
+        let signature = RData::Unknown { code: RecordType::RRSIG, rdata: NULL::with(vec![7; 99]) };
+        let sections =
+            [RData::CNAME(CNAME(name.base_name())), signature, RData::A(A::new(192, 0, 2, 1))]
+                .map(|data| vec![Record::from_rdata(name.clone(), 9, data)]);
+        let serve = async {
+            let mut buffer = [0; 512];
+            udp.recv(&mut buffer).await.unwrap();
+            let (length, client) = udp.recv_from(&mut buffer).await.unwrap();
+            let mut message = Message::from_vec(&buffer[..length]).unwrap();
+            assert!(message.edns.as_ref().unwrap().flags().dnssec_ok && message.checking_disabled);
+            message.metadata.message_type = MessageType::Response;
+            let [mut other_id, mut other_name, mut cut] = [(); 3].map(|()| message.clone());
+            other_id.metadata.id ^= 1;
+            other_name.queries[0].set_name(Name::root());
+            cut.metadata.truncation = true;
+            for datagram in [other_id, other_name, cut] {
+                udp.send_to(&datagram.to_vec().unwrap(), client).await.unwrap();
+            }
+            let mut stream = tcp.accept().await.unwrap().0;
+            stream.read_exact(&mut buffer[..length + 2]).await.unwrap();
+            message.metadata.response_code = ResponseCode::NXDomain;
+            [message.answers, message.authorities, message.additionals] = sections.clone();
+            let bytes = message.to_vec().unwrap();
+            stream.write_u16(bytes.len().try_into().unwrap()).await.unwrap();
+            stream.write_all(&bytes).await.unwrap();
+        };
+        let question =
+            Question { name, kind: RecordType::SRV, dnssec_ok: true, checking_disabled: true };
+        let ask = async {
+            let Response { reply, is_authentic } = exchange(address, &question).await.unwrap();
+            assert_eq!((reply.code, is_authentic), (ResponseCode::NXDomain, true));
+            assert_eq!([reply.answers, reply.authorities, reply.additionals], sections);
+        };
+        tokio::join!(serve, ask);
+    }
+}
