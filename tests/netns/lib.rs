@@ -143,8 +143,13 @@ impl Namespace {
 }
 
 impl Drop for Namespace {
+    /// Also checks that a saved copy of Skiff's tables loads at boot, without any interface.
     fn drop(&mut self) {
+        let boot = "nft list ruleset | sed -n '/^table .* skiff-/,/^}/p' | unshare --net nft -f -";
+        let loaded =
+            Command::new("ip").args(["netns", "exec", &self.name, "sh", "-c", boot]).status();
         run("ip", &["netns", "delete", &self.name]);
+        assert!(thread::panicking() || loaded.unwrap().success(), "the saved rules do not load");
     }
 }
 

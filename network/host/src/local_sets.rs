@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! set local         { type ipv4_addr; flags interval; elements = { 127.0.0.0/8, 192.0.2.10 } }
-//! set local-on-link { type iface_index . ipv4_addr; elements = { "eth0" . 192.0.2.10, … } }
+//! set local-by-link { type ifname . ipv4_addr; elements = { "eth0" . 192.0.2.10, … } }
 //! ```
 //!
 //! The elements come from the kernel's `local` routing table. It has a route for each address,
@@ -17,29 +17,29 @@ use rtnetlink::packet_route::route::RouteMessage;
 use serde_json::{Value as Json, json};
 use skiff_ip::Family;
 
-use crate::nft::Table;
 use crate::nft::expr::{ip, matches, meta, prefix};
+use crate::nft::{self, Table};
 use crate::route;
 
 const LOCAL: &str = "local";
-const ON_LINK: &str = "local-on-link";
+const ON_LINK: &str = "local-by-link";
 
 /// `ip FIELD OP @local`
 pub fn is_local(family: Family, field: &str, op: &str) -> Json {
     matches(ip(family, field), op, format!("@{LOCAL}"))
 }
 
-/// `oif . ip saddr != @local-on-link`
+/// `oifname . ip saddr != @local-by-link`
 pub fn source_is_off_link(family: Family) -> Json {
-    matches(json!({"concat": [meta("oif"), ip(family, "saddr")]}), "!=", format!("@{ON_LINK}"))
+    matches(json!({"concat": [meta("oifname"), ip(family, "saddr")]}), "!=", format!("@{ON_LINK}"))
 }
 
 /// The elements of both sets, for one IP family.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalSets {
     networks: Vec<IpNet>,
-    /// Addresses with the index of their interface.
-    on_link: BTreeSet<(u32, IpAddr)>,
+    /// Addresses with the name of their interface.
+    on_link: BTreeSet<(String, IpAddr)>,
 }
 
 impl LocalSets {
@@ -53,7 +53,8 @@ impl LocalSets {
                 continue;
             }
             sets.networks.push(net);
-            sets.on_link.extend(route::output_interface(route).map(|link| (link, net.addr())));
+            let link = route::output_interface(route).and_then(nft::interface_name);
+            sets.on_link.extend(link.map(|link| (link, net.addr())));
         }
         // The intervals of a set must not overlap.
         Self { networks: IpNet::aggregate(&sets.networks), ..sets }
@@ -64,14 +65,14 @@ impl LocalSets {
         let address = family.nft_address();
         [
             json!({"name": LOCAL, "type": address, "flags": ["interval"]}),
-            json!({"name": ON_LINK, "type": ["iface_index", address]}),
+            json!({"name": ON_LINK, "type": ["ifname", address]}),
         ]
         .map(|fields| table.command("add", "set", fields))
     }
 
     /// Commands that put these elements into empty sets.
     pub fn plan_fill(&self, table: Table<'_>) -> Vec<Json> {
-        let on_link = |(link, ip): &(u32, IpAddr)| json!({"concat": [link, ip.to_string()]});
+        let on_link = |(link, ip): &(String, IpAddr)| json!({"concat": [link, ip.to_string()]});
         let sets = [
             (LOCAL, Vec::from_iter(self.networks.iter().copied().map(prefix))),
             (ON_LINK, Vec::from_iter(self.on_link.iter().map(on_link))),
@@ -98,7 +99,7 @@ mod tests {
     #[test]
     fn only_the_local_table_counts() {
         let route = |net: &str, kind, table| {
-            let route = route::to(net.parse().unwrap(), None, 2).output_interface(7);
+            let route = route::to(net.parse().unwrap(), None, 2).output_interface(1);
             route.kind(kind).table_id(table).build()
         };
         let sets = LocalSets::of(&[
@@ -111,6 +112,6 @@ mod tests {
             route("fe80::1/128", RouteType::Local, 255),
         ]);
         assert_eq!(sets.networks, ["127.0.0.0/8".parse().unwrap()]);
-        assert!(sets.on_link.contains(&(7, [127, 0, 0, 1].into())));
+        assert!(sets.on_link.contains(&("lo".into(), [127, 0, 0, 1].into())));
     }
 }

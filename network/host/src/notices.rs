@@ -29,13 +29,14 @@ const ALL_INTERFACES: i32 = -1;
 pub struct TableNotices {
     socket: TokioSocket,
     own: &'static str,
+    has_overflowed: bool,
 }
 
 /// Tables that another program changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// Something was removed from the table given to [`TableNotices::subscribe`].
-    /// Additions by others, such as rules for tracing, are ignored.
+    /// Something was removed from the table given to [`TableNotices::subscribe`], or a chain was
+    /// declared, as by a saved ruleset. Other additions, such as rules for tracing, are ignored.
     pub own: bool,
     /// Chains or rules changed in another table that filters IP packets.
     pub others: bool,
@@ -47,13 +48,19 @@ impl TableNotices {
         let socket = listen(libc::NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?;
         // Without the privilege the default stays, and an overflow costs a reload.
         let _ = setsockopt(socket.socket_ref(), RcvBufForce, &TABLE_BUFFER_BYTES);
-        Ok(Self { socket, own })
+        Ok(Self { socket, own, has_overflowed: false })
+    }
+
+    /// Whether notifications were ever lost, which is reported as a change of all tables.
+    pub fn has_overflowed(&self) -> bool {
+        self.has_overflowed
     }
 
     /// Waits for the next change. Cancel-safe: a notification is one datagram.
     pub async fn changed(&mut self) -> io::Result<Touched> {
         loop {
             let Some(datagram) = receive(&mut self.socket).await? else {
+                self.has_overflowed = true;
                 return Ok(Touched { own: true, others: true });
             };
             let touched = touched(&datagram, self.own, nft::is_own);
@@ -80,6 +87,7 @@ fn touched(datagram: &[u8], own: &str, is_own: impl Fn(u32) -> bool) -> Touched 
             touched.own |= matches!(
                 i32::from(message.kind & 0xff),
                 libc::NFT_MSG_DELTABLE
+                    | libc::NFT_MSG_NEWCHAIN
                     | libc::NFT_MSG_DELCHAIN
                     | libc::NFT_MSG_DELRULE
                     | libc::NFT_MSG_DELSET

@@ -70,7 +70,7 @@ fn packets(object: &Value) -> Option<u64> {
 }
 
 fn read_flow(element: &Value, protocol: Protocol) -> Option<(String, u64)> {
-    let [_, _, client, server, port] = items(&element["val"]["concat"]) else { return None };
+    let [.., client, server, port] = items(&element["val"]["concat"]) else { return None };
     let name = format!("flow {} {} {} {port}", text(client), text(server), protocol.keyword());
     // The rules have counted the packet that added the flow.
     Some((name, packets(element)?.saturating_sub(1)))

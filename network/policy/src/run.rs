@@ -62,8 +62,9 @@ struct Enforcer {
     watches: Watches,
     table: Table,
     waiters: Vec<Waiter>,
-    /// Both are subscribed only while the table is loaded.
+    /// Also without policies, because a saved ruleset may bring a table back.
     notices: Option<TableNotices>,
+    /// Subscribed only while the table is loaded.
     routes: Option<RouteNotices>,
     next_repair: Instant,
     /// Time before which nothing is loaded.
@@ -136,12 +137,13 @@ impl Enforcer {
             return Ok(());
         }
         // A new socket drops the remaining notifications of the same transaction.
-        self.notices = Some(TableNotices::subscribe(table::NAME)?);
+        let old = self.notices.replace(TableNotices::subscribe(table::NAME)?);
         // Any large transaction, ours included, overflows the socket, which then reports
         // all tables.
-        if !touched.others || !table::has_rules().await {
+        let is_certain = !old.is_some_and(|old| old.has_overflowed());
+        if is_certain || table::has_rules().await != self.view.has_policies() {
             self.table.distrust();
-            warn!("another program removed rules of NetworkPolicies, loading them again");
+            warn!("another program changed rules of NetworkPolicies, loading them again");
             let at = self.next_repair.max(Instant::now());
             self.next_repair = skiff_clock::after(at, REPAIR_PAUSE);
             self.not_before = Some(at);
@@ -161,10 +163,12 @@ impl Enforcer {
     }
 
     async fn pass(&mut self) -> io::Result<()> {
-        if !self.view.has_policies() {
-            (self.notices, self.routes) = (None, None);
-        } else if self.notices.is_none() {
+        if self.notices.is_none() {
             self.notices = Some(TableNotices::subscribe(table::NAME)?);
+        }
+        if !self.view.has_policies() {
+            self.routes = None;
+        } else if self.routes.is_none() {
             self.routes = Some(RouteNotices::subscribe(all_routes())?);
         }
         let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));

@@ -61,6 +61,10 @@ impl Keeper {
             guard: None,
         };
         keeper.ensure_guard().await?;
+        if keeper.guard.is_none() && data_dir.join(DIR).join(STATE_FILE).exists() {
+            // A saved ruleset may have brought an old guard back.
+            let _ = nft::apply(guard::plan_removal(address)).await;
+        }
         Ok(keeper)
     }
 

@@ -124,6 +124,15 @@ pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
     if message.contains("No such file") { Ok(None) } else { Err(NftError::List { said: message }) }
 }
 
+/// The name of an interface, if it exists and `nft` takes the name literally.
+///
+/// Tables hold no interface indexes: a saved ruleset with one does not load before that
+/// interface exists, and the machine would boot without its firewall.
+pub fn interface_name(index: u32) -> Option<String> {
+    let name = nix::net::if_::if_indextoname(index).ok()?.into_string().ok()?;
+    (!name.is_empty() && !name.contains(['"', '\\', '*', '@'])).then_some(name)
+}
+
 /// The objects of a listing.
 pub fn objects(listing: &Json) -> impl Iterator<Item = &Json> {
     listing["nftables"].as_array().into_iter().flatten()

@@ -6,9 +6,12 @@
 //! another interface, so it is not found.
 //!
 //! ```text
-//! ct direction original iif . oif . ip saddr . ip daddr . tcp dport @cache-ip-tcp accept
-//! ct direction reply oif . iif . ip daddr . ip saddr . tcp sport @cache-ip-tcp accept
+//! ct direction original iifname . oifname . ip saddr . ip daddr . tcp dport @cache-ip-tcp accept
+//! ct direction reply oifname . iifname . ip daddr . ip saddr . tcp sport @cache-ip-tcp accept
 //! ```
+//!
+//! Two interface names and two IPv6 addresses exceed the size of a key. An IPv6 flow therefore has
+//! one element for each interface, and needs both.
 //!
 //! A transaction that may forbid something replaces the sets. A flush would not do: packets
 //! could add flows under the old rules until the transaction is committed.
@@ -39,17 +42,24 @@ pub(crate) fn plan_add() -> String {
         let (ip, address, l4) = (family.nft(), family.nft_address(), protocol.keyword());
         // Nothing expires. The time-out flag only allows a long interval, without which
         // the kernel would walk the set every second.
+        let (links, size) = family.pick(("ifname . ifname", SIZE), ("ifname", 2 * SIZE));
         script += &format!(
-            "add set {TABLE} {set} {{ type iface_index . iface_index . {address} . {address} \
-             . inet_service; size {SIZE}; flags dynamic, timeout; gc-interval 1d; }}\n"
+            "add set {TABLE} {set} {{ type {links} . {address} . {address} . inet_service; \
+             size {size}; flags dynamic, timeout; gc-interval 1d; }}\n"
         );
-        for (direction, flow) in [
-            ("original", format!("iif . oif . {ip} saddr . {ip} daddr . {l4} dport")),
-            ("reply", format!("oif . iif . {ip} daddr . {ip} saddr . {l4} sport")),
+        for (direction, client, server, flow) in [
+            ("original", "iifname", "oifname", format!("{ip} saddr . {ip} daddr . {l4} dport")),
+            ("reply", "oifname", "iifname", format!("{ip} daddr . {ip} saddr . {l4} sport")),
         ] {
+            let counted = family.pick(format!("{client} . {server}"), client.to_owned());
+            let second = (
+                format!("{server} . {flow} @{set}"),
+                format!("add @{set} {{ {server} . {flow} }}"),
+            );
+            let (find, add) = family.pick(Default::default(), second);
             script += &format!(
-                "add rule {TABLE} cache-look-up ct direction {direction} {flow} @{set} accept\n\
-                 add rule {TABLE} cache-add ct direction {direction} add @{set} {{ {flow} counter }}\n"
+                "add rule {TABLE} cache-look-up ct direction {direction} {find} {counted} . {flow} @{set} accept\n\
+                 add rule {TABLE} cache-add ct direction {direction} add @{set} {{ {counted} . {flow} counter }} {add}\n"
             );
         }
     }

@@ -5,7 +5,7 @@
 //! packet.
 //!
 //! ```text
-//! meta l4proto tcp meta l4proto . ct reply proto-src vmap { tcp . 80 : jump ingress/shop/web, tcp . 9090 : jump ingress/shop/metrics }
+//! meta l4proto tcp ct reply proto-src vmap { 80 : jump ingress/shop/web, 9090 : jump ingress/shop/metrics }
 //! ```
 
 use std::collections::BTreeMap;
@@ -49,7 +49,8 @@ fn port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
     Some(numbers)
 }
 
-/// One rule for each protocol, because `nft` needs it to know the type of the port.
+/// One rule for each protocol, because `nft` needs it to know the type of the port. A key with
+/// the protocol would be listed without the port, and a saved ruleset would not load.
 fn look_up(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
     let entries: Vec<_> =
         chains.iter().map(|(&(l4, port), chain)| (l4.keyword(), port, *chain)).collect();
@@ -58,10 +59,9 @@ fn look_up(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
         if entries.iter().all(|entry| entry.2 == first) {
             return format!("meta l4proto {l4} jump {first}");
         }
-        let entries =
-            entries.iter().map(|(_, port, chain)| format!("{l4} . {port} : jump {chain}"));
+        let entries = entries.iter().map(|(_, port, chain)| format!("{port} : jump {chain}"));
         let entries = entries.collect::<Vec<_>>().join(", ");
-        format!("meta l4proto {l4} meta l4proto . ct reply proto-src vmap {{ {entries} }}")
+        format!("meta l4proto {l4} ct reply proto-src vmap {{ {entries} }}")
     });
     rules.collect()
 }
@@ -78,7 +78,7 @@ mod tests {
         let policies: Vec<_> =
             ('a'..).zip(&rules).map(|(name, rules)| (name.into(), &rules[..])).collect();
         let lines = plan_jumps(&policies);
-        assert!(lines[0].ends_with("vmap { tcp . 80 : jump a, tcp . 81 : jump b }"));
+        assert!(lines[0].ends_with("vmap { 80 : jump a, 81 : jump b }"));
         assert_eq!(lines[1..], ["meta l4proto tcp jump c", "jump d"]);
     }
 }

@@ -4,8 +4,8 @@
 //! would look that up for each packet, so the routes are copied into the table:
 //!
 //! ```text
-//! set sources-ip { type iface_index . ipv4_addr; elements = { "skiff0a1b2c3d4e" . 10.244.1.7 } }
-//! chain routed-sources { iif "skiff0a1b2c3d4e" ip saddr 10.8.0.0/24 return; drop }
+//! set senders-ip { type ifname . ipv4_addr; elements = { "skiff0a1b2c3d4e" . 10.244.1.7 } }
+//! chain routed-sources { iifname "skiff0a1b2c3d4e" ip saddr 10.8.0.0/24 return; drop }
 //! ```
 //!
 //! The chain has the wider routes that an administrator leads to a pod, such as a VPN server.
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skiff_hostnet::nft::NftError;
+use skiff_hostnet::nft::{NftError, interface_name};
 use skiff_hostnet::route;
 use skiff_ip::Family;
 
@@ -24,8 +24,8 @@ use super::TABLE;
 /// The addresses from which the pods of this node may send.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sources {
-    /// Single addresses, with the index of their interface.
-    addresses: BTreeSet<(u32, IpAddr)>,
+    /// Single addresses, with the name of their interface.
+    addresses: BTreeSet<(String, IpAddr)>,
     /// A rule for each wider route.
     rules: Vec<String>,
 }
@@ -38,28 +38,29 @@ impl Sources {
         })?;
         // The first route to a destination wins: a local one, then that with the lowest metric.
         let local = listed.iter().filter(|route| route::is_local(route));
-        let (mut routes, mut is_pod) = (BTreeMap::new(), BTreeMap::new());
+        let (mut routes, mut names) = (BTreeMap::new(), BTreeMap::new());
         for route in local.chain(listed.iter().filter(|route| route::is_main(route))) {
             let link = route::output_interface(route).filter(|_| route::is_unicast(route));
-            let pod = link.filter(|link| *is_pod.entry(*link).or_insert_with(|| of_pod(*link)));
+            let pod =
+                link.and_then(|link| names.entry(link).or_insert_with(|| of_pod(link)).clone());
             routes.entry(route::network(route)).or_insert(pod);
         }
         Ok(Self::plan(&Vec::from_iter(routes)))
     }
 
     /// `routes` are all destinations, each with its interface if that is a pod's.
-    fn plan(routes: &[(IpNet, Option<u32>)]) -> Self {
+    fn plan(routes: &[(IpNet, Option<String>)]) -> Self {
         let mut sources = Self::default();
-        for &(net, pod) in routes {
-            let Some(link) = pod.filter(|_| !route::is_link_local(net)) else { continue };
+        for &(net, ref pod) in routes {
+            let Some(link) = pod.clone().filter(|_| !route::is_link_local(net)) else { continue };
             if net.prefix_len() == net.max_prefix_len() {
                 sources.addresses.insert((link, net.addr()));
                 continue;
             }
             // The longest prefix wins, so the pod cannot claim what is routed elsewhere.
-            let elsewhere = routes.iter().filter(|other| other.1 != pod && net.contains(&other.0));
+            let elsewhere = routes.iter().filter(|other| other.1 != *pod && net.contains(&other.0));
             let ip = Family::of(net).nft();
-            let mut rule = format!("iif {link} {ip} saddr {net}");
+            let mut rule = format!("iifname \"{link}\" {ip} saddr {net}");
             let excepted = IpNet::aggregate(&elsewhere.map(|other| other.0).collect());
             if !excepted.is_empty() {
                 let excepted = Vec::from_iter(excepted.iter().map(IpNet::to_string));
@@ -73,7 +74,7 @@ impl Sources {
     /// The commands that replace unknown sources by these.
     pub(crate) fn plan_replacement(&self) -> String {
         let empty = format!(
-            "flush set {TABLE} sources-ip\nflush set {TABLE} sources-ip6\n\
+            "flush set {TABLE} senders-ip\nflush set {TABLE} senders-ip6\n\
              flush chain {TABLE} routed-sources\nadd rule {TABLE} routed-sources drop\n"
         );
         empty + &self.plan_script(&Self::default())
@@ -86,7 +87,7 @@ impl Sources {
             for (link, address) in from.addresses.difference(&without.addresses) {
                 let ip = Family::of(*address).nft();
                 script +=
-                    &format!("{verb} element {TABLE} sources-{ip} {{ {link} . {address} }}\n");
+                    &format!("{verb} element {TABLE} senders-{ip} {{ \"{link}\" . {address} }}\n");
             }
         }
         if self.rules != observed.rules {
@@ -99,10 +100,9 @@ impl Sources {
     }
 }
 
-/// Whether the interface is a pod's. One that has just been deleted is not.
-fn of_pod(link: u32) -> bool {
-    let name = nix::net::if_::if_indextoname(link).unwrap_or_default();
-    name.as_bytes().starts_with(b"skiff") && !name.as_bytes().starts_with(b"skiffvx")
+/// The name of a pod's interface. One that has just been deleted has none.
+fn of_pod(link: u32) -> Option<String> {
+    interface_name(link).filter(|name| name.starts_with("skiff") && !name.starts_with("skiffvx"))
 }
 
 #[cfg(test)]
@@ -113,18 +113,19 @@ mod tests {
     fn a_wide_route_to_a_pod_leaves_out_what_is_routed_elsewhere() {
         let routes = [
             ("0.0.0.0/0", None),
-            ("10.0.0.0/8", Some(4)),
+            ("10.0.0.0/8", Some("a")),
             ("10.244.0.0/16", None),
-            ("10.244.1.4/32", Some(4)),
-            ("10.244.1.5/32", Some(5)),
-            ("fe80::/64", Some(5)),
+            ("10.244.1.4/32", Some("a")),
+            ("10.244.1.5/32", Some("b")),
+            ("fe80::/64", Some("b")),
         ];
-        let sources = Sources::plan(&routes.map(|(net, pod)| (net.parse().unwrap(), pod)));
-        let own = [(4, [10, 244, 1, 4].into()), (5, [10, 244, 1, 5].into())];
+        let sources =
+            Sources::plan(&routes.map(|(net, pod)| (net.parse().unwrap(), pod.map(String::from))));
+        let own = [("a".into(), [10, 244, 1, 4].into()), ("b".into(), [10, 244, 1, 5].into())];
         assert_eq!(sources.addresses, own.into());
         assert_eq!(
             sources.rules,
-            ["iif 4 ip saddr 10.0.0.0/8 ip saddr != { 10.244.0.0/16 } return"]
+            ["iifname \"a\" ip saddr 10.0.0.0/8 ip saddr != { 10.244.0.0/16 } return"]
         );
         assert_eq!(sources.plan_script(&sources), "");
     }

@@ -67,6 +67,7 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         }
 
         router.enter();
+        crate::network::assert_rules_load_at_boot();
         let mut counters = counters().await.unwrap();
         let rules = [Direction::Ingress, Direction::Egress]
             .map(|direction| rule_counter(&Name::of(&policy), direction, 0));

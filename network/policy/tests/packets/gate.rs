@@ -102,6 +102,35 @@ async fn a_pod_sends_only_from_the_addresses_that_are_routed_to_it() {
     };
     tokio::time::timeout(scaled(Duration::from_secs(10)), follows).await.unwrap();
     assert!(!arrives(other));
+    crate::network::assert_rules_load_at_boot();
+}
+
+#[tokio::test]
+async fn the_table_of_a_saved_ruleset_is_replaced() {
+    if skipped(ROOT) {
+        return;
+    }
+    let nft = |script: &str| {
+        let output = std::process::Command::new("nft").arg(script).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let _node = Namespace::new();
+    let (server, gate) = Server::start(false);
+    // First without policies.
+    for (host, start) in ["", "flush ruleset; table ip filter {};"].into_iter().enumerate() {
+        gate.before_attach(&pod("a", host)).await.unwrap();
+        nft(&format!(
+            "{start} table inet skiff-policy {{ chain deny {{ drop comment stale; }}; }}"
+        ));
+        let replaced = async {
+            while nft("list ruleset").contains("stale") {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(scaled(Duration::from_secs(30)), replaced).await.unwrap();
+        server.isolate("a");
+    }
 }
 
 #[tokio::test]

@@ -43,6 +43,7 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
         view.put(kind, &object);
         table.sync(&mut view).await.unwrap();
     }
+    crate::network::assert_rules_load_at_boot();
 
     for family in Family::ALL {
         let bind = |host: usize, port: u16, ttl: u32| {

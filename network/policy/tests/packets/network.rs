@@ -29,6 +29,13 @@ pub(crate) fn node(name: &str) -> skiff_policy::Node {
     }
 }
 
+/// Saves the rules of this thread's namespace, and loads them in one without interfaces.
+pub(crate) fn assert_rules_load_at_boot() {
+    let boot =
+        Command::new("sh").args(["-c", "nft list ruleset | unshare --net nft -f -"]).status();
+    assert!(boot.unwrap().success());
+}
+
 pub(crate) struct Namespace(File);
 
 impl Namespace {

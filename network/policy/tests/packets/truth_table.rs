@@ -55,6 +55,7 @@ async fn packets_follow_the_specification() {
         }
         // `nft` must also be able to list what it has loaded.
         skiff_policy::counters().await.unwrap();
+        crate::network::assert_rules_load_at_boot();
         let pods: Vec<_> = cluster.pods.iter().filter_map(Pod::read).collect();
         for (from, family) in (0..=PODS).flat_map(|from| [(from, 0), (from, 1)]) {
             let probes = probes(from, family);
