@@ -41,7 +41,7 @@ pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
 }
 
 /// The name in the file, unless that is empty.
-pub(crate) fn read(data_dir: &Path) -> io::Result<Option<String>> {
+pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
     let name = std::fs::read_to_string(file(data_dir))?;
     Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty()))
 }

@@ -18,7 +18,7 @@
 //!     }
 //!     chain tunnel-guard {
 //!         type filter hook prerouting priority filter; policy accept;
-//!         udp dport 8472 @th,96,24 115 iifname "skiff*" ip daddr != 10.244.0.0/16 drop
+//!         udp dport 8472 @th,96,24 115 iifname "skiff*" iifname != "skiff" ip daddr != 10.244.0.0/16 drop
 //!     }
 //!     chain tunnel-input {
 //!         type filter hook input priority filter; policy accept;
@@ -150,8 +150,14 @@ fn plan_tunnel_guard(desired: &Desired) -> Vec<Value> {
     };
     let not_to = |address: Value| matches(ip(family, "daddr"), "!=", address);
     let from_pod = matches(meta("iifname"), "==", "skiff*");
+    // wg-quick gives this name to the interface of `skiff.conf`.
+    let no_vpn = matches(meta("iifname"), "!=", "skiff");
     [
-        guard("tunnel-guard", "prerouting", &[from_pod, not_to(prefix(desired.cluster_cidr))]),
+        guard(
+            "tunnel-guard",
+            "prerouting",
+            &[from_pod, no_vpn, not_to(prefix(desired.cluster_cidr))],
+        ),
         guard("tunnel-input", "input", &[not_to(json!(desired.node_ip))]),
     ]
     .concat()

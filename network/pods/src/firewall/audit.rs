@@ -8,12 +8,13 @@ use std::io;
 use serde_json::Value;
 use skiff_hostnet::nft::objects;
 use skiff_ip::{Cidrs, Family};
+use skiff_sort::Order;
 use tokio::process::Command;
 
 use super::walk::Chains;
 use super::{
-    Packet, desired_accepts, has_flag, identity, iptables, legacy_tables, observe_tables, rules_of,
-    sees, statements,
+    Packet, desired_accepts, has_flag, identity, iptables, kill_switches, legacy_tables, may_leave,
+    observe_tables, rules_of, sees, statements, vpn,
 };
 
 /// Priority at which the proxy translates destinations.
@@ -96,6 +97,16 @@ impl Firewall {
     pub fn obstacles(&self, packet: &Packet) -> Vec<Obstacle> {
         self.tables.iter().flat_map(|table| table.obstacles(packet, self.cluster)).collect()
     }
+
+    /// Whether an obstacle is in a VPN client's table, or in a chain with a kill switch.
+    pub fn is_of_vpn(&self, by: &Obstacle) -> bool {
+        self.tables.iter().map(|table| &table.listing).any(|table| {
+            let has_switch =
+                kill_switches(table).keys().any(|chain| by.trail.iter().any(|it| it == chain));
+            (identity(table).family, identity(table).name) == (&by.family, &by.table)
+                && (has_switch || vpn::owns(table))
+        })
+    }
 }
 
 impl ForeignTable {
@@ -107,7 +118,13 @@ impl ForeignTable {
         let accepts = accepts
             .iter()
             .flat_map(|(chain, rules)| rules.iter().map(move |rule| (*chain, rule.as_slice())));
-        let chains = Chains::new(&self.listing, accepts.chain(self.rules()));
+        let switches = kill_switches(&self.listing);
+        let place =
+            |(chain, rule)| switches.get(chain).filter(|_| may_leave(rule)).map_or(0, |at| at + 1);
+        let accepts = accepts.map(|rule| (place(rule), rule));
+        let mut rules = Vec::from_iter(accepts.chain(self.rules().into_iter().enumerate()));
+        rules.order_by_key(|rule| rule.0);
+        let chains = Chains::new(&self.listing, rules.into_iter().map(|rule| rule.1));
         let bases = objects(&self.listing).map(|object| &object["chain"]);
         let table = identity(&self.listing);
         let found = bases.filter(|base| passes(packet, table.family, base)).filter_map(|base| {

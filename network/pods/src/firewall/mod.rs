@@ -37,8 +37,9 @@
 //! they would refuse to list the table otherwise.
 //!
 //! The agent looks for such chains in all tables of the cluster's IP families: those
-//! with a drop policy, or with a last rule that drops or rejects all remaining packets. Any other
-//! drop, such as a VPN's `oifname != wg0 drop`, is the administrator's decision and binds pods too.
+//! with a drop policy, or with a last rule that drops or rejects all remaining packets. It leaves a
+//! `vpn` client's table alone. In a chain with a kill switch, the rules for packets that may leave
+//! the cluster stand behind that.
 //!
 //! The agent cannot change `iptables-legacy`, or tables that belong to a running program
 //! (firewalld with `NftablesTableOwner=yes`), and it opens no port. `audit` finds what stays
@@ -47,6 +48,7 @@
 mod audit;
 mod iptables;
 mod packet;
+mod vpn;
 mod walk;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,10 +57,11 @@ use std::io;
 use serde_json::{Value, json};
 use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
-use skiff_hostnet::nft::{self, NftError, Rule, Table, objects};
+use skiff_hostnet::nft::{self, NftError, Table, objects};
 use skiff_ip::{Cidrs, Family};
+use skiff_sort::CollectByInsert;
 use tokio::process::Command;
-use tracing::warn;
+use tokio::sync::Notify;
 
 use super::NetworkError;
 
@@ -74,18 +77,27 @@ const DOCKER_USER: &str = "DOCKER-USER";
 /// Our chain in foreign tables, which accepts the packets that the proxy has marked.
 const MARKED: &str = "skiff-marked";
 
+static LEFT_ALONE: Notify = Notify::const_new();
+
+/// Waits until the agent has left rules alone that may stop pods. [`Firewall`] tells if they do.
+pub async fn left_alone() {
+    LEFT_ALONE.notified().await;
+}
+
 /// Adds missing accept rules. Returns whether any were missing.
 pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool, NetworkError> {
     let mut commands = Vec::new();
+    let filters = |family| legacy_tables(family).is_ok_and(|names| names.contains("filter"));
+    let mut is_left = cluster.families().any(filters);
     for table in observe_filters(&Vec::from_iter(cluster.families())).await? {
-        let planned = plan_accepts(&table, cluster, transit);
-        if !planned.is_empty() && has_flag(&table, "owner") {
-            warn!(
-                "the host's firewall lets nobody else change its rules and may drop the pods' packets; `skiff check` tells whether it does, and prints the fix"
-            );
-            continue;
+        let is_owned = has_flag(&table, "owner");
+        is_left |= is_owned || vpn::owns(&table) || !kill_switches(&table).is_empty();
+        if !is_owned {
+            commands.extend(plan_accepts(&table, cluster, transit));
         }
-        commands.extend(planned);
+    }
+    if is_left {
+        LEFT_ALONE.notify_one();
     }
     let any = !commands.is_empty();
     nft::apply(commands).await?;
@@ -113,8 +125,12 @@ async fn observe_filters(families: &[Family]) -> Result<Vec<Value>, NftError> {
         let family = chain["family"].as_str().unwrap_or_default();
         hook(chain).is_some() && families.iter().any(|ours| sees(family, *ours))
     };
-    // Terse: sets can have many elements.
-    observe_tables(filters, &["-t", "list", "table"]).await
+    // Sets can have many elements, but may show that a table lets the host out after all.
+    let terse = observe_tables(filters, &["-t", "list", "table"]).await?;
+    match terse.iter().any(vpn::owns) {
+        true => observe_tables(filters, &["list", "table"]).await,
+        false => Ok(terse),
+    }
 }
 
 /// The output of the command `list` for each foreign table with a wanted chain.
@@ -165,20 +181,50 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
         *observed.entry(rule["chain"].as_str().unwrap_or_default()).or_default() += 1;
     }
     let counts = desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect();
-    if observed == counts {
+    let switches = kill_switches(table);
+    let is_bypassed = switches.iter().any(|(chain, at)| {
+        let ahead = rules_of(table).take(*at).filter(|rule| is_ours(rule));
+        ahead.filter_map(statements).any(|rule| rule.0 == *chain && may_leave(rule.1))
+    });
+    if observed == counts && !is_bypassed {
         return Vec::new();
     }
-    let mut commands = plan_cleanup(table);
+    // The JSON of nft places a rule only by index, so these rules go in before any other moves.
+    let (mut first, mut commands) = (Vec::new(), plan_cleanup(table));
     if desired.contains_key(MARKED) {
-        commands.push(identity(table).add_chain(MARKED, None));
+        commands.retain(|command| command["delete"]["chain"].is_null());
+        first.push(identity(table).add_chain(MARKED, None));
     }
     for (chain, rules) in desired {
         for statements in rules.into_iter().rev() {
-            let rule = Rule { statements, comment: Some(COMMENT.into()) };
-            commands.push(identity(table).rule("insert", chain, &rule));
+            let mut rule = json!({"chain": chain, "expr": statements, "comment": COMMENT});
+            if let Some(at) = switches.get(chain).filter(|_| may_leave(&statements)) {
+                rule["index"] =
+                    rules_of(table).take(*at).filter(|it| it["chain"] == chain).count().into();
+                first.push(identity(table).command("add", "rule", rule));
+            } else {
+                commands.push(identity(table).command("insert", "rule", rule));
+            }
         }
     }
-    commands
+    [first, commands].concat()
+}
+
+/// The position of each forwarding chain's last kill switch among the table's rules.
+fn kill_switches(table: &Value) -> BTreeMap<&str, usize> {
+    let chains = objects(table).map(|object| &object["chain"]);
+    let chains = chains.filter(|it| hook(it) == Some("forward") || it["name"] == DOCKER_USER);
+    let last = |name: &Value| {
+        let rules = rules_of(table).enumerate();
+        rules.filter(|(_, rule)| rule["chain"] == *name && vpn::is_kill_switch(rule)).last()
+    };
+    chains.filter_map(|it| Some((it["name"].as_str()?, last(&it["name"])?.0))).collect_by_insert()
+}
+
+/// Whether one of our forwarding rules accepts packets that are not for pods.
+fn may_leave(statements: &[Value]) -> bool {
+    let mut sides = statements.iter().map(|statement| &statement["match"]["left"]);
+    !sides.any(|side| side["meta"]["key"] == "oifname" || side["payload"]["field"] == "daddr")
 }
 
 /// The rules that each chain needs, as their statements.
@@ -187,6 +233,9 @@ fn desired_accepts(
     cluster: Cidrs,
     transit: bool,
 ) -> BTreeMap<&str, Vec<Vec<Value>>> {
+    if vpn::owns(table) {
+        return BTreeMap::new();
+    }
     let chains = || objects(table).filter_map(|object| object.get("chain"));
     let pods = |side: &str| matches(meta(side), "==", "skiff*");
     let table_family = identity(table).family;
@@ -207,12 +256,16 @@ fn desired_accepts(
         vec![pods("iifname"), within("daddr", local::loopback(Family::of(net))), verdict("accept")]
     };
     let input = || networks().map(to_loopback).collect();
-    let docker = chains().any(|chain| chain["name"] == DOCKER_USER);
+    // An accept in Docker's chain would pass by a kill switch in `FORWARD`.
+    let switches = kill_switches(table);
+    let has_docker = chains().any(|chain| chain["name"] == DOCKER_USER);
+    let docker = has_docker && !switches.contains_key("FORWARD");
     let mut desired: BTreeMap<_, Vec<Vec<Value>>> = BTreeMap::new();
     if docker {
         desired.insert(DOCKER_USER, forward());
     }
-    for chain in chains().filter(|chain| is_closed(table, chain)) {
+    for chain in chains().filter(|it| is_closed(table, it) || has_docker && it["name"] == "FORWARD")
+    {
         let Some(name) = chain["name"].as_str() else { continue };
         match hook(chain) {
             Some("forward") if !docker => desired.insert(name, forward()),
@@ -238,10 +291,13 @@ fn drops_the_rest(rule: &Value) -> bool {
     let does =
         |statement: &&Value| statement.get("counter").is_none() && statement.get("log").is_none();
     let mut statements = rule["expr"].as_array().into_iter().flatten().filter(does);
-    let (Some(only), None) = (statements.next(), statements.next()) else { return false };
-    // `iptables -j REJECT` appears as an xtables extension.
-    let extension = only["xt"]["name"].as_str();
-    only.get("drop").is_some() || only.get("reject").is_some() || extension == Some("REJECT")
+    statements.next().is_some_and(drops) && statements.next().is_none()
+}
+
+fn drops(statement: &Value) -> bool {
+    // `iptables -j REJECT` appears as an xtables extension, which old versions of nft do not name.
+    let rejects = statement.get("xt").is_some_and(|xt| xt.is_null() || xt["name"] == "REJECT");
+    rejects || statement.get("drop").is_some() || statement.get("reject").is_some()
 }
 
 fn rules_of(table: &Value) -> impl Iterator<Item = &Value> {
@@ -344,6 +400,11 @@ mod tests {
                 vec!["INPUT"],
             ),
             (
+                "an old nft",
+                json!([input("accept"), rule("INPUT", json!([{"xt": null}]))]),
+                vec!["INPUT"],
+            ),
+            (
                 "only a VPN leads out",
                 json!([forward("accept"), rule("FORWARD", json!([not_vpn, reject]))]),
                 vec![],
@@ -373,8 +434,8 @@ mod tests {
             {"rule": {"chain": "FORWARD", "handle": 9}},
         ]));
         let planned = plan_accepts(&filter, cluster(), false);
-        assert_eq!(planned[0]["delete"]["rule"]["handle"], 7);
-        assert_eq!(planned[1]["delete"]["rule"]["handle"], 8);
+        assert_eq!(planned[1]["delete"]["rule"]["handle"], 7);
+        assert_eq!(planned[2]["delete"]["rule"]["handle"], 8);
         assert_eq!(planned.len(), 8);
         assert_eq!(plan_cleanup(&filter).len(), 2);
     }

@@ -62,6 +62,18 @@ pub(super) enum Field<'a> {
 }
 
 impl Packet {
+    /// A packet from this machine to a web server, outside any tunnel.
+    pub fn to_the_web(is_ipv6: bool) -> Self {
+        let ip: IpAddr = if is_ipv6 {
+            [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into()
+        } else {
+            [203, 0, 113, 1].into()
+        };
+        let (source, destination) = ((ip, 45678).into(), (ip, 443).into());
+        let (input, output, protocol) = (None, Some("eth0".into()), "tcp");
+        Self { input, output, protocol, source, destination, is_translated: false, is_reply: false }
+    }
+
     /// The packet that answers this one.
     pub fn reply(&self) -> Self {
         let (input, output) = (self.output.clone(), self.input.clone());

@@ -196,3 +196,62 @@ fn a_saved_copy_of_the_rules_for_marks_is_replaced_and_removed() {
     node.block_on(|| async { teardown(&data_dir()).await.unwrap() });
     assert!(!node.exec("nft list ruleset").contains("skiff"));
 }
+
+#[test]
+fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
+    if skipped(ROOT) {
+        return;
+    }
+    let chain = |hook: &str, rules: &str| {
+        let name = hook.to_uppercase();
+        format!("chain {name} {{ type filter hook {hook} priority 0; policy drop; {rules} }};")
+    };
+    let earlier = r#"iifname "skiff*" accept comment "skiff";"#;
+    let closed = |output| chain("forward", earlier) + &chain("output", output);
+    let docker = |user: &str, forward: &str| {
+        let forward = chain("forward", &format!("jump DOCKER-USER; {forward}"));
+        format!(
+            "chain piavpn.FORWARD {{ reject; }}; chain DOCKER-USER {{ {earlier} {user} }}; {forward}"
+        )
+    };
+    let web = "set web { type inet_service; elements = { 443 }; };".to_owned();
+    // The table, and whether a pod gets out, and whether Skiff has rules there.
+    let cases = [
+        ("inet mullvad", chain("forward", earlier), false, false),
+        ("inet unknown", closed("ct mark 0xf41 accept; oifname up0 accept;"), false, false),
+        ("ip filter", closed("oifname proton0 accept;"), false, false),
+        ("ip filter", docker("", "jump piavpn.FORWARD;"), false, true),
+        ("ip filter", docker("", "oifname eth0 drop;"), false, true),
+        ("ip filter", docker("oifname != wg0 reject;", ""), false, true),
+        ("ip filter", docker("", "oifname != eth0 reject; reject;"), true, true),
+        ("inet mine", chain("forward", ""), true, true),
+        ("inet strict", web + &closed("tcp dport @web accept;"), true, true),
+        ("inet filter", closed(""), true, true),
+    ];
+    let (([node, peer], configs), pod) = (pair(24), Sandbox::start());
+    let cluster = configs[0].cluster_cidr;
+    peer.serve("peer", 80);
+    bring_up(&node, &configs[0], &configs[..1], &pod);
+    for (table, content, gets_out, is_changed) in cases {
+        node.nft(&format!("table {table} {{ {content} }}\n"));
+        let mut packet = crate::firewall::Packet::to_the_web(false);
+        packet.input = Some("skiff0".into());
+        let found = node.block_on(move || async move {
+            let firewall = crate::firewall::ensure_accepts;
+            assert!(
+                firewall(cluster, true).await.unwrap() && !firewall(cluster, true).await.unwrap()
+            );
+            let firewall = crate::firewall::Firewall::observe(cluster).await.unwrap();
+            firewall.obstacles(&packet).first().map(|by| firewall.is_of_vpn(by))
+        });
+        let listed = node.exec(&format!("nft list table {table}"));
+        assert_eq!(listed.contains("skiff"), is_changed, "{listed}");
+        assert_eq!(found, (!gets_out).then_some(true), "{listed}");
+        if is_changed {
+            assert_eq!(pod.namespace.call("192.0.2.2:80").is_ok(), gets_out, "{listed}");
+        }
+        node.exec(&format!("nft delete table {table}"));
+        node.nft(&listed);
+        node.exec(&format!("nft delete table {table}"));
+    }
+}

@@ -13,11 +13,13 @@ mod running;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
@@ -40,7 +42,6 @@ use crate::skiff::{access, certificates};
 use cluster::Cluster;
 use finding::{Finding, Level};
 use firewall::Site;
-use machine::Machine;
 use running::Flags;
 
 /// Time-out for a node's answer through a master.
@@ -91,7 +92,12 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let (cluster, of_cluster) =
         if is_master { own_cluster(&args).await } else { (None, Vec::new()) };
     let mut findings = machine::findings(&machine);
-    let mut site = site(&machine, &flags, pods, &masters, cluster.as_ref());
+    let nodes = match cluster {
+        Some(cluster) => cluster.nodes,
+        None => known_nodes(&args.master.data_dir, &masters).await.unwrap_or_default(),
+    };
+    let address = Ips::first_of(machine.address.as_ref().ok().copied());
+    let mut site = site(address, &flags, pods, &masters, &nodes);
     site.may_be_master |= is_master;
     findings.retain(|one| site.may_be_node || !OF_NODES.contains(&one.subject.as_str()));
     if machine.is_root && machine.has_nft {
@@ -123,6 +129,33 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     }
     let failed = findings.iter().any(|finding| finding.level == Level::Error);
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Warns whenever rules that a running agent leaves alone begin to stop packets.
+pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyhow::Result<()> {
+    let mut told = None;
+    loop {
+        skiff_pod_network::firewall::left_alone().await;
+        let masters = cluster_settings::remembered_masters(&dir);
+        let found =
+            firewall::finding(&site(Some(ips), &Flags::of(&dir), pods, &masters, &[])).await;
+        if let Some(fix) = found.cure.as_ref().filter(|_| found.cure != told) {
+            tracing::warn!("firewall: {}. The fix, as from `skiff check`: {fix}", found.message);
+        }
+        told = found.cure;
+        // Docker changes its rules for every published port.
+        tokio::time::sleep(TIMEOUT).await;
+    }
+}
+
+/// The cluster's nodes, as the agent of a machine that has joined may read them.
+async fn known_nodes(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<Node>> {
+    let name = &skiff_agent::name::read(dir).ok()??;
+    let lists = masters.iter().map(|master| async move {
+        let node = skiff_agent::join(&format!("https://{master}"), None, dir, name, drop).await;
+        timeout(TIMEOUT, list(&node.ok()?.client)).await.ok()?.ok()
+    });
+    join_all(lists).await.into_iter().flatten().next()
 }
 
 /// Tries the masters' ports. A running agent may have `joined` them at other URLs.
@@ -168,19 +201,16 @@ async fn own_cluster(args: &CheckArgs) -> (Option<Cluster>, Vec<Finding>) {
 
 /// This machine's addresses, ports and peers.
 fn site(
-    machine: &Machine,
+    address: Option<Ips>,
     flags: &Flags,
     pods: Cidrs,
     masters: &[SocketAddr],
-    cluster: Option<&Cluster>,
+    nodes: &[Node],
 ) -> Site {
     let local = local::addresses().unwrap_or_default();
     let interface = |ip| local.iter().find(|one| one.1 == ip).map(|one| one.0.as_str());
     let bound = flags.get::<Ips>("bind-address").filter(|ips| !ips.primary().is_unspecified());
-    let known = flags
-        .get::<Ips>("node-ip")
-        .or(bound)
-        .or(Ips::first_of(machine.address.as_ref().ok().copied()));
+    let known = flags.get::<Ips>("node-ip").or(bound).or(address);
     let own = known.and_then(|known| address::of_node(known, pods).ok());
     let addresses = pods.families().map(|family| {
         let ip = own.and_then(|own| own.get(family)).unwrap_or(family.unspecified());
@@ -188,8 +218,8 @@ fn site(
         let name = interface(ip).and_then(|label| label.split(':').next());
         (name.unwrap_or("?").to_owned(), ip)
     });
-    let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
-    let nodes = nodes.filter(|node| !skiff_api::node::is_hollow(node)).filter_map(internal_ips);
+    let nodes =
+        nodes.iter().filter(|node| !skiff_api::node::is_hollow(node)).filter_map(internal_ips);
     let nodes: Vec<_> = nodes.flat_map(Ips::iter).collect();
     let is_node = nodes.iter().any(|ip| interface(*ip).is_some());
     let peers = masters.iter().map(SocketAddr::ip).chain(nodes);
@@ -289,7 +319,7 @@ async fn group(args: &CheckArgs) -> anyhow::Result<Group> {
 async fn state(args: &CheckArgs, group: Group) -> anyhow::Result<Cluster> {
     let client = access::client(&args.master.data_dir)?;
     let nodes = list(&client).await?;
-    let agents = nodes.iter().filter_map(|node: &k8s_openapi::api::core::v1::Node| {
+    let agents = nodes.iter().filter_map(|node: &Node| {
         let name = node.metadata.name.clone()?;
         let asked = client.clone();
         Some(async move { (agent_error(&asked, &name).await, name) })

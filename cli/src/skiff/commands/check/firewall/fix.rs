@@ -14,6 +14,7 @@ const FIREWALLD: &str = "firewall-cmd -q --permanent";
 pub(super) struct Blocked<'a> {
     pub(super) flow: &'a Flow,
     pub(super) by: Obstacle,
+    pub(super) opening: Opening,
 }
 
 /// One line for a shell, and whether its effect outlasts a reboot. `read` gives a file's text.
@@ -94,32 +95,32 @@ impl Blocked<'_> {
         // Only an earlier policy overrides a rich rule or another policy.
         let is_default = !["_deny", "_pre", "_policy_"].iter().any(|part| chain.contains(part));
         let family = self.flow.packet.family().pick("ipv4", "ipv6");
-        let rich = |side, net| {
+        let rich = |side, net: &dyn std::fmt::Display| {
             format!("--add-rich-rule='rule family={family} {side} address={net} accept'")
         };
         let mut commands = Vec::new();
         // A policy needs this too: it does not see packets within one zone.
-        if let Opening::From(net) | Opening::To(net) | Opening::Between(net, _) = self.flow.opening
-        {
+        if let Opening::From(net) | Opening::To(net) | Opening::Between(net, _) = self.opening {
             commands.push(format!("{FIREWALLD} --zone=trusted --add-source={net}"));
         }
-        let setting = match (self.flow.opening, zone) {
-            (Opening::Port(port, protocol), Some(zone))
-                if is_default && !zone.starts_with("policy_") =>
-            {
-                return vec![format!(
-                    "{FIREWALLD} --zone={} --add-port={port}/{protocol}",
-                    quote(zone)
-                )];
-            }
-            (Opening::From(_) | Opening::Between(..), _) if is_default => return commands,
+        let setting = match (self.opening, is_default) {
+            (Opening::From(_) | Opening::Between(..), true) => return commands,
             (Opening::Port(port, protocol), _) => format!("--add-port={port}/{protocol}"),
-            (Opening::From(net) | Opening::Between(net, _), _) => rich("source", net),
-            (Opening::To(net), _) => rich("destination", net),
+            (Opening::PortFrom(port, protocol, ip), _) => {
+                rich("source", &format!("{ip} port port={port} protocol={protocol}"))
+            }
+            (Opening::From(net) | Opening::Between(net, _), _) => rich("source", &net),
+            (Opening::To(net), _) => rich("destination", &net),
             (Opening::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
             // firewalld accepts them, unless its rules are damaged. The reload repairs that.
             (Opening::Loopback | Opening::Replies, _) => return Vec::new(),
         };
+        if let (Opening::Port(..) | Opening::PortFrom(..), Some(zone)) = (self.opening, zone)
+            && is_default
+            && !zone.starts_with("policy_")
+        {
+            return vec![format!("{FIREWALLD} --zone={} {setting}", quote(zone))];
+        }
         let (name, from, to) = self.pick(
             ("skiff-in", "ANY", "HOST"),
             ("skiff", "ANY", "ANY"),
@@ -137,8 +138,9 @@ impl Blocked<'_> {
     }
 
     fn for_ufw(&self) -> Option<String> {
-        let packets = match self.flow.opening {
+        let packets = match self.opening {
             Opening::Port(port, protocol) => format!("{port}/{protocol}"),
+            Opening::PortFrom(port, l4, ip) => format!("from {ip} to any port {port} proto {l4}"),
             Opening::From(net) => format!("from {net}"),
             Opening::To(net) => format!("to {net}"),
             Opening::Between(from, to) => format!("from {from} to {to}"),
@@ -157,8 +159,9 @@ impl Blocked<'_> {
     fn for_nft(&self, read: &dyn Fn(&str) -> String) -> (String, Option<String>) {
         let Obstacle { family, table, chain, .. } = &self.by;
         let ip = self.flow.packet.family().nft();
-        let packets = match self.flow.opening {
+        let packets = match self.opening {
             Opening::Port(port, protocol) => format!("{protocol} dport {port}"),
+            Opening::PortFrom(port, l4, from) => format!("{ip} saddr {from} {l4} dport {port}"),
             Opening::From(net) => format!("{ip} saddr {net}"),
             Opening::To(net) => format!("{ip} daddr {net}"),
             Opening::Loopback => format!("{} lo", self.pick("iifname", "iifname", "oifname")),
@@ -191,8 +194,9 @@ impl Blocked<'_> {
         read: &dyn Fn(&str) -> String,
     ) -> (String, Option<String>) {
         let Obstacle { family, table, chain, .. } = &self.by;
-        let packets = match self.flow.opening {
+        let packets = match self.opening {
             Opening::Port(port, protocol) => format!("-p {protocol} --dport {port}"),
+            Opening::PortFrom(port, l4, ip) => format!("-s {ip} -p {l4} --dport {port}"),
             Opening::From(net) => format!("-s {net}"),
             Opening::To(net) => format!("-d {net}"),
             Opening::Loopback => format!("{} lo", self.pick("-i", "-i", "-o")),

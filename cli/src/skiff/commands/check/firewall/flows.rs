@@ -11,7 +11,7 @@ use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::firewall::Packet;
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
 
-/// Other machines whose packets are followed.
+/// Other machines for which all packets are followed. The rest matter for their own openings.
 const PEERS: usize = 16;
 
 /// A machine's place in its cluster.
@@ -42,6 +42,8 @@ pub(super) struct Flow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Opening {
     Port(u16, &'static str),
+    /// A port that asks for no credentials, for one machine.
+    PortFrom(u16, &'static str, IpAddr),
     From(IpNet),
     To(IpNet),
     Between(IpNet, IpNet),
@@ -60,14 +62,22 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
     for (interface, own) in &site.addresses {
         let Some(pods) = site.cluster.get(Family::of(*own)) else { continue };
         let known = site.peers.iter().copied().filter(|ip| Family::of(*ip) == Family::of(*own));
-        let mut peers: Vec<_> = known.take(PEERS).collect();
+        let mut peers: Vec<_> = known.collect();
         if peers.is_empty() {
             peers.push(near(*own, 1));
         }
-        for peer in peers {
+        for (number, peer) in peers.into_iter().enumerate() {
             let (own, peer) = ((None, *own), (Some(interface.as_str()), peer));
             if pods == site.cluster.primary() {
-                flows.extend(of_machines(site, own, peer));
+                flows.extend(of_machines(site, own, peer).into_iter().filter(|flow| {
+                    match flow.opening {
+                        Opening::PortFrom(.., from) => site.peers.contains(&from),
+                        _ => number < PEERS,
+                    }
+                }));
+            }
+            if number >= PEERS {
+                continue;
             }
             if site.may_be_node {
                 flows.extend(of_pods(pods, own, peer));
@@ -79,7 +89,7 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
     }
     // VXLAN and neighbour discovery answer with packets of their own.
     let answered = flows.iter().filter(|flow| {
-        !matches!(flow.opening, Opening::Port(TUNNEL_PORT, _) | Opening::Discovery(_))
+        flow.packet.destination.port() != TUNNEL_PORT && flow.packet.protocol != "icmpv6"
     });
     let replies = answered.map(|flow| Flow {
         name: "replies".to_owned(),
@@ -89,6 +99,24 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
     });
     flows.extend(replies.collect::<Vec<_>>());
     flows
+}
+
+/// A pod's connection to the internet by the node's own interface.
+pub(super) fn to_the_web(site: &Site) -> Option<Packet> {
+    let pod = (Some("skiff0"), near(site.cluster.primary().network(), 2));
+    let web = Packet::to_the_web(pod.1.is_ipv6()).destination;
+    let uplink = site.addresses.first().filter(|_| site.may_be_node)?;
+    Some(packet(pod, (Some(&uplink.0), web.ip()), web.port(), "tcp"))
+}
+
+/// The opening for a flow in a VPN client's rules, which must lead nowhere but to the cluster.
+pub(super) fn within_cluster(site: &Site, flow: &Flow) -> Option<Opening> {
+    let net = |ip: IpAddr| {
+        let ranges = [site.cluster.get(Family::of(ip))?, local::loopback(Family::of(ip)).trunc()];
+        let is_machine = site.peers.contains(&ip) || site.addresses.iter().any(|own| own.1 == ip);
+        ranges.into_iter().find(|net| net.contains(&ip)).or(is_machine.then(|| ip.into()))
+    };
+    Some(Opening::Between(net(flow.packet.source.ip())?, net(flow.packet.destination.ip())?))
 }
 
 fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
@@ -115,7 +143,12 @@ fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
     let needed = ports.into_iter().filter(|row| row.0).map(|(_, from, to, port, protocol)| Flow {
         name: format!("{}{port}/{protocol}", if from == own { "outgoing " } else { "" }),
         packet: packet(from, to, port, protocol),
-        opening: Opening::Port(port, protocol),
+        opening: match port {
+            TUNNEL_PORT | PROBE_PORT | NFS_PORT if to == own => {
+                Opening::PortFrom(port, protocol, from.1)
+            }
+            _ => Opening::Port(port, protocol),
+        },
         is_local: false,
     });
     let loopback = local::loopback(site.cluster.family()).addr();

@@ -6,6 +6,7 @@
 mod fix;
 mod flows;
 
+use skiff_api::gateway::ADMIN_PORT;
 use skiff_pod_network::firewall::Firewall;
 
 use super::finding::{Finding, Level};
@@ -23,10 +24,28 @@ pub(super) async fn finding(site: &Site) -> Finding {
         }
     };
     let flows = flows::plan(site);
-    let blocked = flows.iter().flat_map(|flow| {
-        firewall.obstacles(&flow.packet).into_iter().map(move |by| Blocked { flow, by })
-    });
-    judge(&blocked.collect::<Vec<_>>(), site.peers.is_empty(), &super::gather::read)
+    let mut blocked = Vec::new();
+    for flow in &flows {
+        for by in firewall.obstacles(&flow.packet) {
+            let opening = match firewall.is_of_vpn(&by) {
+                true => flows::within_cluster(site, flow),
+                false => Some(flow.opening),
+            };
+            blocked.extend(opening.map(|opening| Blocked { flow, by, opening }));
+        }
+    }
+    let mut found = judge(&blocked, site.peers.is_empty(), &super::gather::read);
+    let outside = flows::to_the_web(site).map(|packet| firewall.obstacles(&packet));
+    if let Some(by) = outside.iter().flatten().find(|by| firewall.is_of_vpn(by)) {
+        found.level = found.level.max(Level::Warning);
+        found.message += &format!(
+            "; Skiff leaves the kill switch in table {} {} alone, which keeps pods from the internet outside the VPN",
+            by.family, by.table
+        );
+        let advice = "# connect the VPN, and allow local networks in its client";
+        found.cure = Some(found.cure.map_or(advice.into(), |fix| format!("{fix}  {advice}")));
+    }
+    found
 }
 
 fn judge(blocked: &[Blocked<'_>], is_alone: bool, read: &dyn Fn(&str) -> String) -> Finding {
@@ -50,8 +69,14 @@ fn judge(blocked: &[Blocked<'_>], is_alone: bool, read: &dyn Fn(&str) -> String)
         parts.push("only other machines need that".to_owned());
     }
     let mut incoming = blocked.iter().filter(|one| one.flow.packet.output.is_none());
-    if incoming.any(|one| matches!(one.flow.opening, Opening::Port(..))) {
-        parts.push("on a public network, limit the fix to the cluster's machines".to_owned());
+    if incoming.clone().any(|one| one.opening == Opening::Port(ADMIN_PORT, "tcp")) {
+        parts.push(format!("on a public network, limit {ADMIN_PORT} to the cluster's machines"));
+    }
+    if incoming.any(|one| matches!(one.opening, Opening::Port(..) | Opening::PortFrom(..))) {
+        parts.push(
+            "the fix opens the tunnel only to known machines, so check again after each join"
+                .into(),
+        );
     }
     let fails = blocked.iter().any(|one| one.by.is_certain && (one.flow.is_local || !is_alone));
     let level = if fails { Level::Error } else { Level::Warning };
@@ -80,7 +105,7 @@ mod tests {
         let flows = flows::plan(&Site {
             cluster: "10.244.0.0/16".parse().unwrap(),
             addresses: vec![("eth1".into(), [192, 0, 2, 7].into())],
-            peers: Vec::new(),
+            peers: vec![[192, 0, 2, 8].into()],
             api_port: 6443,
             agent_port: 10250,
             may_be_master: true,
@@ -100,7 +125,16 @@ mod tests {
                 "destination address=10.244.0.0/16",
             ),
             (Tool::Iptables, "filter", "in", "cluster DNS", "-s 10.244.0.0/16 -d 127.0.0.0/8 -j"),
-            (Tool::Iptables, "filter", "ufw-user-input", "2049/tcp", "ufw allow 2049/tcp"),
+            (
+                Tool::Iptables,
+                "filter",
+                "ufw-user-input",
+                "2049/tcp",
+                "from 192.0.2.8 to any port 2049",
+            ),
+            (Tool::Owner, "firewalld", zone, "8472/udp", "address=192.0.2.8 port port=8472"),
+            (Tool::Nft, "mine", "in", "8472/udp", "ip saddr 192.0.2.8 udp dport 8472"),
+            (Tool::Iptables, "filter", "in", "8473/udp", "-s 192.0.2.8 -p udp --dport 8473"),
             (Tool::Iptables, "filter", "ufw-user-input", port, "ufw allow 10250/tcp"),
             (
                 Tool::IptablesLegacy,
@@ -128,7 +162,8 @@ mod tests {
                 is_certain: true,
             };
             let flow = flows.iter().find(|flow| flow.name == name).unwrap();
-            let found = judge(&[Blocked { flow, by }], false, &|_| String::new());
+            let found =
+                judge(&[Blocked { flow, by, opening: flow.opening }], false, &|_| String::new());
             assert_eq!(found.level, Level::Error);
             assert!(found.cure.as_ref().unwrap().contains(expected), "{found:?}");
         }
