@@ -71,9 +71,21 @@ pub async fn run(
 
 /// Like [`run`], with options for containers.
 pub async fn run_with(
+    lock: NamespaceLock,
+    config: Config,
+    options: ContainerOptions,
+    client: kube::Client,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
+    run_with_issuer(lock, config, options, None, client, cancel).await
+}
+
+/// Like [`run_with`]. A master in the same process gives an `issuer` of serving certificates.
+pub async fn run_with_issuer(
     _lock: NamespaceLock,
     config: Config,
     options: ContainerOptions,
+    issuer: Option<server::Issuer>,
     client: kube::Client,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -92,7 +104,7 @@ pub async fn run_with(
 
     // Start the parts that need no pod network.
     agent.start_eviction();
-    agent.start_server().await?;
+    agent.start_server(issuer).await?;
     let (objects, probes) = agent.start_watches();
 
     // Wait for Docker and the node's pod range.
@@ -193,7 +205,7 @@ impl<'a> Agent<'a> {
     }
 
     /// Starts the shared volumes and the watch for a shutdown, and then serves logs and exec.
-    async fn start_server(&mut self) -> anyhow::Result<()> {
+    async fn start_server(&mut self, issuer: Option<server::Issuer>) -> anyhow::Result<()> {
         let Self { config, client, workers, recorder, tasks, .. } = self;
         let (shared, sharing) =
             Shared::start(&config.data_dir, &config.node_name, self.node.ips[0]).await?;
@@ -220,9 +232,10 @@ impl<'a> Agent<'a> {
         let space =
             Space::new(&config.data_dir, config.thresholds.clone(), Some(self.runtime.clone()));
         let serving = server::run_with(
-            listener,
+            skiff_http::Listeners::with_private(listener, skiff_ip::Family::V4.private()),
             settings,
             client.clone(),
+            issuer,
             Arc::new(backend),
             space,
             tasks.token(),

@@ -64,7 +64,7 @@ mod tree_size;
 pub mod usage;
 pub mod volume;
 
-pub use agent::{PodCidrChanged, run, run_with};
+pub use agent::{PodCidrChanged, run, run_with, run_with_issuer};
 pub use compat::network;
 pub use config::{Config, instance_of};
 pub use join::{

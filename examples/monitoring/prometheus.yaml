@@ -71,10 +71,7 @@ data:
     - job_name: kubelet
       scheme: https
       authorization: *token
-      # A node on a master's machine has no certificate for its address. If no node is
-      # one, use *cluster-ca.
-      tls_config: &node-tls
-        insecure_skip_verify: true
+      tls_config: *cluster-ca
       kubernetes_sd_configs: [{role: node}]
       relabel_configs: &node-label
       - {source_labels: [__meta_kubernetes_node_name], target_label: node}
@@ -82,7 +79,7 @@ data:
       scheme: https
       metrics_path: /metrics/cadvisor
       authorization: *token
-      tls_config: *node-tls
+      tls_config: *cluster-ca
       kubernetes_sd_configs: [{role: node}]
       relabel_configs: *node-label
     # The mesh's process on each node, while some pod is a member.

@@ -12,11 +12,15 @@ use skiff_ip::Family;
 /// Time-out for the master's response.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Asks a master for its address.
+/// Asks a master for its address. Offline that is the loopback, which works on every network.
 pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     let versions = tokio::time::timeout(TIMEOUT, client.list_core_api_versions()).await??;
     let first = versions.server_address_by_client_cidrs.first();
-    Ok(first.context("it names no address")?.server_address.parse()?)
+    let mut own: SocketAddr = first.context("it names no address")?.server_address.parse()?;
+    if own.ip() == Family::of(own.ip()).offline() {
+        own.set_ip([127, 0, 0, 1].into());
+    }
+    Ok(own)
 }
 
 /// The command with which a new machine joins through this machine's master, then advice about
@@ -46,7 +50,7 @@ pub fn warn_if_useless(own: IpAddr) {
 
 /// Whether an address leads each machine to itself.
 pub fn is_useless(own: IpAddr) -> bool {
-    own.is_loopback() || address::is_shared(own)
+    skiff_ip::is_offline(own) || address::is_shared(own)
 }
 
 fn problem(own: IpAddr) -> Option<String> {

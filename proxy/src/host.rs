@@ -1,29 +1,29 @@
-//! Route and kernel setting that the proxy needs in addition to its rules.
+//! Routes that the proxy needs in addition to its rules.
 //!
 //! ```text
 //! 10.96.0.0/16 dev lo proto 116 scope link src NODE_IP
-//! net.ipv4.conf.all.route_localnet = 1
+//! 10.96.0.1 dev lo proto 116 scope link src 127.0.0.115
 //!
 //! fd00:10:96::/112 dev eth0 proto 116 src NODE_IP
 //! local fd73:6b69:6666::1 dev lo proto 116
 //! ```
 //!
-//! **The route.** When a local process connects to a VIP, the kernel routes the packet
+//! **The range.** When a local process connects to a VIP, the kernel routes the packet
 //! before the output hook translates its address, and again afterwards. Any route will do,
 //! so ours exists only while the host has none, such as a default route. Beside one it would
 //! swallow the replies to clients whose addresses lie in the range. (`unreachable` would fail
 //! the connection before any hook sees the packet.) IPv6 treats a route over `lo` as
 //! `unreachable`, so its route uses the interface with the node's address, without a gateway.
 //!
-//! Other programs can remove both: systemd-networkd, `ip route flush`, or the removal
-//! of an address with its routes. Netlink reports that, and the route is restored.
+//! **The API.** A connection hangs when its source address goes away with a network or a VPN.
+//! While the only master is on this machine, a route gives the watches of the gateway, the mesh
+//! and other pods of the host's network the private address as their source.
 //!
-//! **The setting** allows the kernel to route 127.0.0.0/8 on other interfaces than
-//! `lo`; see [`crate::rules::base`] for the reason and the guard rules. In IPv6 the
-//! `local` route has its role.
+//! Other programs can remove them: systemd-networkd, `ip route flush`, or the removal
+//! of an address with its routes. Netlink reports that, and the route is restored.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -37,23 +37,19 @@ use skiff_client::chain;
 use skiff_hostnet::local_sets::LocalSets;
 use skiff_hostnet::notices::{Interest, RouteNotices};
 use skiff_hostnet::pace::Pace;
-use skiff_hostnet::setting::{Setting, SettingError, note_former, noted_former};
-use skiff_hostnet::{local, nft, route, survey};
+use skiff_hostnet::{local, route, survey};
 use skiff_ip::{Cidrs, Family, Ips};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::rules::TABLE;
+pub use crate::loopback::{close_loopback, former_settings, open_loopback, restore_settings};
 
 /// Protocol number of our route.
 const ROUTE_PROTOCOL: u8 = route::SERVICE_PROTOCOL;
 
 /// `lo` has this index in every network namespace.
 const LOOPBACK: u32 = 1;
-
-/// The setting's name in `sysctl`.
-const ROUTE_LOCALNET: &str = "net.ipv4.conf.all.route_localnet";
 
 /// Delay between the first change of a burst and the check.
 pub(crate) const QUIET: Duration = Duration::from_millis(50);
@@ -112,6 +108,26 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
     Ok(!missing.is_empty())
 }
 
+/// Reconciles the route to the API's Service, which has this IPv4 address if it is to exist.
+pub(crate) async fn ensure_api_route(api: Option<IpAddr>) -> Result<(), HostError> {
+    let (handle, source) = (connect()?, RouteAttribute::PrefSource(Family::V4.private().into()));
+    let mut missing = api.map(IpNet::from);
+    for route in observe_routes(&handle, Family::V4).await? {
+        if is_ours(&route)
+            && route.attributes.contains(&source)
+            && missing.take_if(|api| route::destination(&route) == Some(*api)).is_none()
+        {
+            remove_route(&handle, route).await?;
+        }
+    }
+    let Some(api) = missing else { return Ok(()) };
+    let route = route::to(api, None, ROUTE_PROTOCOL).output_interface(LOOPBACK);
+    let mut route = route.scope(RouteScope::Link).build();
+    route.attributes.push(source);
+    let added = handle.route().add(route).execute().await;
+    added.map_err(|source| HostError::Route { action: "add", source })
+}
+
 /// Whether the best of the host's routes for the whole range leads somewhere.
 fn is_routed(range: IpNet, routes: &[RouteMessage]) -> bool {
     let covering = routes.iter().filter(|one| route::is_main(one) && route::covers(one, range));
@@ -145,12 +161,15 @@ fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMes
     let (mut routes, mut link) = (Vec::new(), LOOPBACK);
     if family == Family::V6 {
         routes.push(to(local::loopback(family), LOOPBACK).kind(RouteType::Local).build());
-        let uplink = uplink(family, node_ips)?.ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let uplink = uplink(family, node_ips)?.or(uplink(family, family.offline().into())?);
+        let Some(uplink) = uplink else { return Ok(routes) };
         link = nix::net::if_::if_nametoindex(uplink.as_str())?;
     }
     let mut route =
         to(service_cidr, link).scope(RouteScope::Link).priority(route::LAST_RESORT).build();
-    route.attributes.extend(node_ips.get(family).map(|ip| RouteAttribute::PrefSource(ip.into())));
+    // Without the node's address the kernel picks another source.
+    let source = uplink(family, node_ips)?.and(node_ips.get(family));
+    route.attributes.extend(source.map(|ip| RouteAttribute::PrefSource(ip.into())));
     routes.push(route);
     Ok(routes)
 }
@@ -184,10 +203,6 @@ pub async fn keep_routes(
         }
         let mut repaired = false;
         for range in service_cidr.iter() {
-            // A route needs its source address. Netlink reports when that returns.
-            if let Ok(None) = uplink(Family::of(range), node_ips) {
-                continue;
-            }
             match ensure_routes(range, node_ips).await {
                 Ok(missing) => repaired |= missing,
                 Err(err) => {
@@ -225,55 +240,4 @@ pub async fn remove_service_routes() -> Result<(), HostError> {
         }
     }
     Ok(())
-}
-
-/// Allows routing of 127.0.0.0/8 on other interfaces than `lo`. Requires the guard
-/// rules.
-pub fn open_loopback() -> Result<(), SettingError> {
-    Setting::new(ROUTE_LOCALNET, "1").apply().map(drop)
-}
-
-/// Reverts [`open_loopback`] after the guard rules were removed.
-pub fn close_loopback() -> Result<(), SettingError> {
-    Setting::new(ROUTE_LOCALNET, "0").apply().map(drop)
-}
-
-/// Earlier values of kernel settings, from a previous run or else the current ones.
-/// Stored in the data directory, because other programs can remove the table that has
-/// them too.
-pub async fn former_settings(data_dir: &Path) -> anyhow::Result<Vec<String>> {
-    let file = former_file(data_dir);
-    let former = match noted(&file).await? {
-        Some(noted) => noted,
-        None => vec![Setting::observe(ROUTE_LOCALNET)?],
-    };
-    note_former(&file, &former).with_context(|| format!("cannot write {}", file.display()))?;
-    Ok(former.iter().map(Setting::to_string).collect())
-}
-
-/// Restores the settings. Must run before the guard rules are removed.
-pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
-    let file = former_file(data_dir);
-    for setting in noted(&file).await?.unwrap_or_default() {
-        setting.apply()?;
-    }
-    match std::fs::remove_file(&file) {
-        Err(err) if err.kind() != io::ErrorKind::NotFound => {
-            Err(err).with_context(|| format!("cannot remove {}", file.display()))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// The earlier values in the table or in the file.
-async fn noted(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
-    let Some(listing) = nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await? else {
-        return Ok(noted_former(file));
-    };
-    let comments = nft::objects(&listing).filter_map(|object| object["rule"]["comment"].as_str());
-    Ok(Some(comments.filter_map(Setting::parse).collect()))
-}
-
-fn former_file(data_dir: &Path) -> PathBuf {
-    data_dir.join("network").join("proxy-former-settings")
 }

@@ -3,7 +3,7 @@
 //! Reads Services, EndpointSlices, the labels of its Node and the ConfigMap with the settings of
 //! DNS, one watch each. Writes nothing to the API. Owns, in the network namespace it runs in: an nftables table
 //! `skiff-proxy` and a route to the service range (protocol 116) for each IP family, a
-//! DNS server on the loopback behind the cluster's DNS address, and the health check
+//! DNS server at the node's private address behind the cluster's DNS address, and the health check
 //! node ports.
 //!
 //! In reading order: [`view`] caches Services and endpoints; [`rules`] converts them to
@@ -19,9 +19,11 @@ pub mod view;
 pub mod rules;
 
 mod applied;
+mod external_ips;
 pub mod sync;
 
 pub mod host;
+mod loopback;
 
 pub mod dns;
 mod health;
@@ -119,6 +121,9 @@ pub async fn run(
         kept
     };
     let (names, packets, route) = tokio::join!(names, packets, route);
+    if config.service_cidr.get(Family::V4).is_some() {
+        loopback::leave_to_pods(&config.data_dir).await?;
+    }
     names.and(packets).and(route)
 }
 

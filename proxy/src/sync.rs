@@ -5,6 +5,7 @@
 //! packets always see a complete table.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::{PoisonError, RwLock};
 
 use ipnet::IpNet;
@@ -19,6 +20,8 @@ use tracing::{debug, warn};
 use crate::applied::{Applied, judge_all, plan_all};
 use crate::host;
 use crate::rules::base::{BaseConfig, plan_base, spare};
+use crate::rules::reserved::{api_service, observe_masters};
+use crate::rules::reserved::{needs_late_chains, plan_socket_rule};
 use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
 use crate::view::{ObjectName, View};
@@ -92,6 +95,16 @@ impl Rules {
         }
     }
 
+    /// The IPv4 address of the API's Service, if it leads to this machine only and no network
+    /// of the host has it.
+    pub(crate) fn local_api(&self, view: &View) -> Option<IpAddr> {
+        let address = *view.entry(&api_service())?.service.as_ref()?.cluster_ips.first()?;
+        let is_here = observe_masters(view).iter().all(|master| self.node.has(master.ip()));
+        let is_free = !self.spared.iter().any(|net| net.contains(&address));
+        let is_served = address.is_ipv4() && self.family() == Family::V4;
+        (is_served && is_here && is_free).then_some(address)
+    }
+
     /// Makes the next pass load everything.
     pub fn distrust(&mut self) {
         self.applied = None;
@@ -99,22 +112,26 @@ impl Rules {
 
     /// Loads the base before any Service is known, so that DNS works and unknown VIPs
     /// are rejected. A table from an earlier run stays in place; only its rules for the
-    /// DNS server and for the host's networks and addresses are updated.
+    /// DNS server, the loopback and the host's networks and addresses are updated.
     pub async fn apply_base(&self) -> Result<(), NftError> {
         let family = self.node.family();
         let base = spare(plan_base(&self.base), &self.spared);
-        if nft::observe(&["list", "chain", family.nft(), TABLE, "dns"]).await?.is_none() {
+        if nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_none() {
             return self.apply_with_addresses(plan_replacement(family, &base)).await;
         }
+        // The table may have this chain under either name; see `spare`.
+        let dns = plan_base(&self.base).chains.remove_entry("dns");
+        let (mut commands, table) = (Vec::new(), Table::of(family, TABLE));
         let (mut observed, mut desired) = (Fragment::default(), Fragment::default());
-        for (name, rules) in base.chains {
-            if name == "dns" || name == "refuse" && !self.spared.is_empty() {
+        for (name, chain) in base.chains.into_iter().chain(dns) {
+            let refuses = matches!(&*name, "refuse" | "rejection") && !self.spared.is_empty();
+            if name.starts_with("dns") || name == "loopback-guard" || refuses {
+                commands.push(table.add_chain(&name, None));
                 observed.chains.insert(name.clone(), Chain::default());
-                desired.chains.insert(name, rules);
+                desired.chains.insert(name, chain);
             }
         }
-        let mut commands = plan_changes(family, &observed, &desired);
-        let table = Table::of(family, TABLE);
+        commands.extend(plan_changes(family, &observed, &desired));
         commands.extend(self.local.iter().flat_map(|local| local.plan_refill(table, family)));
         nft::apply(commands).await
     }
@@ -132,7 +149,9 @@ impl Rules {
         // The lock is held only for planning, so that DNS can read during the
         // transaction.
         let lock = || view.read().unwrap_or_else(PoisonError::into_inner);
-        let (applied, judged) = match self.applied.take() {
+        let is_late = needs_late_chains(&lock());
+        let (applied, judged) = match self.applied.take().filter(|it| it.has_late_chains == is_late)
+        {
             Some(mut applied) => {
                 let change = applied.plan_update(&lock(), &self.node, dirty);
                 nft::apply(change.commands).await?;
@@ -142,6 +161,12 @@ impl Rules {
                 let (whole, applied) = plan_all(&lock(), &self.base, &self.node);
                 let whole = spare(whole, &self.spared);
                 self.load(&whole).await?;
+                if is_late && let Err(err) = nft::apply(plan_socket_rule(self.family())).await {
+                    debug!(
+                        error = chain(&err),
+                        "new servers are found only when a Service changes"
+                    );
+                }
                 (applied, judge_all(&whole, &self.node))
             }
         };

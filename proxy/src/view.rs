@@ -185,6 +185,8 @@ pub struct View {
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// Number of services by namespace.
     namespaces: HashMap<String, u32>,
+    /// The frontends that give way, for each service with external IPs.
+    pub(crate) ranks: BTreeMap<ObjectName, crate::rules::reserved::Ranks>,
 }
 
 impl View {

@@ -8,6 +8,7 @@
 //! by `nft flush ruleset`; then everything is loaded again.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::external_ips::ExternalIps;
 use crate::health::HealthChecks;
 use crate::host::{self, QUIET};
 use crate::rules::TABLE;
@@ -60,6 +62,7 @@ struct Intake {
     node: Reflector<PartialObjectMeta<Node>>,
     services: Reflector<Service, ObjectName>,
     slices: Reflector<EndpointSlice, ObjectName>,
+    external_ips: ExternalIps,
     newest: passes::Revisions,
     dirty: BTreeSet<ObjectName>,
     zone: Option<String>,
@@ -72,6 +75,7 @@ impl Intake {
         let slices = Reflector::new(Api::all(client.clone()), Config::default());
         Self {
             view,
+            external_ips: ExternalIps::new(client.clone()),
             node: Reflector::new(Api::all(client), own).logging(warnings!()),
             services: services.keyed(name_of).logging(warnings!()),
             slices: slices.keyed(name_of).logging(warnings!()),
@@ -87,6 +91,8 @@ impl Intake {
         for _ in 1..BATCH {
             let Some(()) = self.take().now_or_never() else { break };
         }
+        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        self.external_ips.update(&mut view, &mut self.dirty);
     }
 
     async fn take(&mut self) {
@@ -96,6 +102,7 @@ impl Intake {
             },
             change = self.services.next() => self.take_service(change),
             change = self.slices.next() => self.take_slice(change),
+            () = self.external_ips.changed() => {}
         }
     }
 
@@ -138,7 +145,7 @@ impl Intake {
     }
 
     fn is_complete(&self) -> bool {
-        self.has_services() && self.node.is_synced()
+        self.has_services() && self.node.is_synced() && self.external_ips.is_synced()
     }
 }
 
@@ -191,6 +198,8 @@ pub(crate) async fn run(
     let mut removed = false;
     // Time before which nothing is applied.
     let mut not_before: Option<Instant> = None;
+    // `None` while the kernel's route to the API is unknown.
+    let mut api_route = None;
     loop {
         if intake.dirty.is_empty() && not_before.is_none() && *ready.borrow() {
             passes::applied(intake.newest);
@@ -204,6 +213,7 @@ pub(crate) async fn run(
             }
             changed = routes.changed() => {
                 changed.context("the kernel no longer tells of routes")?;
+                api_route = None;
                 join_all(tables.iter_mut().map(Rules::follow_host)).await;
             }
             touched = notices.changed() => {
@@ -221,6 +231,9 @@ pub(crate) async fn run(
                 not_before = not_before.max(Some(pace.next(now).max(skiff_clock::after(now, QUIET))));
             }
             () = skiff_clock::sleep_until(not_before) => not_before = None,
+        }
+        if intake.is_complete() {
+            follow_api(&tables, &view, &mut api_route).await;
         }
         let wanted = intake.is_complete()
             && (!intake.dirty.is_empty() || tables.iter().any(Rules::is_stale));
@@ -255,6 +268,17 @@ pub(crate) async fn run(
         if intake.is_complete() && !ready.send_replace(true) {
             info!(took = ?started.elapsed(), "rules and names of all services are served");
         }
+    }
+}
+
+/// Changes the route to the API's Service if it differs from the one that was `laid`.
+async fn follow_api(tables: &[Rules], view: &RwLock<View>, laid: &mut Option<Option<IpAddr>>) {
+    let read = || view.read().unwrap_or_else(PoisonError::into_inner);
+    let desired = tables.iter().find_map(|rules| rules.local_api(&read()));
+    if laid.replace(desired) != Some(desired)
+        && let Err(err) = host::ensure_api_route(desired).await
+    {
+        warn!(error = chain(&err), "a change of network may stall this host's clients of the API");
     }
 }
 

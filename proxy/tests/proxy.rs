@@ -34,6 +34,8 @@ type Frames = mpsc::UnboundedSender<Result<http_body::Frame<Bytes>, Infallible>>
 struct Api {
     services: Vec<Value>,
     slices: Vec<Value>,
+    nodes: Vec<Value>,
+    accounts: Vec<Value>,
     /// Requests are answered only while nobody holds this lock.
     pause: Arc<tokio::sync::Mutex<()>>,
     slice_watches: Arc<Mutex<Vec<Frames>>>,
@@ -64,6 +66,15 @@ impl Api {
         } else {
             let (kind, version, items) = match is_slices {
                 true => ("EndpointSliceList", "discovery.k8s.io/v1", &self.slices),
+                _ if uri.path().ends_with("/configmaps") => (
+                    "ConfigMapList",
+                    "v1",
+                    &vec![json!({
+                        "metadata": {"name": "skiff-dns"}, "data": {"hosts": "192.0.2.9 nas.home"},
+                    })],
+                ),
+                _ if uri.path().ends_with("/nodes") => ("NodeList", "v1", &self.nodes),
+                _ if uri.path().ends_with("/namespaces") => ("NamespaceList", "v1", &self.accounts),
                 false => ("ServiceList", "v1", &self.services),
             };
             let list = json!({
@@ -176,6 +187,71 @@ fn resolve(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<String>) {
 }
 
 #[test]
+fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
+    if skipped(ROOT) {
+        return;
+    }
+    let (node, other) = (Arc::new(Namespace::new()), Namespace::new());
+    node.join(("eth0", "192.0.2.10/24"), &other, ("eth0", "192.0.2.20/24"));
+    node.ip("route add default via 192.0.2.20");
+    other.ip("route add default via 192.0.2.10");
+    node.exec("sysctl -q -w net.ipv4.ip_forward=1");
+    let [shop, ann] = [1, 2].map(|number| plug_pod(&node, number, [10, 244, 1, number].into()));
+    shop.serve("shop", 8080);
+    ann.serve("ann", 8080);
+    node.serve("host", 22);
+    other.serve("other", 22);
+    for hook in ["prerouting", "output"] {
+        node.nft(&format!(
+            "table ip host-ports {{ chain to-{hook} {{ type nat hook {hook} priority -100; \
+             tcp dport 81 dnat to 10.244.1.1:8080; }}; }}"
+        ));
+    }
+    let (mut balancer, mut own, mut slice) = (web(), web(), web_slice(1, "10.244.1.2"));
+    balancer["spec"]["type"] = "LoadBalancer".into();
+    balancer["spec"]["ports"][0]["nodePort"] = 30080.into();
+    balancer["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.10"}]}});
+    let ports = [22, 80, 81, 82, 83, 30080];
+    own["spec"] = json!({
+        "clusterIP": "10.96.0.8", "externalIPs": ["192.0.2.10", "192.0.2.20", "203.0.113.7"],
+        "ports": ports.map(|port| json!({"name": format!("p{port}"), "port": port})),
+    });
+    slice["ports"] = json!(ports.map(|port| json!({"name": format!("p{port}"), "port": 8080})));
+    (own["metadata"]["namespace"], slice["metadata"]["namespace"]) = ("ann".into(), "ann".into());
+    let addresses = json!([{"type": "InternalIP", "address": "192.0.2.20"}]);
+    let api = Api {
+        services: vec![own, balancer],
+        slices: vec![slice, web_slice(1, "10.244.1.1")],
+        nodes: vec![json!({"metadata": {"name": "other"}, "status": {"addresses": addresses}})],
+        accounts: vec![json!({"metadata": {"name": "ann"}})],
+        ..Api::default()
+    };
+    let (dir, cancel) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+    let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
+    let (config, there, stop) = (config(dir.path()), Arc::clone(&node), cancel.clone());
+    let run = move || async move { skiff_proxy::run(config, api.client(), ready_tx, stop).await };
+    let proxy = thread::spawn(move || there.block_on(run).unwrap());
+    futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
+
+    node.serve("later", 83);
+    let check = |client: &Namespace, to: &str, expected: &str| {
+        let answer = client.call(to);
+        assert!(answer.as_ref().is_ok_and(|it| it.starts_with(expected)), "{to}: {answer:?}");
+    };
+    for client in [&*node, &other, &ann] {
+        for (port, who) in [(22, "host"), (80, "shop"), (81, "shop"), (82, "ann"), (30080, "shop")]
+        {
+            check(client, &format!("192.0.2.10:{port}"), who);
+        }
+        check(client, "192.0.2.20:22", "other");
+        check(client, "203.0.113.7:22", "ann");
+    }
+    check(&other, "192.0.2.10:83", "later");
+    cancel.cancel();
+    proxy.join().unwrap();
+}
+
+#[test]
 fn watch_events_reach_rules_and_dns() {
     if skipped(ROOT) {
         return;
@@ -252,7 +328,9 @@ fn watch_events_reach_rules_and_dns() {
         node.ip(removal);
         let removed = Instant::now();
         if removal.starts_with("address") {
-            assert_eq!(route(), "", "it names the address");
+            while route().is_empty() {
+                assert!(removed.elapsed() < scaled(CHANGE), "no route without an address");
+            }
             node.ip("address add 192.0.2.10/24 dev eth0");
         }
         if removal.starts_with("link") {
@@ -266,6 +344,7 @@ fn watch_events_reach_rules_and_dns() {
     cancel.cancel();
     thread.join().unwrap();
     assert_eq!(node.call("10.96.0.7:80").unwrap().split(' ').next(), Some("two"), "goes on");
+    assert_eq!(node.exec("sysctl -n net.ipv4.conf.all.route_localnet").trim(), "0");
     let data_dir = dir.path().to_owned();
     node.block_on(move || async move { skiff_proxy::teardown(&data_dir).await.unwrap() });
     assert_eq!(dump(&node), before);
@@ -307,6 +386,17 @@ fn names_are_not_denied_before_the_services_are_listed() {
             while !query.is_finished() && asked.elapsed() < delay {
                 thread::sleep(Duration::from_millis(10));
             }
+            if delay == Duration::MAX {
+                for name in [
+                    "shop.svc.cluster.local.",
+                    "shop.pod.cluster.local.",
+                    "9.2.0.192.in-addr.arpa.",
+                ] {
+                    assert_eq!(resolve(&node, name).0, ResponseCode::ServFail, "{name}");
+                }
+                assert_eq!(resolve(&node, "10-244-1-5.shop.pod.cluster.local.").1, ["10.244.1.5"]);
+                assert_eq!(resolve(&node, "nas.home.").1, ["192.0.2.9"], "from the first run");
+            }
             drop(paused);
             let reply = query.join().unwrap();
             futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
@@ -316,7 +406,7 @@ fn names_are_not_denied_before_the_services_are_listed() {
     };
     assert_eq!(early_reply(Duration::from_millis(300)), found);
     node.ip("route flush proto 116");
-    assert_eq!(early_reply(Duration::MAX), (ResponseCode::NXDomain, vec![]));
+    assert_eq!(early_reply(Duration::MAX), (ResponseCode::ServFail, vec![]));
 }
 
 #[test]

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from host import REPOSITORY, run
 
+SETTINGS = "TEST_BINARIES=/usr/bin TEST_SLOWDOWN=15 SKIFF_TEST_SKIP=kubectl-1.20 TMPDIR=/var/tmp"
 GROUPS = "pods pod_errors volumes node_pressure kubectl_streams"
 
 
@@ -28,6 +29,5 @@ def test_e2e(guest, name):
     listed = [line.removesuffix(": test") for line in guest.sh("./e2e --list --format=terse").splitlines()]
     tests = [test for test in listed if test.startswith(name if "::" in name else f"{name}::")]
     assert tests, f"tests/e2e has no test or module {name}"
-    settings = "TEST_BINARIES=/usr/bin TEST_SLOWDOWN=15 SKIFF_TEST_SKIP=kubectl-1.20 TMPDIR=/var/tmp"
-    said = guest.sh(f"{settings} timeout 1h ./e2e --test-threads=1 --exact {shlex.join(tests)} 2>&1 | tee e2e.log", timeout=None)
+    said = guest.sh(f"{SETTINGS} timeout 1h ./e2e --test-threads=1 --exact {shlex.join(tests)} 2>&1 | tee e2e.log", timeout=None)
     assert "ok. 0 passed" not in said

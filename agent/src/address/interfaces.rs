@@ -6,6 +6,7 @@ use ipnet::Ipv4Net;
 use nix::net::if_::InterfaceFlags;
 use skiff_hostnet::local;
 use skiff_ip::Family;
+use skiff_pod_network::HOST_INTERFACE;
 use skiff_sort::Order;
 
 /// Name prefixes of the interfaces of pods and containers.
@@ -91,7 +92,7 @@ fn parse_route(line: &str) -> Option<Route> {
 
 /// An address of `family` on the interface that has `address`.
 pub fn beside(address: IpAddr, family: Family) -> Option<IpAddr> {
-    let interface = local::interface_with(address).ok()??;
+    let interface = local::interface_with(address).ok()?.filter(|name| name != HOST_INTERFACE)?;
     lasting(family).into_iter().find(|(name, _)| *name == interface).map(|(_, ip)| ip)
 }
 

@@ -18,7 +18,7 @@ use skiff_ip::{Cidrs, Family, Ips};
 
 use interfaces::{Reach, lasting, ranked};
 pub use interfaces::{all, beside, is_shared, reachable};
-pub use watch::{all_changed, moved, own_moved, rerouted, wait_towards};
+pub use watch::{all_changed, gone_offline, moved, own_moved, rerouted, wait_towards};
 
 /// Address of the documentation range (RFC 5737). It selects the default route in the
 /// kernel; no packet is sent to it.
@@ -99,7 +99,8 @@ fn choose(routed: Option<IpAddr>, ranked: &[(Reach, String, IpAddr)]) -> Option<
 
 fn of_default_route(family: Family) -> Option<IpAddr> {
     let routed = towards(family.pick(ELSEWHERE, (ELSEWHERE_V6, 9).into())).ok()?;
-    (routed.is_ipv4() || lasting(family).iter().any(|(_, ip)| *ip == routed)).then_some(routed)
+    let lasts = routed.is_ipv4() || lasting(family).iter().any(|(_, ip)| *ip == routed);
+    (lasts && routed != family.offline()).then_some(routed)
 }
 
 #[cfg(test)]

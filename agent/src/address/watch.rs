@@ -8,10 +8,10 @@ use anyhow::Context;
 use futures::StreamExt;
 use rtnetlink::{MulticastGroup, new_multicast_connection};
 use skiff_hostnet::local;
-use skiff_ip::Family;
+use skiff_ip::{Family, is_offline};
 use tokio::time::timeout;
 
-use super::{all, is_shared, of_default_route, own_in, towards};
+use super::{all, best, is_shared, of_default_route, own_in, towards};
 
 /// Time for addresses and routes to settle after a change: DHCP renews a lease in
 /// several steps.
@@ -50,7 +50,7 @@ pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyho
 /// A fall back to the default route's address means that the route to this one peer is lost.
 /// The peer's own address is a floating one that has moved here.
 fn is_better(found: IpAddr, current: IpAddr, default: Option<IpAddr>, peer: IpAddr) -> bool {
-    found != current && Some(found) != default && found != peer && !found.is_loopback()
+    found != current && Some(found) != default && found != peer && !is_offline(found)
 }
 
 /// Waits for a better result of [`own_in`] than `current`. Unless that has the default route it was
@@ -74,7 +74,7 @@ pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
 }
 
 /// Waits until the machine has lost `current` and `pick` finds another address. Keeps waiting
-/// while the machine has no network. The loopback and an address that every VM has count as lost.
+/// while the machine has no network. An offline address, and one that every VM has, count as lost.
 pub async fn moved(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
@@ -82,7 +82,7 @@ pub async fn moved(
     let family = Family::of(current);
     loop {
         let found = wait_for(family, || replacement(current, &pick)).await?;
-        if current.is_loopback() || !is_shared(found) {
+        if is_offline(current) || !is_shared(found) {
             return Ok(found);
         }
         let better = wait_for(family, || Ok(pick().ok().filter(|ip| !is_shared(*ip))));
@@ -97,11 +97,22 @@ fn replacement(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
 ) -> anyhow::Result<Option<IpAddr>> {
-    let is_lost = current.is_loopback() || !has(current)?;
+    let is_lost = is_offline(current) || !has(current)?;
     if !is_lost && !is_shared(current) {
         return Ok(None);
     }
-    Ok(pick().ok().filter(|ip| !ip.is_loopback() && (is_lost || !is_shared(*ip))))
+    Ok(pick().ok().filter(|ip| !is_offline(*ip) && (is_lost || !is_shared(*ip))))
+}
+
+/// Waits until the machine has lost `current` and has no other address, while it `is_alone`.
+/// Returns the offline address.
+pub async fn gone_offline(current: IpAddr, is_alone: impl Fn() -> bool) -> anyhow::Result<IpAddr> {
+    let family = Family::of(current);
+    wait_for(family, || {
+        let is_gone = !is_offline(current) && !has(current)? && best(family).is_none();
+        Ok((is_gone && is_alone()).then_some(family.offline()))
+    })
+    .await
 }
 
 /// Waits until [`all`] differs from `known`.

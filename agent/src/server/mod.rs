@@ -12,6 +12,7 @@
 mod anonymous;
 pub mod backend;
 mod byte_queue;
+mod certificate;
 pub mod configz;
 mod exec;
 mod exec_session;
@@ -37,7 +38,6 @@ mod websocket;
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use anyhow::Context as _;
 use axum::{
     Extension, Json, Router,
     extract::{DefaultBodyLimit, Request, State},
@@ -51,8 +51,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use serde_json::Value;
-use skiff_client::Delays;
-use skiff_clock::{WallTimer, later};
+use skiff_http::Listeners;
 use skiff_panics::{Work, guard};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -62,22 +61,14 @@ use crate::tls::{self, Caller, CallingNode, ServingCertificate};
 use crate::volume::transfer::{Space, Transfers};
 use anonymous::{AnonymousConnection, AnonymousConnections};
 use backend::{Backend, BackendError};
+pub use certificate::Issuer;
+use certificate::{Signer, first_certificate, keep_fresh};
 use token_access::{ApiReviewer, Verdict};
-
-use crate::join::{Identity, RequestError, obtain_serving};
-use crate::metrics::operations::{SERVER_RENEW_ERRORS, SERVER_TTL};
 
 /// Time-out of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for open streams to end after the agent was stopped.
 const GRACE: Duration = Duration::from_secs(1);
-
-/// Retry delay for the first certificate.
-const RETRY: Duration = Duration::from_secs(2);
-/// Longest retry delay for renewals, which start months before the certificate expires.
-const RENEWAL_RETRY: Duration = Duration::from_secs(600);
-/// Longest pause between requests for missing addresses.
-const LONGEST_ADDRESS_RETRY: Duration = Duration::from_secs(3600);
 
 type Node = Arc<dyn Backend>;
 
@@ -104,19 +95,21 @@ pub async fn run(
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let space = Space::new(&settings.data_dir, Default::default(), None);
-    run_with(listener, settings, client, backend, space, cancel).await
+    run_with(listener.into(), settings, client, None, backend, space, cancel).await
 }
 
 /// Like [`run`], with the node's own eviction thresholds.
 pub(crate) async fn run_with(
-    listener: TcpListener,
+    listener: Listeners,
     settings: Settings,
     client: kube::Client,
+    issuer: Option<Issuer>,
     backend: Arc<dyn Backend>,
     space: Space,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let Some(identity) = first_certificate(&settings, &client, &cancel).await? else {
+    let signer = issuer.map_or_else(|| Signer::Api(client.clone()), Signer::OwnMaster);
+    let Some(identity) = first_certificate(&settings, &signer, &cancel).await? else {
         return Ok(());
     };
     let certificate =
@@ -132,128 +125,10 @@ pub(crate) async fn run_with(
     tokio::join!(
         serve_routes(listener, tls, router, cancel.clone()),
         cancel.run_until_cancelled(transfers.keep_claims()),
-        cancel.run_until_cancelled(keep_fresh(&settings, &client, &certificate, identity)),
+        cancel.run_until_cancelled(keep_fresh(&settings, &signer, &certificate, identity)),
         cancel.run_until_cancelled(skiff_hostnet::packet_counts::expire()),
     );
     Ok(())
-}
-
-/// The stored certificate, or a new one, with retries until the server issues it;
-/// `None` when cancelled.
-async fn first_certificate(
-    settings: &Settings,
-    client: &kube::Client,
-    cancel: &CancellationToken,
-) -> anyhow::Result<Option<Identity>> {
-    let dir = serving_dir(settings);
-    let kept = Identity::load(&dir, &settings.node_name)
-        .with_context(|| format!("serving certificate in {}", dir.display()))?;
-    let now = skiff_clock::now();
-    // A certificate of another CA is useless.
-    let kept = kept.filter(|kept| kept.ca_pem == settings.ca_pem && kept.is_valid(now));
-    if kept.is_some() {
-        return Ok(kept);
-    }
-    loop {
-        // Without addresses for now: the Node may not list them yet.
-        match renew(settings, &[], client).await {
-            Ok(identity) => return Ok(Some(identity)),
-            Err(error) => {
-                tracing::warn!(error = format!("{error:#}"), "no serving certificate yet")
-            }
-        }
-        tokio::select! {
-            () = cancel.cancelled() => return Ok(None),
-            () = tokio::time::sleep(RETRY) => {}
-        }
-    }
-}
-
-async fn keep_fresh(
-    settings: &Settings,
-    client: &kube::Client,
-    certificate: &ServingCertificate,
-    mut identity: Identity,
-) {
-    // Missing addresses are requested again, ever more rarely, unless the signer refuses them.
-    let mut pauses = Delays::new(RETRY, LONGEST_ADDRESS_RETRY);
-    let mut address_retry = Some(Duration::ZERO);
-    let mut retries = Delays::new(RETRY, RENEWAL_RETRY);
-    SERVER_RENEW_ERRORS.add(&[], 0);
-    loop {
-        SERVER_TTL.count_down(identity.end());
-        let (timer, now) = (WallTimer::start(), skiff_clock::now());
-        let due = identity.due(now);
-        let early = address_retry
-            .map(|pause| later(now, pause))
-            .filter(|at| *at < due && !covers(&identity.certificate_pem, &settings.addresses));
-        timer.wait_until(early.unwrap_or(due)).await;
-        if !timer.jump().is_zero() {
-            continue;
-        }
-        let mut renewed = renew(settings, &settings.addresses, client).await;
-        address_retry = pauses.next();
-        if let Some(error) =
-            renewed.as_ref().err().and_then(|error| error.downcast_ref::<RequestError>())
-        {
-            if let RequestError::Denied(why) = error {
-                // Usual on a master, whose address no node gets.
-                tracing::debug!(why, "the serving certificate gets no addresses");
-                address_retry = None;
-            } else {
-                tracing::warn!(%error, "the serving certificate lacks addresses, will ask again");
-            }
-            if early.is_some() {
-                continue;
-            }
-            renewed = renew(settings, &[], client).await;
-        }
-        let renewed = renewed.and_then(|identity| {
-            certificate.replace(&identity.certificate_pem, &identity.key_pem)?;
-            Ok(identity)
-        });
-        match renewed {
-            Ok(new) => identity = new,
-            Err(error) => {
-                SERVER_RENEW_ERRORS.add(&[], 1);
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "cannot renew the serving certificate"
-                );
-            }
-        }
-        // If the clocks differ, even a new certificate is due.
-        let now = skiff_clock::now();
-        if identity.due(now) <= now {
-            timer.wait_until(later(now, retries.next().unwrap_or_default())).await;
-        }
-    }
-}
-
-/// Whether a certificate contains all of these addresses.
-fn covers(certificate_pem: &str, addresses: &[IpAddr]) -> bool {
-    tls::addresses(certificate_pem)
-        .is_some_and(|named| addresses.iter().all(|address| named.contains(address)))
-}
-
-async fn renew(
-    settings: &Settings,
-    addresses: &[IpAddr],
-    client: &kube::Client,
-) -> anyhow::Result<Identity> {
-    let issued = obtain_serving(client, &settings.node_name, addresses).await?;
-    let identity = Identity { ca_pem: settings.ca_pem.clone(), ..Identity::from(issued) };
-    if let Err(error) = identity.save(&serving_dir(settings)) {
-        tracing::warn!(
-            error = error.to_string(),
-            "serving certificate not saved; the next start requests another"
-        );
-    }
-    Ok(identity)
-}
-
-fn serving_dir(settings: &Settings) -> PathBuf {
-    settings.data_dir.join("agent").join("serving")
 }
 
 /// Serves on `listener` until cancelled.
@@ -264,11 +139,11 @@ pub async fn serve(
     reviewer: token_access::Shared,
     cancel: CancellationToken,
 ) {
-    serve_routes(listener, tls, router(backend, reviewer), cancel).await;
+    serve_routes(listener.into(), tls, router(backend, reviewer), cancel).await;
 }
 
 async fn serve_routes(
-    listener: TcpListener,
+    listener: Listeners,
     tls: Arc<rustls::ServerConfig>,
     router: Router,
     cancel: CancellationToken,

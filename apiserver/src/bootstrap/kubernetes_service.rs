@@ -31,7 +31,8 @@ async fn publish(masters: &Masters, config: &Config, client: Client) {
         // Changes during the pass must trigger another one.
         let seen = masters.store.revision();
         let healthy = masters.healthy().await;
-        if let Err(error) = super::ensure_kubernetes_service(&client, config, &healthy).await {
+        let endpoints = masters.as_endpoints(&healthy);
+        if let Err(error) = super::ensure_kubernetes_service(&client, config, &endpoints).await {
             tracing::warn!(%error, "cannot restore the service default/kubernetes, will try again");
             tokio::time::sleep(PAUSE).await;
             continue;

@@ -59,6 +59,7 @@ pub(crate) struct Masters {
     pub(crate) store: Store,
     pub(crate) pki: Arc<Pki>,
     pub(crate) own: SocketAddr,
+    pub(crate) own_node: crate::stored::OwnNode,
     /// A master whose store has replaced that of this group.
     pub(crate) successor_tx: watch::Sender<Option<SocketAddr>>,
 }
@@ -140,6 +141,16 @@ impl Masters {
         let all = self.all();
         let clocks = self.check_all(&all).await;
         plan_healthy(all, &clocks, !self.store.is_etcd())
+    }
+
+    /// The endpoints for these masters. None may be on the loopback, so one that has pods beside
+    /// it there gives the offline address, which its node's proxy leads to it.
+    pub(crate) fn as_endpoints(&self, masters: &[SocketAddr]) -> Vec<SocketAddr> {
+        let (ip, port) = (self.own.ip(), self.own.port());
+        match masters == [self.own] && ip.is_loopback() && self.own_node.get().is_some() {
+            true => vec![SocketAddr::new(skiff_ip::Family::of(ip).offline(), port)],
+            false => masters.to_vec(),
+        }
     }
 
     async fn check_all(&self, all: &[SocketAddr]) -> Vec<Option<i64>> {

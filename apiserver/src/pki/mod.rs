@@ -328,6 +328,7 @@ fn serving_leaf(config: &PkiConfig, of_machine: &[IpAddr]) -> Leaf {
     let mut addresses = vec![
         IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::LOCALHOST),
+        skiff_ip::Family::of(config.advertise).private(),
         config.advertise,
         config.service_ip,
     ];

@@ -27,8 +27,9 @@ use http::{HeaderValue, Request, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use skiff_http::Listeners;
 use skiff_panics::{Work, guard};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -101,7 +102,7 @@ type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Accepts connections until cancelled, then waits for their end.
 pub(crate) async fn run(
-    listener: TcpListener,
+    listener: Listeners,
     tls: TlsAcceptor,
     service: ApiService,
     pki: Arc<Pki>,
@@ -140,7 +141,7 @@ pub(crate) async fn run(
         }
     }
     // Closing would reset the connections in the backlog.
-    if let Ok(listener) = listener.into_std() {
+    for listener in listener.into_sockets().flat_map(|socket| socket.into_std()) {
         let permits = std::iter::from_fn(|| Arc::clone(&slots).try_acquire_owned().ok());
         let backlog = std::iter::from_fn(|| accept_now(&listener).ok());
         permits.zip(backlog).for_each(|(permit, connection)| spawn(connection, permit));

@@ -155,6 +155,7 @@ async fn ensure_essentials(service: ApiService, masters: Masters) -> Result<(), 
     })?;
     // The endpoints of several masters are left to the leader, which knows their health.
     let alone = Some(masters.all()).filter(|all| *all == [masters.own]).unwrap_or_default();
+    let alone = masters.as_endpoints(&alone);
     let objects = bootstrap::ensure(&client, config, &masters.pki, &alone, *mode).await;
     authz::bootstrap::ensure_for(&client, *mode).await.and(objects)
 }

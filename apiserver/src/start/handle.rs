@@ -62,11 +62,17 @@ impl ApiServer {
         self.service.0.registry.admission.add_lab_plugin();
     }
 
+    /// Names the node that runs in this process, and so is in reach without a network. Call this
+    /// before [`Self::bootstrap`].
+    pub fn set_own_node(&self, name: &str) {
+        self.masters.own_node.get_or_init(|| name.to_owned());
+    }
+
     /// Updates the endpoints of `default/kubernetes` after a change of masters.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
         let client = self.unreviewed_client(UserInfo::loopback());
-        let (config, masters) = (&self.service.0.config, self.masters.healthy().await);
-        bootstrap::ensure_kubernetes_service(&client, config, &masters).await
+        let endpoints = self.masters.as_endpoints(&self.masters.healthy().await);
+        bootstrap::ensure_kubernetes_service(&client, &self.service.0.config, &endpoints).await
     }
 
     /// Addresses of the masters' API servers, in the same order on every master. Never

@@ -14,6 +14,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use skiff_http::Listeners;
+use skiff_ip::Family;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -144,12 +146,10 @@ async fn serve_in(
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
     config.validate()?;
-    if mode == Mode::Cluster && config.advertise.is_loopback() {
-        let address = config.advertise;
-        tracing::warn!(%address, "the advertised address is a loopback one: pods cannot reach the API");
-    }
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
-        (Some(policy), Some(log)) => Some(Arc::new(Audit::open(policy, log)?)),
+        (Some(policy), Some(log)) => {
+            Some(Arc::new(Audit::open(policy, log)?))
+        }
         _ => None,
     };
     let keys = |source| StartError::Pki { dir: config.data_dir.clone(), source };
@@ -157,6 +157,10 @@ async fn serve_in(
     let listen = |source| StartError::Listen { address: config.bind, source };
     let listener = TcpListener::bind(config.bind).await.map_err(listen)?;
     let local_addr = listener.local_addr().map_err(listen)?;
+    let listener = match mode {
+        Mode::Cluster => Listeners::with_private(listener, Family::of(config.advertise).private()),
+        Mode::Alone => listener.into(),
+    };
     let kubeconfig = pki.ensure_admin_kubeconfig(local_addr).map_err(keys)?;
     let timeouts = Timeouts { headers: config.header_timeout, write: config.write_timeout };
     let advertise = SocketAddr::new(config.advertise, local_addr.port());
@@ -167,7 +171,8 @@ async fn serve_in(
     let registry = assemble::registry(mode, &config, limits, &pki, agents, store.clone(), &cancel);
     let service = assemble::service(mode, config, registry, &pki, audit, advertise)?;
     let successor_tx = tokio::sync::watch::Sender::default();
-    let masters = Masters { store, pki: Arc::clone(&pki), own: advertise, successor_tx };
+    let own_node = service.0.registry.admission.objects.own_node.clone();
+    let masters = Masters { store, pki: Arc::clone(&pki), own: advertise, own_node, successor_tx };
     let tasks = TaskTracker::new();
     let api = ApiServer { service, pki, local_addr, masters, kubeconfig, tasks, cancel };
 

@@ -24,17 +24,22 @@ const SHARED_BYTES: usize = 4096;
 /// A place for one parsed object. The object's revision selects it.
 type Slot = Mutex<Option<(Arc<Entry>, Arc<Value>)>>;
 
+/// The name of the Node that runs in this master's process, if there is one.
+pub(crate) type OwnNode = Arc<std::sync::OnceLock<String>>;
+
 /// Reads objects by name. Cheap to clone.
 #[derive(Clone)]
 pub struct Objects {
     store: Store,
     parsed: Arc<[Slot]>,
+    pub(crate) own_node: OwnNode,
 }
 
 impl Objects {
     /// Reads from `store`.
     pub fn new(store: Store) -> Self {
-        Self { store, parsed: (0..SHARED).map(|_| Slot::default()).collect() }
+        let parsed = (0..SHARED).map(|_| Slot::default()).collect();
+        Self { store, parsed, own_node: OwnNode::default() }
     }
 
     /// The store underneath.

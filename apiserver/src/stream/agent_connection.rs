@@ -1,5 +1,5 @@
 //! Connections to agents: one request each, over mutual TLS, and the tunnel after
-//! an upgrade. The agent's address comes from its Node.
+//! an upgrade. The agent's address comes from its Node, unless it runs in this process.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -8,7 +8,8 @@ use http::{HeaderMap, HeaderName, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::net::TcpStream;
+use skiff_ip::Family;
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::error::{ApiError, internal};
 use crate::stored::Objects;
@@ -40,6 +41,7 @@ const ACCEPTED_VERSIONS: HeaderName =
 pub(super) struct Agent {
     node: String,
     address: SocketAddr,
+    is_own: bool,
     /// Whether the node runs Kubernetes' kubelet instead of Skiff's agent.
     pub(super) is_kubelet: bool,
 }
@@ -54,7 +56,19 @@ impl Agent {
         })?;
         let version = object["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
         let is_kubelet = !version.is_empty() && !version.contains("+skiff");
-        Ok(Self { node: node.to_owned(), address, is_kubelet })
+        let is_own = objects.own_node.get().is_some_and(|own| own == node);
+        Ok(Self { node: node.to_owned(), address, is_own, is_kubelet })
+    }
+
+    async fn connect(&self) -> std::io::Result<TcpStream> {
+        if self.is_own {
+            let (socket, private) = (TcpSocket::new_v4()?, Family::V4.private());
+            socket.bind((private, 0).into())?;
+            if let Ok(stream) = socket.connect((private, self.port()).into()).await {
+                return Ok(stream);
+            }
+        }
+        TcpStream::connect(self.address).await
     }
 
     /// Sends one request on a new connection. Redirects are not followed.
@@ -75,7 +89,7 @@ impl Agent {
         let name = skiff_http::server_name(&self.node)
             .map_err(|error| unreachable("its name is no host name", &error))?;
         let dial = async {
-            let stream = TcpStream::connect(self.address).await?;
+            let stream = self.connect().await?;
             stream.set_nodelay(true)?;
             skiff_http::connect_tls(Arc::clone(tls), name, stream).await
         };

@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow};
 use futures::FutureExt as _;
 use skiff_agent::address;
 use skiff_api::cluster_settings::ClusterSettings;
-use skiff_apiserver::pki::Pki;
+use skiff_apiserver::pki::{Leaf, Pki};
 use skiff_apiserver::{ApiServer, recovery};
 use skiff_backup::{Generations, deliver};
 use skiff_ip::Family;
@@ -94,6 +94,15 @@ impl ControlPlane {
             api.warn_of_host_paths();
         }
         let (api, data_dir) = (Arc::new(api), data_dir.to_owned());
+        if runs_node {
+            api.set_own_node(&name);
+        }
+        if runs_node && args.common.node_ip.is_none() {
+            // One of several masters can do nothing offline, and keeps its address for the others.
+            let api = api.clone();
+            let offline = address::gone_offline(address, move || api.masters().len() == 1);
+            supervisor.watch_address(address, offline);
+        }
         let watch = start::watch(data_dir.clone(), store.clone(), api.successor());
         supervisor.spawn_cancellable("store", watch.map(Err));
         Ok(Some(Self { api, info, store, data_dir, address, name, options }))
@@ -153,6 +162,18 @@ impl ControlPlane {
         let lead = leader.lead(self.store.leadership(), supervisor.cancel.clone());
         supervisor.spawn("leader's tasks", lead);
         Ok(Some(()))
+    }
+
+    /// Issues the serving certificates of this master's own node.
+    pub(crate) fn node_issuer(&self) -> skiff_agent::server::Issuer {
+        let (pki, name) = (self.api.pki().clone(), self.name.clone());
+        Box::new(move |addresses| {
+            let user = format!("system:node:{name}");
+            let mut leaf = Leaf::server(&user, vec![name.clone()], addresses.to_vec());
+            leaf.organizations = vec!["system:nodes".to_owned()];
+            let issued = pki.ca().issue(&leaf, skiff_clock::now())?;
+            Ok((issued.certificate_pem, issued.key_pem))
+        })
     }
 
     pub(crate) fn has_vote(&self) -> bool {

@@ -197,14 +197,14 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
 }
 
 /// Restarts in place, which keeps the process id by which service managers know the daemon.
-fn restart() -> anyhow::Result<()> {
+fn restart(variable: Option<(&str, String)>) -> anyhow::Result<()> {
     let mut arguments = std::env::args_os();
     let mut again = std::process::Command::new("/proc/self/exe");
     if let Some(name) = arguments.next() {
         again.arg0(name);
     }
     // `exec` returns only if it fails.
-    Err(again.args(arguments).exec()).context("cannot start again")
+    Err(again.args(arguments).envs(variable).exec()).context("cannot start again")
 }
 
 /// Whether a person watches who has not asked for a log by a flag, a variable or the config file.
@@ -231,10 +231,10 @@ fn daemon(
     }
     match block_on(command) {
         Ok(Next::Exit) => Ok(()),
-        Ok(Next::StartAgain) => restart(),
-        Err(error) if error.is::<skiff_agent::PodCidrChanged>() => restart(),
-        Err(error) if error.is::<supervise::AddressChanged>() => restart(),
-        Err(error) if error.is::<node::cluster_identity::Moved>() => restart(),
+        Ok(Next::StartAgain) => restart(None),
+        Err(error) if error.is::<skiff_agent::PodCidrChanged>() => restart(None),
+        Err(error) if error.is::<supervise::AddressChanged>() => restart(None),
+        Err(error) if error.is::<node::cluster_identity::Moved>() => restart(None),
         Err(error) => Err(error),
     }
 }

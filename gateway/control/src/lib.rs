@@ -48,4 +48,4 @@ pub mod fuzzing;
 mod tests;
 
 pub use bundled::bundled;
-pub use run::{Config, run};
+pub use run::{Config, run, run_until_moved};

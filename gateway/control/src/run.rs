@@ -33,6 +33,8 @@ const REBIND: Duration = Duration::from_secs(5);
 const WITHDRAW: Duration = Duration::from_secs(1);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
+/// The same after a change of address, with which most connections have died.
+const DRAIN_AFTER_MOVE: Duration = Duration::from_secs(1);
 
 /// Configuration of one gateway.
 pub struct Config {
@@ -47,11 +49,16 @@ pub struct Config {
 }
 
 /// Serves until `stop`, then lets running requests finish.
-pub async fn run(
+pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -> io::Result<()> {
+    run_until_moved(client, config, stop).await.map(drop)
+}
+
+/// Like [`run`]. If it ends because the node has other addresses, it returns them.
+pub async fn run_until_moved(
     client: Client,
     config: Config,
     mut stop: BoxFuture<'static, ()>,
-) -> io::Result<()> {
+) -> io::Result<Option<Vec<IpAddr>>> {
     let address = *config.addresses.first().ok_or(io::ErrorKind::AddrNotAvailable)?;
     let admin = SocketAddr::new(address, ADMIN_PORT);
     let (scale_tx, scale_rx) = mpsc::channel(256);
@@ -63,7 +70,7 @@ pub async fn run(
     })?;
     if let Some(token) = &config.token {
         tokio::select! {
-            () = &mut stop => return Ok(()),
+            () = &mut stop => return Ok(None),
             served = serve_admin(&proxy, admin, token) => served?,
         }
     }
@@ -125,10 +132,10 @@ pub async fn run(
                 skiff_malloc::trim();
             }
         }
-        if state.has_moved() {
-            // The next container of this pod gets the new addresses.
-            info!("the node has other addresses");
-            break;
+        if let Some(addresses) = state.new_addresses() {
+            info!(?addresses, "the node has other addresses");
+            state.proxy.drain(DRAIN_AFTER_MOVE).await;
+            return Ok(Some(addresses));
         }
         if state.held.is_none() {
             state.start_writes();
@@ -139,7 +146,7 @@ pub async fn run(
         sleep(WITHDRAW).await;
     }
     state.proxy.drain(DRAIN).await;
-    Ok(())
+    Ok(None)
 }
 
 /// Waits for a busy port: an old pod that cannot hand it over stops when this one runs.
@@ -186,9 +193,9 @@ struct Held {
 }
 
 impl State {
-    /// Whether the pod's status has other addresses than those of the sockets.
-    fn has_moved(&self) -> bool {
-        self.own_pod().is_some_and(|own| own.addresses != self.config.addresses)
+    /// The addresses in the pod's status, if the sockets have others.
+    fn new_addresses(&self) -> Option<Vec<IpAddr>> {
+        self.own_pod().map(|own| &own.addresses).filter(|it| **it != self.config.addresses).cloned()
     }
 
     fn own_pod(&self) -> Option<&Pod> {

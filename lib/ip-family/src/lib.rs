@@ -11,6 +11,11 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Whether a node with this address is on no network.
+pub fn is_offline(address: IpAddr) -> bool {
+    address.is_loopback() || address == Family::of(address).offline()
+}
+
 /// An IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
@@ -55,6 +60,21 @@ impl Family {
     /// `0.0.0.0` or `::`.
     pub fn unspecified(self) -> IpAddr {
         self.pick(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into())
+    }
+
+    /// The private address at which a machine serves DNS, the API and the agent to itself and
+    /// its pods, on any network and with none.
+    ///
+    /// Hosts' firewalls admit pods to 127.0.0.0/8, of which WSL diverts 127.0.0.1 to Windows.
+    /// `::1` works on `lo` only, so IPv6 has an address whose prefix spells "skiff".
+    pub fn private(self) -> IpAddr {
+        self.pick([127, 0, 0, 115].into(), [0xfd73, 0x6b69, 0x6666, 0, 0, 0, 0, 1].into())
+    }
+
+    /// The InternalIP of a machine without a network. No network is given addresses of
+    /// 192.0.0.0/24 (RFC 6890), and unlike loopback and link-local ones they may be endpoints.
+    pub fn offline(self) -> IpAddr {
+        self.pick([192, 0, 0, 115].into(), [0xfd73, 0x6b69, 0x6666, 0, 0, 0, 0, 2].into())
     }
 
     /// The value for this family.

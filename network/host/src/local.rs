@@ -1,20 +1,15 @@
 //! Addresses of this machine.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use skiff_ip::Family;
 
-/// The address and network at which pods reach servers of their own node, after the
-/// translation of a service address.
-///
-/// For IPv4 this is the loopback. IPv6 has no `route_localnet`, and `::1` works on `lo`
-/// only. A unique local address with a `local` route takes its place; its prefix spells
-/// "skiff".
+/// [`Family::private`] with the network that only the machine itself may address. Pods reach
+/// it through service addresses.
 pub fn loopback(family: Family) -> IpNet {
-    let substitute = Ipv6Addr::new(0xfd73, 0x6b69, 0x6666, 0, 0, 0, 0, 1);
-    family.pick(IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8), IpAddr::V6(substitute).into())
+    IpNet::new_assert(family.private(), family.pick(8, 128))
 }
 
 /// All addresses, each with the name of its interface.

@@ -52,11 +52,11 @@ use skiff_client::chain;
 use skiff_hostnet::nft::NftError;
 use skiff_hostnet::setting::SettingError;
 use skiff_ip::{Cidrs, Family, Ips};
-use tracing::{info, warn};
+use tracing::info;
 
 use cluster_route::remove_routing_rules;
 use delete_batch::DeleteBatch;
-use firewall::{ensure_accepts, legacy_tables, remove_accepts};
+use firewall::{ensure_accepts, remove_accepts};
 use netlink::{addresses, connect, delete_link, delete_route, link_named, links, our_routes};
 use stack::{Stack, remove_rules};
 use veth::{PodNamespace, VethPair, ensure_veth_pair};
@@ -64,7 +64,7 @@ use veth::{PodNamespace, VethPair, ensure_veth_pair};
 pub use host_ports::HostPort;
 pub use probe::PROBE_PORT;
 pub use routes::{internal_ips, pod_cidrs};
-pub use tunnel::TUNNEL_PORT;
+pub use tunnel::{HOST_INTERFACE, TUNNEL_PORT};
 
 /// The name of our nftables tables.
 const TABLE: &str = "skiff-network";
@@ -170,12 +170,6 @@ impl PodNetwork {
                 stacks.push(Stack::open(&node, &config, pod_cidr, cluster_cidr).await?);
             }
         }
-        let filters = |family| legacy_tables(family).is_ok_and(|names| names.contains("filter"));
-        if config.cluster_cidr.families().any(filters) {
-            warn!(
-                "iptables-legacy has a filter table here; `skiff check` tells whether it cuts pods off"
-            );
-        }
         ensure_accepts(config.cluster_cidr, false).await?;
         info!(pod_cidr = %config.pod_cidr, mtu, "pod network open");
         Ok(Self {
@@ -261,6 +255,12 @@ impl PodNetwork {
     }
 }
 
+/// Gives the machine [`Family::offline`], until [`teardown`]: containers may have learnt it as
+/// their host's address.
+pub async fn add_offline_address(family: Family) -> Result<(), NetworkError> {
+    tunnel::ensure_host_address(&connect()?, family.offline(), &[]).await
+}
+
 /// Removes all interfaces, routes and rules of the pod network in the current network
 /// namespace, and restores kernel settings. Running pods lose their network. Carries on
 /// past failures and returns them all.
@@ -307,8 +307,7 @@ pub fn interface_name(pod_uid: &str) -> String {
 }
 
 fn is_ours(name: &str) -> bool {
-    [tunnel::TUNNEL, tunnel::HOST_INTERFACE].contains(&name)
-        || VethPair::key_in_name(name).is_some()
+    [tunnel::TUNNEL, HOST_INTERFACE].contains(&name) || VethPair::key_in_name(name).is_some()
 }
 
 async fn uplink_mtu(node: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError> {
@@ -319,5 +318,6 @@ async fn uplink_mtu(node: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError>
         .iter()
         .find(|link| Some(link.index) == carrier.map(|carrier| carrier.link))
         // The loopback's MTU of 65536 does not apply to other paths.
+        .filter(|_| !node_ip.is_loopback())
         .map_or(1500, |link| link.mtu.min(9000)))
 }

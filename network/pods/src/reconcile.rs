@@ -241,16 +241,19 @@ impl PodNetwork {
         let (node, own) = (&self.node, self.config.node_ips);
         let mut mended = stack.ensure_catch_all(node).await?;
         mended |= sysctl::forwarding(family).apply()?;
+        let needed = own.get(family).unwrap_or(own.primary());
+        let has_needed = local.iter().any(|address| address.net.addr() == needed);
         if own.get(family).is_none() {
-            ensure_host_address(node, stack.pod_cidr, local).await?;
+            ensure_host_address(node, stack.pod_cidr.network(), local).await?;
+        } else if family == own.family() && (!has_needed || needed.is_loopback()) {
+            ensure_host_address(node, family.offline(), local).await?;
         }
         let routes = all_routes(node, family).await?;
         // The table may be missing for a moment, which must not delay the routes.
         let has_local = stack.ensure_local(LocalSets::of(&routes)).await;
         // Without its address or link this node reaches no other node. Netlink reports
         // when either returns.
-        let needed = own.get(family).unwrap_or(own.primary());
-        if !view.is_listed() || !local.iter().any(|address| address.net.addr() == needed) {
+        if !view.is_listed() || !has_needed {
             return has_local.map(|()| mended);
         }
         let (observed, foreign): (Vec<_>, Vec<_>) = (routes.into_iter())

@@ -6,8 +6,9 @@
 //! families.
 //!
 //! A node without an InternalIP of the secondary family needs the first address of that
-//! podCIDR to reach its own pods, even without a tunnel. A bridge without ports holds
-//! it, because every kernel that runs Docker has bridges.
+//! podCIDR to reach its own pods, even without a tunnel, and a node without a network needs
+//! [`Family::offline`]. A bridge without ports holds them, because every kernel that runs Docker
+//! has bridges.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -17,6 +18,7 @@ use netlink_packet_route::link::LinkMessage;
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVxlan};
 use sha2::{Digest, Sha256};
+use skiff_hostnet::route::is_link_local;
 use skiff_ip::{Cidrs, Family};
 
 use super::netlink::{
@@ -26,8 +28,8 @@ use super::{NetworkError, sysctl};
 
 pub(super) const TUNNEL: &str = "skiffvx0";
 
-/// The interface with the address of a node that lacks a family.
-pub(super) const HOST_INTERFACE: &str = "skiffhost0";
+/// The interface with the address of a node that lacks a family or a network.
+pub const HOST_INTERFACE: &str = "skiffhost0";
 
 /// Linux's default UDP port for VXLAN.
 pub const TUNNEL_PORT: u16 = 8472;
@@ -95,21 +97,22 @@ pub(super) async fn ensure_tunnel(
     ensure_interface(handle, TUNNEL, vxlan.build(), pod_cidr, local).await
 }
 
-/// Gives the node the first address of `pod_cidr`.
+/// Gives the node an address of its own, in place of an earlier one of that family.
 pub(super) async fn ensure_host_address(
     handle: &Handle,
-    pod_cidr: IpNet,
+    address: IpAddr,
     local: &[InterfaceAddress],
 ) -> Result<(), NetworkError> {
-    // It may have the address of an earlier podCIDR.
+    let is_earlier = |ip: IpAddr| Family::of(ip) == Family::of(address) && ip != address;
     if let Some(link) = link_named(handle, HOST_INTERFACE).await?
-        && link.up
-        && !local.contains(&InterfaceAddress { link: link.index, net: pod_cidr.network().into() })
+        && local.iter().any(|one| {
+            one.link == link.index && !is_link_local(one.net) && is_earlier(one.net.addr())
+        })
     {
         delete_link(handle, &link).await?;
     }
-    let bridge = LinkBridge::new(HOST_INTERFACE).build();
-    ensure_interface(handle, HOST_INTERFACE, bridge, pod_cidr.into(), local).await.map(drop)
+    let (bridge, net) = (LinkBridge::new(HOST_INTERFACE).build(), IpNet::from(address));
+    ensure_interface(handle, HOST_INTERFACE, bridge, net.into(), local).await.map(drop)
 }
 
 /// Creates a missing interface, and brings it up with the first address of each podCIDR.

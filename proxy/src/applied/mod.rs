@@ -14,7 +14,7 @@ use skiff_sort::CollectByInsert;
 use tracing::debug;
 
 use crate::rules::base::{BaseConfig, plan_base};
-use crate::rules::reserved::{api_service, is_reserved, observe_masters};
+use crate::rules::reserved::{self, api_service, is_reserved, observe_masters};
 use crate::rules::service::{NodeContext, claims, plan_service};
 use crate::rules::shared::SharedChains;
 use crate::rules::{Fragment, Key, plan_changes};
@@ -30,6 +30,7 @@ pub(crate) struct Applied {
     /// every change, since it may be free.
     contested: BTreeSet<ObjectName>,
     masters: BTreeSet<SocketAddr>,
+    pub(crate) has_late_chains: bool,
 }
 
 /// A change as nft commands, and the UDP flows to check after it.
@@ -47,6 +48,10 @@ pub(crate) fn plan_all(view: &View, base: &BaseConfig, node: &NodeContext) -> (F
     let added = services.targets();
     let (_, shared) = applied.shared.replace(std::iter::empty(), added, node.cluster_cidr);
     let mut whole = plan_base(base);
+    applied.has_late_chains = reserved::needs_late_chains(view);
+    if applied.has_late_chains {
+        reserved::add_late_chains(&mut whole, node.family());
+    }
     whole.merge(shared);
     whole.merge(services);
     (whole, applied)
@@ -65,16 +70,18 @@ impl Applied {
         let mut by_age: Vec<_> = names.iter().map(|name| age(view, name)).collect();
         by_age.sort_unstable();
         let mut merged = Fragment::default();
-        for (_, name) in by_age {
+        for (.., name) in by_age {
             self.contested.remove(name);
             let Some(entry) = view.entry(name) else { continue };
             let refused = Cell::new(false);
-            let fragment = plan_service(name, entry, node, |key, external| {
+            let mut fragment = plan_service(name, entry, node, |key, external| {
                 let free = self.owners.get(&key).is_none_or(|owner| owner == name)
+                    && !reserved::is_withheld(view, name, &key)
                     && !is_reserved(&key, external, node, &self.masters);
                 refused.set(refused.get() || !free);
                 free
             });
+            reserved::postpone(view, name, &mut fragment);
             if refused.get() {
                 debug!(service = %name, "an address and port of the service is reserved or belongs to another one");
                 self.contested.insert(name.clone());
@@ -150,10 +157,10 @@ impl Applied {
     }
 }
 
-/// Sort key by age; Services of the same second are sorted by name.
-fn age<'a>(view: &View, name: &'a ObjectName) -> (i64, &'a ObjectName) {
+/// Sort key by age, with accounts last; Services of the same second are sorted by name.
+fn age<'a>(view: &View, name: &'a ObjectName) -> (bool, i64, &'a ObjectName) {
     let service = view.entry(name).and_then(|entry| entry.service.as_ref());
-    (service.map_or(0, |service| service.created_at), name)
+    (reserved::comes_last(view, name), service.map_or(0, |service| service.created_at), name)
 }
 
 /// Valid destinations of all UDP flows for a new table. Flows to cluster IPs without a

@@ -14,16 +14,16 @@
 //!         ip daddr @local meta l4proto . th dport vmap @node-ports
 //!     }
 //!     chain dns {
-//!         meta l4proto { tcp, udp, sctp } dnat to 127.0.0.1:10053
+//!         meta l4proto { tcp, udp, sctp } dnat to 127.0.0.115:10053
 //!     }
 //!     chain hairpin { type filter hook forward priority filter - 2;
-//!         iifname "skiff*" oifname "skiff*" ct state new ct status dnat update @same-link { iif . iif } iif . oif @same-link meta mark set meta mark | 0x4000
+//!         iifname "skiff*" oifname "skiff*" ct state new ct status dnat update @same-link { iifname . iifname } iifname . oifname @same-link meta mark set meta mark | 0x4000
 //!     }
 //!     chain postrouting { type nat hook postrouting priority srcnat;
 //!         ct status dnat meta mark & 0x4000 == 0x4000 masquerade fully-random
 //!         ct status dnat ip saddr 127.0.0.0/8 oifname != "lo" masquerade fully-random
 //!         ct status dnat ct original ip daddr SERVICE_CIDR ct mark & 0x4000 == 0x4000 masquerade fully-random
-//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" oifname != "skiff*" ip saddr @local oif . ip saddr != @local-on-link masquerade fully-random
+//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" oifname != "skiff*" ip saddr @local oifname . ip saddr != @local-by-link masquerade fully-random
 //!     }
 //!     chain transit { type filter hook forward priority filter - 1;
 //!         iifname "skiff*" return
@@ -42,22 +42,23 @@
 //!         jump refuse
 //!     }
 //!     chain input { type filter hook input priority filter;
-//!         ct state new ip daddr . meta l4proto . th dport @refused goto reject
+//!         ct state new ip daddr . meta l4proto . th dport @refused goto rejection
 //!     }
 //!     chain refuse {
 //!         ip daddr HOST_NETWORK return          # for each one within SERVICE_CIDR
 //!         ct state established,related return
 //!         ip saddr != CLUSTER_CIDR tcp flags & (syn | ack) != syn return
 //!         ct status dnat oifname != "lo" return
-//!         ip daddr SERVICE_CIDR goto reject
-//!         ip daddr . meta l4proto . th dport @refused goto reject
+//!         ip daddr SERVICE_CIDR goto rejection
+//!         ip daddr . meta l4proto . th dport @refused goto rejection
 //!     }
-//!     chain reject {
+//!     chain rejection {
 //!         meta l4proto tcp reject with tcp reset
 //!         reject with icmp port-unreachable
 //!     }
 //!     chain loopback-guard { type filter hook prerouting priority raw;
-//!         iifname != "lo" ip daddr 127.0.0.0/8 drop
+//!         ip daddr 127.0.0.0/8 iifname != "lo" iifname != "loopback0" drop
+//!         ip daddr 192.0.0.115 iifname != "lo" iifname != "skiff*" drop
 //!     }
 //!     chain saved { return comment "net.ipv4.conf.all.route_localnet=0" }
 //! }
@@ -91,10 +92,11 @@
 //!
 //! **Local addresses** are in the sets of [`skiff_hostnet::local_sets`].
 //!
-//! **Loopback.** For `localhost:NODE_PORT` and the DNS server on 127.0.0.1 the kernel
+//! **Loopback.** For `localhost:NODE_PORT` and the node's private address the kernel
 //! must route 127.0.0.0/8 on other interfaces than `lo` (`route_localnet`). That alone
 //! would expose the host's loopback services to pods and neighbours; `loopback-guard`
-//! drops all such packets before the translation.
+//! drops all such packets before the translation. In WSL's mirrored mode `localhost` is
+//! behind `loopback0`. The offline address is for the machine and its pods.
 //!
 //! **IPv6** has the same chains in `ip6 skiff-proxy`, with [`local::loopback`] in place
 //! of 127.0.0.0/8. Only the table of the primary family leads to the DNS server.
@@ -175,7 +177,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
         ("output-filter", hook("filter", "output", 0), output_rules(family, config)),
         ("input", hook("filter", "input", 0), input_rules(family)),
         ("refuse", None, refuse_rules(family, config)),
-        ("reject", None, reject_rules(family)),
+        ("rejection", None, reject_rules(family)),
         // Protect the host's loopback, and remember its settings.
         ("loopback-guard", hook("filter", "prerouting", -300), guard_rules(family)),
         ("saved", None, config.saved.iter().cloned().map(Rule::note).collect()),
@@ -207,7 +209,7 @@ pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
     let table = Table::of(family, TABLE);
     // Interfaces of ended pods expire. Without an interval the kernel looks every second.
     let same_link = json!({
-        "name": "same-link", "type": ["iface_index", "iface_index"],
+        "name": "same-link", "type": ["ifname", "ifname"],
         "flags": ["timeout"], "timeout": 300, "gc-interval": 300, "size": 4096,
     });
     let mut commands = Vec::from(LocalSets::plan_add(table, family));
@@ -222,6 +224,16 @@ pub(crate) fn spare(mut fragment: Fragment, networks: &[IpNet]) -> Fragment {
             let to_host = matches(ip(Family::of(*net), "daddr"), "==", prefix(*net));
             refuse.rules.insert(0, vec![to_host, verdict("return")].into());
         }
+    }
+    // With such networks an earlier release cannot start on a table that has a chain `dns` but
+    // none named `reject`, a keyword of nft. Without `dns` it replaces the table.
+    if !networks.is_empty()
+        && let Some(chain) = fragment.chains.remove("dns")
+    {
+        fragment.chains.insert("dns-server".into(), chain);
+        let to_dns =
+            fragment.elements.values_mut().filter(|it| it.value == Value::Verdict(Target::Dns));
+        to_dns.for_each(|it| it.value = Value::Verdict(Target::Own("dns-server".into())));
     }
     fragment
 }
@@ -297,7 +309,7 @@ fn output_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
 fn input_rules(family: Family) -> Vec<Rule> {
     let new = matches(json!({"ct": {"key": "state"}}), "in", "new");
     let refused = matches(frontend(family, Scope::Address), "==", "@refused");
-    vec![vec![new, refused, goto("reject")].into()]
+    vec![vec![new, refused, goto("rejection")].into()]
 }
 
 fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
@@ -311,15 +323,23 @@ fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
         vec![known, verdict("return")],
         vec![not_a_pod, midstream, verdict("return")],
         vec![translated(), matches(meta("oifname"), "!=", "lo"), verdict("return")],
-        vec![untranslated, goto("reject")],
-        vec![refused, goto("reject")],
+        vec![untranslated, goto("rejection")],
+        vec![refused, goto("rejection")],
     ];
     rules.map(Rule::from).into()
 }
 
 fn guard_rules(family: Family) -> Vec<Rule> {
-    let to_loopback = matches(ip(family, "daddr"), "==", prefix(local::loopback(family)));
-    vec![vec![matches(meta("iifname"), "!=", "lo"), to_loopback, verdict("drop")].into()]
+    let only_from = |net, interface| {
+        vec![
+            matches(ip(family, "daddr"), "==", prefix(net)),
+            matches(meta("iifname"), "!=", "lo"),
+            matches(meta("iifname"), "!=", interface),
+            verdict("drop"),
+        ]
+    };
+    let loopback = only_from(local::loopback(family), "loopback0");
+    vec![loopback.into(), only_from(family.offline().into(), "skiff*").into()]
 }
 
 fn dispatch_rules(family: Family) -> Vec<Rule> {
@@ -338,15 +358,15 @@ pub fn dns_rules(server: SocketAddr) -> Vec<Rule> {
 }
 
 fn hairpin_rules() -> Vec<Rule> {
-    let links = |second| json!({"concat": [meta("iif"), meta(second)]});
+    let links = |second| json!({"concat": [meta("iifname"), meta(second)]});
     vec![
         vec![
             matches(meta("iifname"), "==", "skiff*"),
             matches(meta("oifname"), "==", "skiff*"),
             matches(json!({"ct": {"key": "state"}}), "in", "new"),
             translated(),
-            json!({"set": {"op": "update", "elem": links("iif"), "set": "@same-link"}}),
-            matches(links("oif"), "==", "@same-link"),
+            json!({"set": {"op": "update", "elem": links("iifname"), "set": "@same-link"}}),
+            matches(links("oifname"), "==", "@same-link"),
             mark(),
         ]
         .into(),

@@ -6,14 +6,33 @@
 //! port, by which the API server reaches nodes, and to the service range, whose
 //! addresses belong to the Services with that cluster IP. With an address of the pod
 //! network or the loopback, a Service would intercept connections to somebody else.
+//!
+//! An account's external IP on this node gets only the connections that nothing else wants. It
+//! leaves the usual chains through `@source-ranges`, and is looked up after the host ports and
+//! Docker's ports. These chains exist only while there is such an address:
+//!
+//! ```text
+//! chain postpone { accept }
+//! chain late-prerouting { type nat hook prerouting priority dstnat + 10;
+//!     socket transparent 0 accept
+//!     ip daddr . meta l4proto . th dport vmap @services
+//! }
+//! chain late-output { type nat hook output priority dstnat + 10; … vmap @services }
+//! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use serde_json::{Value as Json, json};
 use skiff_hostnet::local;
+use skiff_hostnet::nft::Table;
+use skiff_hostnet::nft::expr::{matches, verdict};
+use skiff_ip::Family;
 
-use super::Key;
+use super::expr::vmap;
 use super::service::NodeContext;
+use super::shared::Target;
+use super::{Chain, Element, Fragment, Hook, Key, MapName, Scope, TABLE, Value};
 use crate::view::{ObjectName, Protocol, View};
 
 /// The Service of the API servers.
@@ -59,6 +78,69 @@ pub fn is_reserved(
         }
         Key::NodePort(..) => false,
     }
+}
+
+/// The external frontends of a Service that give way to others.
+pub(crate) type Ranks = BTreeMap<Key, Rank>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rank {
+    /// The Services of administrators come first, even younger ones.
+    AfterServices,
+    /// So does everything on this node.
+    AfterNode,
+    /// A server on this node has the port.
+    Served,
+    /// It is a node port, or another node decides.
+    Ignored,
+}
+
+/// Whether a frontend of this Service gets no rules.
+pub(crate) fn is_withheld(view: &View, name: &ObjectName, key: &Key) -> bool {
+    matches!(view.ranks.get(name).and_then(|it| it.get(key)), Some(Rank::Served | Rank::Ignored))
+}
+
+/// Whether a Service gets its frontends after those of administrators.
+pub(crate) fn comes_last(view: &View, name: &ObjectName) -> bool {
+    let mut ranks = view.ranks.get(name).into_iter().flat_map(Ranks::values);
+    ranks.any(|rank| matches!(rank, Rank::AfterServices | Rank::AfterNode))
+}
+
+/// Moves a Service's frontends of [`Rank::AfterNode`] to the late chains.
+pub(crate) fn postpone(view: &View, name: &ObjectName, fragment: &mut Fragment) {
+    for (&key, _) in
+        view.ranks.get(name).into_iter().flatten().filter(|it| *it.1 == Rank::AfterNode)
+    {
+        // The kernel itself refuses a port without a server.
+        if fragment.elements.remove(&(MapName::Refused, key)).is_some()
+            || fragment.elements.contains_key(&(MapName::Frontends(Scope::Address), key))
+        {
+            let value = Value::Verdict(Target::Own("postpone".into()));
+            fragment
+                .elements
+                .insert((MapName::SourceRanges, key), Element { value, comment: None });
+        }
+    }
+}
+
+pub(crate) fn needs_late_chains(view: &View) -> bool {
+    view.ranks.values().flat_map(Ranks::values).any(|rank| *rank == Rank::AfterNode)
+}
+
+pub(crate) fn add_late_chains(whole: &mut Fragment, family: Family) {
+    whole.chains.insert("postpone".into(), Chain::regular(vec![vec![verdict("accept")].into()]));
+    for hook in ["prerouting", "output"] {
+        let rules =
+            vec![vec![vmap(family, Scope::Address, MapName::Frontends(Scope::Address))].into()];
+        let chain = Chain { hook: Some(Hook { kind: "nat", hook, priority: -90 }), rules };
+        whole.chains.insert(format!("late-{hook}"), chain);
+    }
+}
+
+/// The rule for servers that start later. It is a transaction of its own: `nft_socket` is optional.
+pub(crate) fn plan_socket_rule(family: Family) -> Vec<Json> {
+    let rule = vec![matches(json!({"socket": {"key": "transparent"}}), "==", 0), verdict("accept")];
+    vec![Table::of(family, TABLE).rule("insert", "late-prerouting", &rule.into())]
 }
 
 #[cfg(test)]

@@ -161,9 +161,6 @@ impl<M: Fn() -> Vec<IpAddr>> Signer<M> {
         let status = updated.status.get_or_insert_default();
         let reserved = reserved(&self.pki, (self.masters)(), is_from_this_machine(request));
         let joining = joining_node(request, &requested);
-        let wants_master_address = requested
-            .as_ref()
-            .is_ok_and(|names| names.addresses.iter().any(|ip| reserved.addresses.contains(ip)));
         let mut step = plan_request(request, requested, &own, &reserved);
         if let (Some(node), Step::Approve(_)) = (joining, &step)
             && let Some(node) = self.nodes.get_opt(&node).await?
@@ -204,12 +201,7 @@ impl<M: Fn() -> Vec<IpAddr>> Signer<M> {
                 "status"
             }
             Step::Fail(why) => {
-                if wants_master_address {
-                    // The node on a master asks at each start, and does without the address.
-                    tracing::debug!(name, why, "refusing certificate signing request");
-                } else {
-                    tracing::info!(name, why, "refusing certificate signing request");
-                }
+                tracing::info!(name, why, "refusing certificate signing request");
                 let conditions = status.conditions.get_or_insert_default();
                 conditions.push(condition("Failed", "SignerValidationFailure", &why));
                 "status"

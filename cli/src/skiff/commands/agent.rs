@@ -109,7 +109,7 @@ pub(crate) async fn run(
     let renewal = async move { Err(joined.renewal.keep_valid().await.into()) };
     supervisor.spawn_cancellable("certificate renewal", renewal);
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
-    let machine = node::Machine { lock, name: name.clone(), ips, bind, options };
+    let machine = node::Machine { lock, name: name.clone(), ips, bind, options, issuer: None };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &args.node, cluster, &mut supervisor);
     let joined = async {

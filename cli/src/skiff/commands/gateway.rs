@@ -55,7 +55,14 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         token: args.token,
         access_log: !args.no_access_log,
     };
-    control::run(client, config, Box::pin(stop)).await.context("the gateway cannot start")
+    let ended = control::run_until_moved(client, config, Box::pin(stop)).await;
+    // An exit would count as a crash, and each would delay the next start further. A flag
+    // would outrank the variable.
+    let has_flags = std::env::args_os().len() > 2;
+    let moved = ended.context("the gateway cannot start")?.filter(|_| !has_flags);
+    let Some(addresses) = moved else { return Ok(()) };
+    let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",");
+    crate::skiff::restart(Some(("SKIFF_GATEWAY_ADDRESS", addresses)))
 }
 
 /// Ends at SIGTERM or Ctrl-C.

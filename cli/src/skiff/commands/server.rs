@@ -21,7 +21,7 @@ pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Res
     }
     preflight::need_unused(&args.common.data_dir)?;
     preflight::need_free_port(options.bind, args.cluster.api_port)?;
-    let address = check_addresses(&args, &options).await?.primary();
+    let address = check_addresses(&args, &options, false).await?.primary();
     if !options.is_api_only {
         advertised::warn_if_useless(address);
     }
@@ -57,6 +57,7 @@ pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Res
 pub(crate) async fn check_addresses(
     args: &ServerArgs,
     options: &MasterOptions,
+    runs_node: bool,
 ) -> anyhow::Result<Ips> {
     if args.join.is_none() && !options.is_api_only {
         overlaps::check_founder(&args.common.data_dir, &args.cluster).await?;
@@ -66,7 +67,14 @@ pub(crate) async fn check_addresses(
     let family = family.unwrap_or(disk::family(&args.common.data_dir));
     let ips = match args.common.node_ip {
         Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
-        None => skiff_agent::address::own_in(family)?.into(),
+        None => match skiff_agent::address::own_in(family) {
+            Ok(own) if runs_node && own.is_loopback() => family.offline().into(),
+            // For a new cluster, a missing family is more likely a slip.
+            Err(_) if runs_node && disk::family(&args.common.data_dir) == family => {
+                family.offline().into()
+            }
+            own => own?.into(),
+        },
     };
     warn_if_unbound(options.bind, ips.primary());
     Ok(ips)

@@ -51,16 +51,15 @@ async fn serve(
     let bind = master.bind;
     preflight::need_free_port(bind, args.cluster.api_port)?;
     let lock = preflight::lock_namespace(&node, bind, &args.common.data_dir).await?;
-    let known = server::check_addresses(&args, &master).await?;
+    let known = server::check_addresses(&args, &master, true).await?;
     let address = known.primary();
-    if bind.is_some_and(|bind| bind.is_loopback()) {
-        tracing::warn!(
-            "pods cannot reach the API at a loopback --bind-address, so Ingresses, the mesh and operators will not work"
-        );
-    }
     let name = name::choose(&node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
+    if address == known.family().offline() {
+        let added = skiff_pod_network::add_offline_address(known.family()).await;
+        added.context("cannot give this machine an address; connect it to a network")?;
+    }
     terminal::waits_for("the store and a quorum of masters");
     let identity = Identity { name: name.clone(), address, runs_node: true };
     let mut supervisor = Supervisor::new();
@@ -94,7 +93,8 @@ async fn serve(
     }
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
     let node_started = skiff_clock::now();
-    let machine = node::Machine { lock, name: name.clone(), ips, bind, options };
+    let issuer = Some(control_plane.node_issuer());
+    let machine = node::Machine { lock, name: name.clone(), ips, bind, options, issuer };
     let mut proxied =
         node::start(machine, &data_dir.path, &args.common, &node, cluster, &mut supervisor);
 

@@ -41,6 +41,8 @@ pub(super) struct Machine {
     /// The value of `--bind-address`.
     pub(super) bind: Option<IpAddr>,
     pub(super) options: ContainerOptions,
+    /// From the master in this process.
+    pub(super) issuer: Option<skiff_agent::server::Issuer>,
 }
 
 /// Starts agent and proxy. The receiver becomes true when service addresses and
@@ -53,7 +55,7 @@ pub(super) fn start(
     cluster: Cluster,
     supervisor: &mut Supervisor,
 ) -> watch::Receiver<bool> {
-    let Machine { lock, name, ips, bind, options } = machine;
+    let Machine { lock, name, ips, bind, options, issuer } = machine;
     // An IPv6 socket accepts both families.
     let any = ips.get(Family::V6).map_or(Family::V4, Family::of).unspecified();
     let default = skiff_agent::Config::new(&name, data_dir);
@@ -96,9 +98,12 @@ pub(super) fn start(
         let follow = skiff_agent::slow_motion::follow(cluster.client.clone());
         supervisor.spawn_cancellable("slow motion", follow.map(|_| Ok(())));
     }
+    let watch = super::commands::check::watch_firewall(data_dir.into(), ips, proxy.cluster_cidr);
+    supervisor.spawn_cancellable("firewall check", watch);
     let (ready_tx, ready_rx) = watch::channel(false);
     let (client, cancel) = (cluster.client.clone(), supervisor.cancel.clone());
-    supervisor.spawn("node agent", skiff_agent::run_with(lock, agent, options, client, cancel));
+    let agent = skiff_agent::run_with_issuer(lock, agent, options, issuer, client, cancel);
+    supervisor.spawn("node agent", agent);
     let (client, proxied_rx) = (cluster.client.clone(), ready_rx.clone());
     supervisor.spawn_restarting("load balancers", move |cancel| {
         skiff_balancer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)

@@ -111,7 +111,7 @@ pub(super) async fn remove_accepts() -> Result<(), NetworkError> {
 }
 
 /// The names of the tables of `iptables-legacy`, which nft cannot change.
-pub(super) fn legacy_tables(family: Family) -> io::Result<String> {
+fn legacy_tables(family: Family) -> io::Result<String> {
     match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft())) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         other => other,

@@ -9,10 +9,9 @@
 //! policies `Local` ignore them.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::Range;
 
-use skiff_hostnet::local;
 use skiff_ip::Family;
 
 use super::NodeContext;
@@ -33,12 +32,12 @@ pub(super) struct Choice {
 }
 
 impl Choice {
-    /// Replaces the address of an API server on this node by the loopback, as for the
+    /// Replaces the address of an API server on this node by the private one, as for the
     /// DNS server. If the host's firewall drops incoming packets, a single rule of the
     /// pod network then allows both, and no other service of the host.
-    pub(super) fn lead_to_loopback(&mut self, own: &[IpAddr]) {
-        for endpoint in self.endpoints.iter_mut().filter(|to| own.contains(&to.ip())) {
-            endpoint.set_ip(local::loopback(Family::of(endpoint.ip())).addr());
+    pub(super) fn lead_to_private(&mut self, node: &NodeContext) {
+        for endpoint in self.endpoints.iter_mut().filter(|to| node.has(to.ip())) {
+            endpoint.set_ip(node.family().private());
         }
     }
 

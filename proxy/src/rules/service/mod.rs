@@ -36,7 +36,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde_json::json;
-use skiff_hostnet::nft::expr::{comes_from, dnat, goto, has_ports, ip, matches, random, verdict};
+use skiff_hostnet::local_sets::is_local;
+use skiff_hostnet::nft::expr::{
+    comes_from, dnat, goto, has_ports, ip, matches, meta, random, verdict,
+};
 use skiff_ip::Family;
 
 use super::expr::mark;
@@ -68,6 +71,15 @@ impl NodeContext {
     /// The IP family of the table that is planned.
     pub fn family(&self) -> Family {
         Family::of(self.service_cidr)
+    }
+
+    /// Whether an endpoint with this address is the node itself.
+    pub(crate) fn has(&self, ip: IpAddr) -> bool {
+        self.ips.contains(&ip) || ip == self.family().offline() && self.is_on_loopback()
+    }
+
+    fn is_on_loopback(&self) -> bool {
+        self.ips.iter().any(IpAddr::is_loopback)
     }
 
     /// `here`, 192.0.2.10, with the default networks.
@@ -129,7 +141,7 @@ pub fn plan_service(
         // Endpoints: the ready pods to which this node sends the port's connections.
         let mut choice = choose(entry, service, port, node);
         if *name == reserved::api_service() {
-            choice.lead_to_loopback(&node.ips);
+            choice.lead_to_private(node);
         }
         let sticky = service.affinity_seconds.map(|seconds| Sticky::new(name, port, seconds));
         let offer = Offer { owner: format!("{name}:{}", port.name), choice, sticky };
@@ -139,6 +151,9 @@ pub fn plan_service(
             if is_free(key, policy.is_external()) {
                 offer.add_frontend(&mut fragment, key, policy);
                 check_sources(&mut fragment, name, service, key);
+                if node.is_on_loopback() && *name == reserved::api_service() {
+                    admit_own_machine(&mut fragment, name, key);
+                }
             }
         }
 
@@ -163,6 +178,19 @@ fn check_sources(fragment: &mut Fragment, name: &ObjectName, service: &Service, 
         let admit = ranges.map(|range| vec![comes_from(*range), verdict("return")]);
         Chain::regular(admit.chain([vec![verdict("drop")]]).map(Rule::from).collect())
     });
+    let element = Element { value: Value::Verdict(Target::Own(chain)), comment: None };
+    fragment.elements.insert((MapName::SourceRanges, key), element);
+}
+
+/// Keeps other machines from an API server that listens on the loopback only.
+fn admit_own_machine(fragment: &mut Fragment, name: &ObjectName, key: Key) {
+    let (Key::Address(ip, ..), chain) = (key, format!("sources/{name}")) else { return };
+    let rules = [
+        vec![matches(meta("iifname"), "==", "skiff*"), verdict("return")],
+        vec![is_local(Family::of(ip), "saddr", "=="), verdict("return")],
+        vec![verdict("drop")],
+    ];
+    fragment.chains.insert(chain.clone(), Chain::regular(rules.map(Rule::from).into()));
     let element = Element { value: Value::Verdict(Target::Own(chain)), comment: None };
     fragment.elements.insert((MapName::SourceRanges, key), element);
 }

@@ -1,0 +1,151 @@
+//! A laptop's day: no network, two networks, a VPN, and a firewall that is saved and loaded.
+//!
+//! The script `stand-ins` changes the network of a namespace. In a guest, `TEST_LAPTOP` names the
+//! machine's own namespace, and the script `real-tools` uses NetworkManager and WireGuard.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use skiff_test_netns::Namespace;
+use skiff_tests::{Cluster, Output, eventually, run, step, words};
+
+/// Less than the time in which keep-alive ends a connection that has lost its address.
+const RECOVERY: Duration = Duration::from_secs(25);
+const START: Duration = Duration::from_secs(120);
+const OFFLINE: &str = "192.0.0.115";
+
+struct Laptop {
+    cluster: Cluster,
+    name: String,
+    tools: &'static str,
+    router: Namespace,
+    checks: u32,
+    _own: Namespace,
+}
+
+impl Laptop {
+    fn start(variables: Vec<(&'static str, String)>) -> Self {
+        let own = Namespace::new();
+        let (name, tools) = match std::env::var("TEST_LAPTOP") {
+            Ok(name) => (name, concat!(include_str!("stand-ins"), include_str!("real-tools"))),
+            Err(_) => (own.name.clone(), include_str!("stand-ins")),
+        };
+        let cluster = Cluster::up_where(Some(name.clone()), variables);
+        cluster.kubectl_with(&words("apply -f -"), include_str!("shop.yaml")).ok();
+        Self { cluster, name, tools, router: Namespace::new(), checks: 0, _own: own }
+    }
+
+    /// Runs a line that may call the functions of the tools.
+    fn sh(&self, line: &str) -> Output {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/run/netns/{}", self.name));
+        command.args(["bash", "-ec", &format!("{}\n{line}", self.tools)]);
+        command.env("ROUTER", &self.router.name).env("KUBECONFIG", self.cluster.kubeconfig());
+        run(command, None)
+    }
+
+    fn kubectl(&self, line: &str) -> Result<String, String> {
+        self.cluster.kubectl(&words(line)).result()
+    }
+
+    fn after(&mut self, change: &str, address: &str) {
+        step(change);
+        self.sh(change).ok();
+        self.works(address, RECOVERY);
+    }
+
+    fn restart(&mut self, address: &str) {
+        step("restart");
+        self.cluster.end(Signal::SIGTERM);
+        self.cluster.start();
+        self.works(address, RECOVERY);
+    }
+
+    /// Each check gives the Ingress a new host, which only a gateway with a live watch learns.
+    fn works(&mut self, address: &str, limit: Duration) {
+        self.checks += 1;
+        let (host, begun) = (format!("shop-{}.test", self.checks), Instant::now());
+        let patch = format!(r#"[{{"op":"replace","path":"/spec/rules/0/host","value":"{host}"}}]"#);
+        let says = |text: &str, said: Result<String, String>| match said? {
+            said if said.contains(text) => Ok(()),
+            said => Err(format!("expected {text:?}, not {said:?}")),
+        };
+        eventually("the cluster", limit, || {
+            says(address, self.kubectl("get node solo -o wide"))?;
+            self.kubectl(&format!("patch ingress shop --type=json -p {patch}"))?;
+            says("started", self.kubectl("logs shop"))?;
+            says("10.96.0.80 ok", self.kubectl("exec shop -- python3 /shop/look-around.py"))?;
+            for at in ["localhost", address] {
+                for port in [30080, 80] {
+                    let curl = format!("curl --noproxy '*' -fsS -m 2 -H Host:{host} {at}:{port}");
+                    says("open", self.sh(&curl).result())?;
+                }
+            }
+            self.sh("ask_outside").result()
+        });
+        println!("all works after {:.1?}", begun.elapsed());
+    }
+
+    /// Whether a neighbour that routes the address through the laptop gets a connection.
+    fn is_exposed(&self, via: &str, address: &str, port: u16) -> bool {
+        self.router.ip(&format!("route replace {address} via {via}"));
+        let connect = format!("timeout 2 bash -c ': </dev/tcp/{address}/{port}'");
+        self.sh(&format!("ip netns exec $ROUTER {connect}")).code == 0
+    }
+}
+
+#[test]
+fn a_day() {
+    let (home, office, vpn) = ("172.30.1.7", "172.30.2.7", "10.8.0.2");
+    step("start offline");
+    let mut laptop = Laptop::start(Vec::new());
+    laptop.works(OFFLINE, START);
+    laptop.after("add_card; join 1", home);
+    assert!(laptop.is_exposed(home, "10.96.0.1", 443));
+    assert!(!laptop.is_exposed(home, OFFLINE, laptop.cluster.port()));
+    let ca = laptop.cluster.data_dir().join("pki/ca.crt");
+    laptop.sh(&format!("curl --noproxy '*' -fsS --cacert {ca:?} https://{home}:10250/healthz")).ok();
+
+    laptop.after("leave; join 2", office);
+    laptop.after("vpn_up", office);
+    laptop.restart(vpn);
+    laptop.after("vpn_down", office);
+    laptop.after("close_firewall", office);
+    laptop.after("save_and_reload_firewall", office);
+    laptop.after("leave", OFFLINE);
+    laptop.restart(OFFLINE);
+
+    let restarts = laptop.kubectl("get pods -A -o jsonpath={..restartCount}").unwrap();
+    assert_eq!(restarts, "0 0");
+    assert_eq!(laptop.kubectl("get csr -o name").unwrap(), "");
+
+    step("a stopped cluster keeps its ports on localhost, and opens the loopback to no card");
+    laptop.cluster.end(Signal::SIGTERM);
+    assert_eq!(laptop.sh("curl --noproxy '*' -fsS -m 20 localhost:30080").ok(), "open");
+    assert_eq!(laptop.sh("sysctl -n net.ipv4.conf.all.route_localnet").ok(), "0");
+    laptop.cluster.down().ok();
+    assert_eq!(laptop.sh("{ ip address; ip route; } | grep -E 'skiff(host|vx)|proto 11' || :").ok(), "");
+}
+
+#[test]
+fn with_a_bind_address() {
+    let home = "172.30.1.7";
+    step("pods reach an API that other machines do not");
+    let mut laptop = Laptop::start(vec![("SKIFF_BIND_ADDRESS", "127.0.0.1".to_owned())]);
+    laptop.works("127.0.0.1", START);
+    laptop.after("add_card; join 1", "127.0.0.1");
+    assert!(laptop.is_exposed(home, "10.96.0.80", 80));
+    assert!(!laptop.is_exposed(home, "10.96.0.1", 443));
+
+    laptop.cluster.variables = vec![("SKIFF_BIND_ADDRESS", home.to_owned())];
+    laptop.restart(home);
+
+    step("the private address outlasts the given one");
+    laptop.sh("leave").ok();
+    let server = format!("--server https://127.0.0.115:{}", laptop.cluster.port());
+    eventually("exec, DNS and the API", RECOVERY, || {
+        laptop.kubectl(&format!("{server} exec shop -- python3 /shop/look-around.py"))
+    });
+    laptop.after("join 1", home);
+}
