@@ -34,6 +34,7 @@ mod events;
 pub mod failover;
 mod object;
 mod pod;
+mod proxy;
 mod quorum;
 mod reflector;
 mod remote;
@@ -48,7 +49,9 @@ pub use error::{chain, is_namespace_terminating};
 pub use events::{Event, Recorder, RecorderOptions, Severity};
 pub use quorum::on_lost_quorum;
 pub use reflector::{Change, Delays, Reflector};
-pub use remote::{Credentials, RemoteError, connect, connect_as, connect_in_pod, connect_with};
+pub use remote::{
+    Credentials, RemoteError, connect, connect_as, connect_in_pod, connect_through, connect_with,
+};
 pub use tunnel::tunnel;
 pub use watch::{watch, watch_any_version, watch_optional, watch_untyped, watch_with};
 

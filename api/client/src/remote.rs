@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use http::header::{AUTHORIZATION, HeaderValue, InvalidHeaderValue, USER_AGENT};
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use kube::Client;
 use kube::client::middleware::BaseUriLayer;
 use kube::client::{Body, ConfigExt as _};
@@ -104,29 +105,45 @@ fn stream_connector() -> HttpConnector {
 /// Makes the client of a pod's ServiceAccount. Unlike that of `kube`, it notices a master that
 /// is switched off.
 pub fn connect_in_pod(config: kube::Config) -> kube::Result<Client> {
-    with_config(config, None, connector())
+    with_config(config, None, connector(), None)
 }
 
 /// Makes the client of a kubeconfig. Unlike that of `kube`, it notices a master that is
 /// switched off. It uses no proxy and repeats no request.
 pub fn connect_with(config: kube::Config) -> kube::Result<Client> {
-    with_config(config, None, stream_connector())
+    with_config(config, None, stream_connector(), None)
 }
 
 /// Makes the client of a kubeconfig, with an `identity` that `kube` cannot load itself, such as
 /// a version 1 certificate.
-pub fn connect_as(mut config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
-    let user = &mut config.auth_info;
-    (user.client_certificate, user.client_certificate_data) = (None, None);
-    (user.client_key, user.client_key_data) = (None, None);
-    with_config(config, Some(identity), stream_connector())
+pub fn connect_as(config: kube::Config, identity: CertifiedKey) -> kube::Result<Client> {
+    with_config(config, Some(identity), stream_connector(), None)
+}
+
+/// Makes a client like [`connect_with`] or [`connect_as`], which uses the `proxy_url`.
+pub fn connect_through(
+    config: kube::Config,
+    identity: Option<CertifiedKey>,
+) -> kube::Result<Client> {
+    let proxy = config.proxy_url.as_ref().map(|url| {
+        let proxy = Matcher::builder().all(url.to_string()).build().intercept(&config.cluster_url);
+        let why = "proxy-url or HTTPS_PROXY must begin with http:// or socks5://";
+        proxy.ok_or_else(|| kube::Error::Service(why.into()))
+    });
+    with_config(config, identity, stream_connector(), proxy.transpose()?)
 }
 
 fn with_config(
-    config: kube::Config,
+    mut config: kube::Config,
     identity: Option<CertifiedKey>,
     mut tcp: HttpConnector,
+    proxy: Option<Intercept>,
 ) -> kube::Result<Client> {
+    if identity.is_some() {
+        let user = &mut config.auth_info;
+        (user.client_certificate, user.client_certificate_data) = (None, None);
+        (user.client_key, user.client_key_data) = (None, None);
+    }
     // First, so that a credential plug-in that fails runs only once.
     let authentication = config.auth_layer()?;
     let mut tls = config.rustls_client_config()?;
@@ -139,6 +156,7 @@ fn with_config(
         https = https.with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
     }
     tcp.set_connect_timeout(config.connect_timeout);
+    let tcp = tower::service_fn(move |to| crate::proxy::dial(tcp.clone(), proxy.clone(), to));
     // The limit includes the handshake, because the kernel of a frozen server still accepts.
     let https = ServiceBuilder::new()
         .map_future(Box::pin)
@@ -295,6 +313,43 @@ mod tests {
             assert_eq!(client.request_text(request()).await.is_err(), expected);
             let from = served.await.unwrap().from;
             assert_eq!(lost_rx.try_recv().ok(), from.filter(|_| expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_proxy_gets_its_password_and_relays_the_request() {
+        let _ = ring::default_provider().install_default();
+        // A part of each message from the client, and the proxy's answer.
+        let http = [("Proxy-Authorization: Basic YTpiQA==", "HTTP/1.1 200 OK\r\n\r\n")];
+        let socks = [
+            ("\x05", "\x05\x02"),
+            ("\x01a\x02b@", "\x01\0"),
+            ("\x7f\0\0\x01", "\x05\0\0\x01\0\0\0\0\0\0"),
+        ];
+        for (scheme, dialogue) in [("http", http.to_vec()), ("socks5", socks.to_vec())] {
+            let authority = authority();
+            let (server, _served) = authority.serve(FINE).await;
+            let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let (address, mut config) =
+                (proxy.local_addr().unwrap(), kube::Config::new(server.clone()));
+            config.proxy_url = Some(format!("{scheme}://a:b%40@{address}").parse().unwrap());
+            config.root_cert = Some(vec![authority.1.to_vec()]);
+            tokio::spawn(async move {
+                let (mut near, _) = proxy.accept().await.unwrap();
+                drop(proxy);
+                for (expected, answer) in dialogue {
+                    let mut heard = Vec::with_capacity(500);
+                    near.read_buf(&mut heard).await.unwrap();
+                    assert!(String::from_utf8_lossy(&heard).contains(expected), "{heard:?}");
+                    near.write_all(answer.as_bytes()).await.unwrap();
+                }
+                let far = tokio::net::TcpStream::connect(server.authority().unwrap().as_str());
+                tokio::io::copy_bidirectional(&mut near, &mut far.await.unwrap()).await
+            });
+            let ask = async || connect_through(config.clone(), None)?.request_text(request()).await;
+            assert_eq!(ask().await.unwrap(), "{}");
+            let said = crate::chain(&ask().await.unwrap_err());
+            assert!(said.contains(&format!("proxy {scheme}://{address}/: ")), "{said}");
         }
     }
 

@@ -257,7 +257,7 @@ impl Session {
             let text = String::from_utf8_lossy(&body);
             kube::core::Status::failure(text.trim(), "").with_code(status.as_u16())
         });
-        Err(kube::Error::Api(Box::new(api_status)).into())
+        Err(self.explain(kube::Error::Api(Box::new(api_status))))
     }
 
     /// Prints the server's warnings, each one once.
@@ -270,10 +270,12 @@ impl Session {
         }
     }
 
-    /// Names the server in an error of the connection.
+    /// Names the server in an error of the connection, and the expiry in a 401.
     fn explain(&self, error: kube::Error) -> anyhow::Error {
-        if matches!(error, kube::Error::Api(_)) {
-            return error.into();
+        if let kube::Error::Api(status) = &error {
+            let config = self.config.as_ref().ok().filter(|_| status.code == 401);
+            let advice = config.and_then(kubeconfig::expiry).map(super::errors::Advice);
+            return advice.into_iter().fold(error.into(), anyhow::Error::context);
         }
         let server = self.server().map(ToString::to_string).unwrap_or_default();
         let cause = root_cause(&error);

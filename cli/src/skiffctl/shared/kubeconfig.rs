@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::Client;
 use kube::config::{AuthInfo, Cluster, KubeConfigOptions, Kubeconfig, NamedCluster, NamedContext};
@@ -81,13 +82,9 @@ pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
             values.into_iter().flatten().find(|text| !text.is_empty()).unwrap_or_default()
         };
         // The kubeconfig's own `proxy-url` has no exceptions.
-        let is_inherited =
-            config.proxy_url.take() == variable("HTTPS_PROXY").parse::<http::Uri>().ok();
-        if !(is_inherited && is_direct(&config.cluster_url, &variable("NO_PROXY"))) {
-            bail!(
-                "skiffctl cannot reach {} through a proxy; add its host to NO_PROXY, or remove proxy-url from the kubeconfig",
-                config.cluster_url
-            );
+        let is_inherited = config.proxy_url == variable("HTTPS_PROXY").parse::<http::Uri>().ok();
+        if is_inherited && is_direct(&config.cluster_url, &variable("NO_PROXY")) {
+            config.proxy_url = None;
         }
     }
     Ok(config)
@@ -95,18 +92,37 @@ pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
 
 /// Builds the client. This runs the user's credential plug-in, which may ask for a login.
 pub(crate) fn client(config: &kube::Config) -> anyhow::Result<Client> {
-    skiff_client::connect_with(config.clone()).or_else(|error| match (&error, identity(config)) {
-        (kube::Error::RustlsTls(_), Some(identity)) => {
-            Ok(skiff_client::connect_as(config.clone(), identity)?)
+    skiff_client::connect_through(config.clone(), None).or_else(|error| {
+        match (&error, identity(config)) {
+            (kube::Error::RustlsTls(_), Some(identity)) => {
+                Ok(skiff_client::connect_through(config.clone(), Some(identity))?)
+            }
+            // The error's own text has the plug-in's variables, which may be secrets.
+            (kube::Error::Auth(kube::client::AuthError::AuthExecRun { out, .. }), _) => bail!(
+                "the kubeconfig's credential plug-in failed ({}); log in again. {}",
+                out.status,
+                String::from_utf8_lossy(&out.stderr).trim()
+            ),
+            _ => Err(error.into()),
         }
-        // The error's own text has the plug-in's variables, which may be secrets.
-        (kube::Error::Auth(kube::client::AuthError::AuthExecRun { out, .. }), _) => bail!(
-            "the kubeconfig's credential plug-in failed ({}); log in again. {}",
-            out.status,
-            String::from_utf8_lossy(&out.stderr).trim()
-        ),
-        _ => Err(error.into()),
     })
+}
+
+/// Explains a 401, if the user's certificate or token has expired.
+pub(crate) fn expiry(config: &kube::Config) -> Option<String> {
+    let seconds = match identity(config) {
+        Some(key) => {
+            skiff_http::x509::parse(key.cert.first()?).ok()?.validity().not_after.timestamp()
+        }
+        None => {
+            let user = serde_json::to_value(&config.auth_info).ok()?;
+            let claims = BASE64_URL_SAFE_NO_PAD.decode(user["token"].as_str()?.split('.').nth(1)?);
+            skiff_json::read(&claims.ok()?).ok()?["exp"].as_i64()?
+        }
+    };
+    let end = jiff::Timestamp::from_second(seconds).ok().filter(|end| *end < skiff_clock::now())?;
+    let fix = "root on a master makes a new one with `skiff kubeconfig` or `skiff user add NAME`";
+    Some(format!("the kubeconfig expired on {}; {fix}", end.strftime("%F")))
 }
 
 /// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
@@ -327,6 +343,16 @@ mod tests {
         ] {
             let said = way_to_access(Path::new(path), false, true);
             assert!(said.contains(expected), "{said}");
+        }
+    }
+
+    #[test]
+    fn an_expired_token_is_named_with_its_date() {
+        for (seconds, expected) in [(86_400_i64, Some(true)), (99_999_999_999, None)] {
+            let claims = BASE64_URL_SAFE_NO_PAD.encode(format!(r#"{{"exp":{seconds}}}"#));
+            let mut config = kube::Config::new("https://a.test".parse().unwrap());
+            config.auth_info.token = Some(format!("a.{claims}.c").into());
+            assert_eq!(expiry(&config).map(|said| said.contains("on 1970-01-02")), expected);
         }
     }
 

@@ -1,0 +1,36 @@
+//! Connections to an API server through an HTTP or SOCKS5 proxy.
+
+use http::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tower::{BoxError, ServiceExt as _};
+
+/// Connects to `server`, through the proxy if there is one. Errors leave its password out.
+pub(crate) async fn dial(
+    tcp: HttpConnector,
+    proxy: Option<Intercept>,
+    server: Uri,
+) -> Result<TokioIo<TcpStream>, BoxError> {
+    let Some(proxy) = proxy else { return Ok(tcp.oneshot(server).await?) };
+    let url = proxy.uri();
+    let stream = match url.scheme_str() {
+        Some("http") => {
+            let tunnel = Tunnel::new(url.clone(), tcp);
+            let tunnel = proxy.basic_auth().cloned().into_iter().fold(tunnel, Tunnel::with_auth);
+            tunnel.oneshot(server).await.map_err(|error| crate::chain(&error))
+        }
+        Some("socks5" | "socks5h") => {
+            let mut socks = SocksV5::new(url.clone(), tcp);
+            if let Some((user, password)) = proxy.raw_auth() {
+                socks = socks.with_auth(user.to_owned(), password.to_owned());
+            }
+            socks.oneshot(server).await.map_err(|error| error.to_string())
+        }
+        _ => Err("only http:// and socks5:// are supported".to_owned()),
+    };
+    let fix = "correct proxy-url or HTTPS_PROXY, or add the server to NO_PROXY";
+    stream.map_err(|why| format!("proxy {url}: {why}; {fix}").into())
+}
