@@ -36,6 +36,9 @@ pub struct Excerpt {
     pub lines: Vec<String>,
 }
 
+/// The instance behind each log, by pod and container. The text changes when the instance ends.
+pub type LogSources = BTreeMap<(String, String), String>;
+
 impl From<Trace> for Diagnosis {
     fn from(trace: Trace) -> Self {
         Self { trace, logs: BTreeMap::new() }
@@ -56,6 +59,17 @@ impl<'a> Scope<'a> {
             }
         }
         Diagnosis { trace, logs }
+    }
+
+    /// Identifies the instances whose logs the trace would read now.
+    pub fn log_sources(&self) -> LogSources {
+        let sources = self.containers().filter_map(|(pod, one)| {
+            let state = if reads_previous(pod, one) { &one.last_state } else { &one.state };
+            let run = state.terminated.as_ref().or(state.running.as_ref())?;
+            let source = format!("{} {:?} {:?}", pod.metadata.uid, run.started_at, run.finished_at);
+            Some(((pod.name().to_owned(), one.name.clone()), source))
+        });
+        sources.collect()
     }
 
     /// The logs that may show a cause: pod, container, and whether of its previous instance.

@@ -32,7 +32,7 @@ use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
 use crate::object::Object;
 
-pub use logs::{Diagnosis, Excerpt};
+pub use logs::{Diagnosis, Excerpt, LogSources};
 pub use network::DNS_REMEDY;
 pub use questions::{Answers, Elsewhere, PodQuestion, Questions};
 pub use step::{Stage, State, Step, Trace};

@@ -27,6 +27,27 @@ pub(super) fn last_step(cluster: &Cluster, second: i64, log: &str) -> Step {
 }
 
 #[test]
+fn the_source_of_a_log_changes_with_an_exit_but_not_with_the_wait_after_it() {
+    let sources = |status: Value| {
+        let mut cluster = Cluster::default();
+        put(
+            &mut cluster,
+            Kind::Pod,
+            "p",
+            [5, 6],
+            json!({"status": {"containerStatuses": [status]}}),
+        );
+        let key = crate::cluster::Key { kind: Kind::Pod, namespace: "n".into(), name: "p".into() };
+        Scope::of(&cluster, &key, 1).unwrap().log_sources()
+    };
+    let time = "1970-01-01T00:00:01Z";
+    let ended = json!({"terminated": {"startedAt": time, "finishedAt": time}});
+    let at_exit = sources(json!({"state": ended}));
+    assert_ne!(at_exit, sources(json!({"state": {"running": {"startedAt": time}}})));
+    assert_eq!(at_exit, sources(json!({"state": {"waiting": {}}, "lastState": ended})));
+}
+
+#[test]
 fn errors_in_logs_are_recognized_and_not_quoted() {
     let cases = [
         ("dial tcp: lookup db on 10.96.0.10:53: no such host", "host db,"),

@@ -20,8 +20,7 @@ use skiff_sort::CollectByInsert as _;
 use tokio::time::timeout;
 
 use super::shared::{Pods, SharedQuestions};
-use super::{Call, Observability, attributes, logs};
-use crate::authz::Attributes;
+use super::{Call, Observability, logs};
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
 
@@ -67,11 +66,19 @@ pub(super) struct Asker<'a> {
     timeout: Duration,
     /// Only streams share answers. A command gets new ones.
     shared: Option<&'a SharedQuestions>,
+    /// Reads logs as the user, so that each read is authorized and audited.
+    client: Option<&'a kube::Client>,
 }
 
 impl<'a> Asker<'a> {
     pub(super) fn of_call(call: Call<'a>) -> Self {
-        Self { state: call.state, user: Some(call.user), timeout: SHORT_TIMEOUT, shared: None }
+        Self {
+            state: call.state,
+            user: Some(call.user),
+            timeout: SHORT_TIMEOUT,
+            shared: None,
+            client: None,
+        }
     }
 
     pub(super) fn of_stream(
@@ -79,11 +86,15 @@ impl<'a> Asker<'a> {
         user: &'a UserInfo,
         shared: &'a SharedQuestions,
     ) -> Self {
-        Self { state, user: Some(user), timeout: LONG_TIMEOUT, shared: Some(shared) }
+        Self { state, user: Some(user), timeout: LONG_TIMEOUT, shared: Some(shared), client: None }
     }
 
     pub(super) fn of_export(state: &'a Observability) -> Self {
-        Self { state, user: None, timeout: LONG_TIMEOUT, shared: None }
+        Self { state, user: None, timeout: LONG_TIMEOUT, shared: None, client: None }
+    }
+
+    pub(super) fn with_logs(self, client: &'a kube::Client) -> Self {
+        Self { client: Some(client), ..self }
     }
 
     pub(super) fn all(self, namespace: &'a str, questions: Questions) -> BoxFuture<'a, Answers> {
@@ -200,19 +211,12 @@ impl<'a> Asker<'a> {
         container: &str,
         previous: bool,
     ) -> Option<String> {
-        let (registry, access) =
-            (&self.state.registry, attributes(self.user?, "get", Kind::Pod, namespace));
-        registry
-            .authorizer
-            .require(&Attributes { subresource: "log", name: pod, ..access })
-            .await
-            .ok()?;
-        let node = self.object(Kind::Pod, namespace, pod)?["spec"]["nodeName"].as_str()?.to_owned();
-        let path = format!(
-            "/containerLogs/{namespace}/{pod}/{container}?previous={previous}&{}",
-            logs::QUERY
-        );
-        let response = registry.streams.get_from_agent(&node, &path).await.ok()?;
+        let query = format!("container={container}&previous={previous}&{}", logs::QUERY);
+        let request =
+            http::Request::get(format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"));
+        let request = request.header("user-agent", "skiff-trace").body(Vec::new().into()).ok()?;
+        let response =
+            self.client?.send(request).await.ok().filter(|it| it.status().is_success())?;
         let (mut body, mut tail) =
             (Limited::new(response.into_body(), MAX_ANSWER), logs::Tail::default());
         loop {

@@ -92,16 +92,17 @@ impl Observability {
         self.registry.authorizer.require(&Attributes { subresource, ..attributes }).await
     }
 
-    /// Answers an authorized GET request, if its path belongs to this module.
+    /// Answers an authorized GET request, if its path belongs to this module. `client` acts as `user`.
     pub(crate) async fn answer(
         self: &Arc<Self>,
         user: &UserInfo,
+        client: impl FnOnce() -> kube::Client,
         path: &str,
         query: &str,
     ) -> Option<Result<Response<Body>, ApiError>> {
         let call = Call { state: self, user, query };
         Some(match path {
-            "/skiff/trace" => trace::serve(call).await,
+            "/skiff/trace" => trace::serve(call, client()).await,
             "/skiff/socket" => Box::pin(sockets::serve(call)).await,
             "/skiff/picture" => picture::serve(call).await,
             "/skiff/mesh/stats" => Box::pin(mesh::stats(call)).await,

@@ -9,9 +9,12 @@ use axum::body::Body;
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
 use http::Response;
+use kube::Client;
 use skiff_observability::cluster::Key;
 use skiff_observability::kind::Kind;
-use skiff_observability::trace::{Answers, DEFAULT_PODS, Diagnosis, Questions, Scope, Trace};
+use skiff_observability::trace::{
+    Answers, DEFAULT_PODS, Diagnosis, LogSources, Questions, Scope, Trace,
+};
 use tokio::sync::mpsc;
 
 use super::Observability;
@@ -25,7 +28,7 @@ use crate::request::user::UserInfo;
 
 pub(super) const MAX_PODS: usize = 100;
 
-pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
+pub(super) async fn serve(call: Call<'_>, client: Client) -> Result<Response<Body>, ApiError> {
     let Some(kind) = Kind::named(&call.parameter("kind")).filter(|kind| kind.is_traceable()) else {
         return Err(ApiError::bad_request(
             "only pods, workloads, Services, routes, claims, autoscalers and budgets can be traced",
@@ -50,9 +53,11 @@ pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     let mirror = Mirror::open(&call.state.registry, selection, REPLAYED, place).await?;
     if watch {
         let (state, user) = (Arc::clone(call.state), call.user.clone());
-        return Ok(call.stream(|lines_tx| subject.follow(state, user, mirror, lines_tx).boxed()));
+        return Ok(
+            call.stream(|lines_tx| subject.follow(state, user, client, mirror, lines_tx).boxed())
+        );
     }
-    let asker = Asker::of_call(call);
+    let asker = Asker::of_call(call).with_logs(&client);
     let trace = subject.once(asker, &mirror).await;
     let trace =
         trace.ok_or_else(|| ApiError::not_found(kind.group(), kind.plural(), &subject.key.name))?;
@@ -105,32 +110,38 @@ impl Subject {
         self,
         state: Arc<Observability>,
         user: UserInfo,
+        client: Client,
         mut mirror: Mirror,
         lines_tx: mpsc::Sender<String>,
     ) -> Option<()> {
         let shared = state.shared_questions();
-        let asker = Asker::of_stream(&state, &user, &shared);
+        let asker = Asker::of_stream(&state, &user, &shared).with_logs(&client);
         let (mut asked, mut answered) = (Questions::default(), Questions::default());
         let (mut answers, mut explained, mut is_due) = (Answers::default(), Vec::new(), false);
         let (mut asking, mut sent) = (Fuse::terminated(), String::new());
         let (mut schedule, mut reads_logs) = (Schedule::new(Instant::now()), false);
+        let (mut reading, mut read) = (LogSources::new(), LogSources::new());
         let mut period = tokio::time::interval(COUNT_PERIOD);
         loop {
             mirror.changed.clear();
             let scope = || Scope::of(&mirror.cluster, &self.key, self.max_pods);
-            let mut now = scope().map(|scope| self.questions(&scope)).unwrap_or_default();
+            let wanted = scope().map(|scope| (self.questions(&scope), scope.log_sources()));
+            let (mut now, sources) = wanted.unwrap_or_default();
+            // A log from before an exit would give that exit a false cause.
+            answers.logs.retain(|name, _| sources.get(name) == read.get(name));
             let pods = std::mem::take(&mut now.pods);
             if pods != explained {
                 answers.explanations = asker.scheduler(&self.key.namespace, &pods).await;
                 explained = pods;
             }
             answers.now = Some(jiff::Timestamp::now());
-            answers.is_pending = now != answered;
+            answers.is_pending = now != answered || sources != read;
             if asking.is_terminated() && (is_due || answers.is_pending) {
-                reads_logs = schedule.reads(&now, &answered, &answers, Instant::now());
+                reads_logs =
+                    schedule.reads(&now, &answered, &answers, Instant::now()) || sources != read;
                 let logs = if reads_logs { now.logs.clone() } else { Vec::new() };
                 asking = asker.all(&self.key.namespace, Questions { logs, ..now.clone() }).fuse();
-                (asked, is_due) = (now, false);
+                (asked, reading, is_due) = (now, sources, false);
             }
             let began = Instant::now();
             let absent = || Diagnosis::from(Trace::absent(&self.key));
@@ -151,6 +162,7 @@ impl Subject {
                     }
                     answers.update(new);
                     answered.clone_from(&asked);
+                    read.clone_from(&reading);
                     period.reset();
                 }
                 _ = period.tick(), if is_idle => is_due = true,

@@ -28,7 +28,7 @@ use crate::stream::watch_socket::WatchSocket;
 impl State {
     /// Answers an authorized request. A watch counts against its user's limit while it lasts.
     pub(super) async fn dispatch(
-        &self,
+        self: &Arc<Self>,
         info: RequestInfo,
         user: UserInfo,
         mut parts: Parts,
@@ -54,7 +54,7 @@ impl State {
     /// Finds the part that serves a path. For most resources that is the registry. The other
     /// parts are boxed, because a future is as large as its largest branch.
     async fn route(
-        &self,
+        self: &Arc<Self>,
         mut info: RequestInfo,
         user: UserInfo,
         mut parts: Parts,
@@ -149,7 +149,7 @@ impl State {
 
     /// Answers non-resource requests.
     async fn page(
-        &self,
+        self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
         parts: Parts,
@@ -186,7 +186,8 @@ impl State {
         if let Some(answer) = self.health.page(path, query, &self.registry).await {
             return Ok(answer);
         }
-        if let Some(answer) = self.observability.answer(user, &info.path, query).await {
+        let client = || super::ApiService(Arc::clone(self)).client(user.clone());
+        if let Some(answer) = self.observability.answer(user, client, &info.path, query).await {
             return answer;
         }
         // Aggregated APIs have a part in some documents, and documents of their own.

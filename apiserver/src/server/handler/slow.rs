@@ -98,7 +98,7 @@ impl State {
 
     /// Answers the write of a paused part in its turn.
     async fn hold(
-        &self,
+        self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
         parts: &Parts,
