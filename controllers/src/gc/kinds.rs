@@ -161,6 +161,14 @@ impl Kinds {
         watch.is_none_or(|watch| watch.cache.is_synced())
     }
 
+    /// A kind that is not listed yet, and in which an owner of `namespace` can have dependents.
+    pub(super) fn unlisted(&self, namespace: &str) -> Option<Kind> {
+        let known = self.known.borrow();
+        let mut kinds = known.iter().filter(|(_, it)| it.served.namespaced || namespace.is_empty());
+        let found = kinds.find(|(_, it)| it.watch.as_ref().is_some_and(|it| !it.cache.is_synced()));
+        found.map(|(kind, _)| kind.clone())
+    }
+
     /// Waits until each kind is listed or has had its time. Before that, an object could
     /// seem to have no dependents.
     pub(super) async fn listed(&self) {

@@ -175,23 +175,22 @@ impl Collector {
     }
 
     fn report_invalid_owner(&self, object: &Object, owner: &OwnerReference) {
-        let regarding = k8s_openapi::api::core::v1::ObjectReference {
-            kind: Some(object.kind.kind.clone()),
-            namespace: Some(object.namespace.clone()).filter(|namespace| !namespace.is_empty()),
-            name: Some(object.name.clone()),
-            ..Default::default()
-        };
         let message = format!(
             "ownerRef [{}/{}, name: {}, uid: {}] does not exist in namespace {:?}",
             owner.api_version, owner.kind, owner.name, owner.uid, object.namespace
         );
-        self.context.events.record(
-            COMPONENT,
-            &regarding,
-            Warning,
-            "OwnerRefInvalidNamespace",
-            message,
-        );
+        self.warn(object, None, "OwnerRefInvalidNamespace", message);
+    }
+
+    fn warn(&self, object: &Object, uid: Option<&str>, reason: &'static str, message: String) {
+        let regarding = k8s_openapi::api::core::v1::ObjectReference {
+            kind: Some(object.kind.kind.clone()),
+            namespace: Some(object.namespace.clone()).filter(|namespace| !namespace.is_empty()),
+            name: Some(object.name.clone()),
+            uid: uid.map(str::to_owned),
+            ..Default::default()
+        };
+        self.context.events.record(COMPONENT, &regarding, Warning, reason, message);
     }
 
     /// The object as the server has it now, `None` when it is gone or another.
@@ -299,6 +298,15 @@ impl Collector {
                 }
                 outcome?;
                 self.graph.lock().note_orphaning(uid);
+                // Unseen dependents would keep their reference, and be collected after a restart.
+                if let Some(Kind { group, kind }) = self.kinds.unlisted(&object.namespace) {
+                    let why = format!(
+                        "{kind}.{group} cannot be listed; repair its API, or remove the finalizer \
+                         {ORPHAN} if this object owns none"
+                    );
+                    self.warn(object, Some(uid), "OrphaningDelayed", why.clone());
+                    return Err(Error::Unfinished(why));
+                }
                 self.remove_finalizer(uid, object, ORPHAN).await
             }
             Action::Disown(useless) => {

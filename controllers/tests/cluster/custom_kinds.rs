@@ -164,6 +164,14 @@ async fn a_dead_conversion_webhook_holds_up_neither_garbage_nor_a_namespace() {
     cluster.change_leader().await;
     cluster.collects().await;
     assert!(cluster.get(&map("a")).await.is_some(), "its owner lives");
+    cluster.add_map("parent", json!({})).await;
+    cluster.delete(&format!("{}?propagationPolicy=Orphan", map("parent"))).await;
+    eventually("the reason for the wait", || async {
+        let events = cluster.get(&format!("{NAMESPACE}/events")).await?.to_string();
+        events.contains("Database.example.com cannot be listed").then_some(())
+    })
+    .await;
+    assert!(cluster.get(&map("parent")).await.is_some(), "it may own a Database");
     cluster.delete(&database("v1", "b")).await;
     cluster.gone(&map("b")).await;
     cluster.delete(NAMESPACE).await;
