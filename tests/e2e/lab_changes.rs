@@ -123,12 +123,21 @@ fn a_reset_brings_back_machines_objects_and_volumes() {
     let lab = shop();
     let url = order(&lab, "open web").ok();
     assert!(order(&lab, "reset").refused().contains("skiff lab save"));
+    let files = tempfile::tempdir().unwrap();
+    let user = |line: &str| {
+        let mut command = skiff_tests::skiff(&words(&format!("user {line} --dir")));
+        command.arg(lab.path()).current_dir(&files);
+        run(command, None).ok()
+    };
+    user("add kept lost gone");
     lab.kubectl_with(&words("apply -f -"), WEBHOOK).ok();
     order(&lab, "save").ok();
     lab.kubectl_with(&words("delete -f -"), WEBHOOK).ok();
     in_web(&lab, "echo second > /data/index.html");
     serves(&url, "second");
     lab.kubectl_line("create configmap later").ok();
+    user("add lost --revoke");
+    user("remove gone");
 
     step("a warning of the host's disk");
     let on_host =
@@ -159,6 +168,9 @@ fn a_reset_brings_back_machines_objects_and_volumes() {
     assert_eq!(names(&lab), "master-1 node-1 node-2");
     serves(&url, "first");
     assert!(lab.kubectl_line("get configmap later").refused().contains("not found"));
+    let accounts = lab.kubectl_line("get serviceaccounts -n skiff-users -o name").ok();
+    assert_eq!(accounts, "serviceaccount/default\nserviceaccount/kept");
+    assert_eq!(lab.kubectl_line("get rolebindings -n gone -o jsonpath={..subjects}").ok(), "");
     let pods = words("get pods -o jsonpath={..phase},{..restartCount}");
     lab.wait("the pods", LIMIT, &pods, |found| found == "Running Running,0 0");
     order(&lab, "down").ok();

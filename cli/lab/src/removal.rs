@@ -11,7 +11,8 @@ use crate::plan::{Machine, Role};
 use crate::{netns, outside, switch};
 
 /// Files of the lab as a whole.
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
+    crate::saved::REVOKED,
     "admin.kubeconfig",
     "internal.kubeconfig",
     "front.log",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota, ServiceAccount};
-use k8s_openapi::api::rbac::v1::RoleBinding;
+use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
 use kube::api::{ApiResource, DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::{GroupVersion, Resource};
 use kube::{Client, ResourceExt as _};
@@ -54,7 +54,7 @@ pub(super) async fn ensure_shared(client: &Client) -> anyhow::Result<()> {
 /// Creates the objects that a user lacks, and applies the changes.
 pub(super) async fn add(client: &Client, user: &str, changes: &Changes) -> anyhow::Result<()> {
     if changes.revoke {
-        tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
+        revoke(client, user).await?;
     }
     for object in &objects::of_user(user) {
         create(client, object).await?;
@@ -89,6 +89,27 @@ pub(super) async fn add(client: &Client, user: &str, changes: &Changes) -> anyho
     }
 }
 
+/// Makes an administrator's account, which has no namespace, and returns a token for one year.
+pub(crate) async fn add_admin(client: &Client, account: &str) -> anyhow::Result<String> {
+    for object in objects::shared().iter().chain(&objects::of_admin(account)) {
+        create(client, object).await?;
+    }
+    token(client, account, 365).await
+}
+
+pub(super) async fn get(client: &Client, user: &str) -> kube::Result<Option<ServiceAccount>> {
+    accounts(client).get_opt(user).await
+}
+
+pub(super) async fn all(client: &Client) -> kube::Result<Vec<ServiceAccount>> {
+    accounts(client).list(&ListParams::default()).await
+}
+
+/// Ends all tokens of a user.
+pub(super) async fn revoke(client: &Client, user: &str) -> kube::Result<()> {
+    tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)
+}
+
 /// Creates an object unless it exists, so that the administrator's changes stay.
 async fn create(client: &Client, object: &Value) -> anyhow::Result<()> {
     let text = |key: &str| object[key].as_str().unwrap_or_default();
@@ -112,8 +133,7 @@ pub(super) async fn token(client: &Client, user: &str, days: u32) -> anyhow::Res
 /// Refuses a name that has neither an account nor a namespace.
 pub(super) async fn check_known(client: &Client, user: &str) -> anyhow::Result<()> {
     ensure!(
-        own_namespace(client, user).await?.is_some()
-            || accounts(client).get_opt(user).await?.is_some(),
+        own_namespace(client, user).await?.is_some() || get(client, user).await?.is_some(),
         "there is no user {user}; `skiff user list` shows them"
     );
     Ok(())
@@ -121,7 +141,12 @@ pub(super) async fn check_known(client: &Client, user: &str) -> anyhow::Result<(
 
 /// Ends a user's access; with `purge` the namespace goes, too.
 pub(super) async fn remove(client: &Client, user: &str, purge: bool) -> anyhow::Result<()> {
-    tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
+    revoke(client, user).await?;
+    if user.ends_with(super::ADMIN) {
+        let (api, name) =
+            (Api::<ClusterRoleBinding>::all(client.clone()), format!("{NAME}:{user}"));
+        return Ok(tolerate(404, api.delete(&name, &DeleteParams::default()).await)?);
+    }
     let Some(namespace) = own_namespace(client, user).await? else { return Ok(()) };
     if purge && namespace.meta().deletion_timestamp.is_none() {
         tolerate(404, namespaces(client).delete(user, &DeleteParams::default()).await)?;
@@ -168,7 +193,7 @@ pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
     let mut rows =
         vec![["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE"].map(String::from).to_vec()];
     let mut users = user_namespaces(client).await?;
-    let active = accounts(client).list(&ListParams::default()).await?;
+    let active = all(client).await?;
     let active: BTreeSet<String> = active.iter().map(ServiceAccount::name_any).collect();
     users.extend(active.iter().filter(|name| *name != "default").cloned());
     for user in users {
