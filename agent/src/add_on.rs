@@ -74,6 +74,8 @@ pub(crate) struct Sandbox<'a> {
     pub(crate) handler: &'a str,
     /// Whether any container has been started in it.
     pub(crate) has_begun: bool,
+    /// The most time that an ending pod may still take.
+    pub(crate) grace: Option<Duration>,
 }
 
 #[derive(Default)]

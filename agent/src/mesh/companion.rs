@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use skiff_api::mesh::{DISABLED, LABEL};
 use skiff_api::pod::{spec, uid};
 use skiff_mesh_capture::Phase;
+use tokio::time::Instant;
 
 use super::condition::{View, set_condition};
 use super::membership::Membership;
@@ -32,6 +33,14 @@ impl Companion for Follower {
             return Wishes { restart_grace, ..Wishes::default() };
         }
         let phase = self.ensure_membership(pod, sandbox);
+        self.mesh.deadlines_tx.send_modify(|all| match sandbox.grace.zip(sandbox.pid) {
+            // A forced deletion or a shutdown brings the end forward.
+            Some((grace, _)) => {
+                let due = skiff_clock::after(Instant::now(), grace);
+                all.entry(uid(pod).into()).and_modify(|it| *it = due.min(*it)).or_insert(due);
+            }
+            None => _ = all.remove(uid(pod)),
+        });
         let is_held = !sandbox.has_begun && self.mesh.wants(pod) && phase != Some(Phase::Member);
         (self.view.phase, self.view.is_held) = (phase, is_held);
         let warning = self.view.take_warning(now).map(|obstacle| ("FailedJoinMesh", obstacle));

@@ -15,6 +15,7 @@ mod membership;
 mod condition;
 mod dial;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use skiff_api::pod::{condition, is_static, spec, uid};
 use skiff_client::{Api, Delays, Reflector, watch_with};
 use skiff_mesh_capture::{DIRECTORY, Hub, Scope};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 pub(crate) use dial::{connect, connect_to_host};
@@ -43,7 +44,8 @@ use crate::runtime::{ContainerSpec, Mount};
 
 /// Time-out for reading a Namespace, and for the link to be bound.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time for the last bytes of an ended member. A peer may never close its side.
+/// Longest wait for the half-closed connections of an ended member, whose peers may never close.
+/// Bytes that wait for a slow peer also get the rest of the grace period.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time for the process to close the rest. It resets them after at most four seconds.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +58,8 @@ pub(crate) struct Mesh {
     client: kube::Client,
     directory: PathBuf,
     labels_tx: watch::Sender<Labels>,
+    /// The ends of the grace periods of ending pods, by UID.
+    deadlines_tx: watch::Sender<BTreeMap<String, Instant>>,
     needed: Notify,
     listening_tx: watch::Sender<bool>,
 }
@@ -69,6 +73,7 @@ impl Mesh {
             client,
             directory: link_directory(&config.data_dir),
             labels_tx: watch::Sender::default(),
+            deadlines_tx: watch::Sender::default(),
             needed: Notify::new(),
             listening_tx: watch::Sender::default(),
         })
@@ -166,6 +171,8 @@ impl AddOn for Mesh {
             Step::Attaching => self.read_label(pod).await?,
             Step::Ending => {
                 let _ = timeout(FLUSH_TIMEOUT, self.hub.flushed(uid(pod))).await;
+                let has_time = || self.deadlines_tx.borrow().get(uid(pod)) > Some(&Instant::now());
+                self.hub.delivered(uid(pod), has_time).await;
                 let _ = timeout(CLOSE_TIMEOUT, self.hub.end(uid(pod))).await;
             }
             Step::Attached(_) | Step::Detached => {}

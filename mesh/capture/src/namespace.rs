@@ -17,6 +17,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
 
+use crate::ports::HOLD;
 use crate::rules::{MESH_TTL, OWN_MARK};
 
 /// A pod's network namespace. It lasts as long as any clone.
@@ -54,6 +55,15 @@ impl Namespace {
         socket.set_keepalive(true)?;
         socket.bind(&from.into())?;
         Ok(TcpSocket::from_std_stream(socket.into()))
+    }
+
+    /// Shows the agent that the process has bytes of this pod in memory, until the result is
+    /// dropped. The sign is an abstract Unix socket, so it also ends with the process.
+    pub fn hold(&self) -> io::Result<std::os::fd::OwnedFd> {
+        let _visit = self.enter()?;
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.bind(&socket2::SockAddr::unix(format!("\0{HOLD}{}", socket.cookie()?))?)?;
+        Ok(socket.into())
     }
 
     pub(crate) fn socket(&self, like: SocketAddr) -> io::Result<Socket> {

@@ -10,6 +10,8 @@ use skiff_ip::Family;
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 /// Most reserved ports, of about 28,000. Their list must fit one page.
 const MOST_RESERVED: usize = 512;
+/// The start of the names of [`crate::Namespace::hold`].
+pub(crate) const HOLD: &str = "skiff-mesh-hold-";
 
 /// The ports on which the pod listens.
 pub(crate) fn listening() -> io::Result<BTreeSet<u16>> {
@@ -49,6 +51,17 @@ pub(crate) fn has_unsent() -> io::Result<bool> {
         let (state, queues) = (fields.next(), fields.next().and_then(|it| it.split_once(':')));
         state == Some("08") || queues.is_some_and(|(unsent, _)| unsent != "00000000")
     }))
+}
+
+/// Whether bytes wait for a slow peer, in the process or in a socket. A peer that has ignored four
+/// retransmissions, which take 3 s, has probably ended too.
+pub(crate) fn has_slow_peer() -> io::Result<bool> {
+    let waits = |line: &str| {
+        let number = |at| u32::from_str_radix(line.split_whitespace().nth(at)?.get(..8)?, 16).ok();
+        number(4).zip(number(6)).is_some_and(|(unsent, repeats)| unsent > 0 && repeats < 4)
+    };
+    let names = fs::read("/proc/thread-self/net/unix")?;
+    Ok(String::from_utf8_lossy(&names).contains(HOLD) || listing()?.lines().any(waits))
 }
 
 /// Whether the peer of any socket has yet to learn of its end: it is not in `FIN_WAIT2`,

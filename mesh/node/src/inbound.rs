@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, ready};
@@ -38,6 +39,10 @@ impl Hop for Inbound {
         }))
     }
 
+    fn hold_network(&self) -> Option<OwnedFd> {
+        self.namespace.hold().ok()
+    }
+
     fn observer(&self) -> Option<&dyn Observer> {
         Some(&*self.observer)
     }
@@ -65,16 +70,20 @@ struct Delivery {
 }
 
 impl Dial for Delivery {
+    fn is_local(&self, to: SocketAddr) -> bool {
+        self.application == Some(to)
+    }
+
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
-        if self.application == Some(to) { to } else { self.outward.redirect(to) }
+        if self.is_local(to) { to } else { self.outward.redirect(to) }
     }
 
     fn ready(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<()>> {
-        if self.application == Some(to) { Box::pin(ready(Ok(()))) } else { self.outward.ready(to) }
+        if self.is_local(to) { Box::pin(ready(Ok(()))) } else { self.outward.ready(to) }
     }
 
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
-        if self.application == Some(to) {
+        if self.is_local(to) {
             self.namespace.inbound(self.client)
         } else {
             self.outward.socket(to)
@@ -82,6 +91,6 @@ impl Dial for Delivery {
     }
 
     fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
-        if self.application == Some(to) { Ok(None) } else { self.outward.identity(to) }
+        if self.is_local(to) { Ok(None) } else { self.outward.identity(to) }
     }
 }

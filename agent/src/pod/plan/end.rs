@@ -41,13 +41,7 @@ pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestam
         plan.look_at(until);
         return plan;
     }
-    let grace = end_grace(pod, gone, observed, now);
-    let grace = shutdown_grace(observed, now).map_or(grace, |left| left.min(grace));
-    let grace = match observed.disruption {
-        Some(Disruption::Evicted { grace: limit, .. }) => grace.min(limit),
-        _ => grace,
-    };
-    stop_all(pod, grace, "", observed, now, &mut plan);
+    stop_all(pod, deleted_grace(pod, gone, observed, now), "", observed, now, &mut plan);
     if plan.actions.is_empty() && observed.busy.is_empty() {
         plan.actions.push(Action::CleanUp);
     }
@@ -69,15 +63,7 @@ pub(super) fn plan_finished(
         plan.actions.push(Action::Abandon);
         return plan;
     }
-    let limit = match &observed.disruption {
-        Some(Disruption::Evicted { grace, .. }) => Some(*grace),
-        // Preempted pods get their own grace period, as in the kubelet.
-        Some(Disruption::Preempted) => None,
-        _ if evicted => Some(EVICTION_GRACE),
-        _ => shutdown_grace(observed, now),
-    };
-    let grace = limit.map_or(spec_grace(pod), |limit| limit.min(spec_grace(pod)));
-    stop_all(pod, grace, "", observed, now, &mut plan);
+    stop_all(pod, finished_grace(pod, outcome, observed, now), "", observed, now, &mut plan);
     if !plan.actions.is_empty() || !observed.busy.is_empty() || observed.cleaned {
         return plan;
     }
@@ -139,6 +125,39 @@ fn settles_until(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> 
     let runs = observed.running().next().is_some();
     let urgent = gone || end_grace(pod, gone, observed, now).is_zero();
     (is_ready(pod) && runs && observed.served && !urgent).then_some(until)
+}
+
+/// The grace period that a stop would get now; `None` for a pod that should run.
+pub(crate) fn grace_left(
+    pod: &Pod,
+    gone: bool,
+    observed: &Observed,
+    now: Timestamp,
+) -> Option<Duration> {
+    if gone || pod.metadata.deletion_timestamp.is_some() {
+        return Some(deleted_grace(pod, gone, observed, now));
+    }
+    Some(finished_grace(pod, super::outcome(pod, observed, now)?, observed, now))
+}
+
+fn deleted_grace(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Duration {
+    let grace = end_grace(pod, gone, observed, now);
+    let grace = shutdown_grace(observed, now).map_or(grace, |left| left.min(grace));
+    match observed.disruption {
+        Some(Disruption::Evicted { grace: limit, .. }) => grace.min(limit),
+        _ => grace,
+    }
+}
+
+fn finished_grace(pod: &Pod, outcome: Outcome, observed: &Observed, now: Timestamp) -> Duration {
+    let limit = match &observed.disruption {
+        Some(Disruption::Evicted { grace, .. }) => Some(*grace),
+        // Preempted pods get their own grace period, as in the kubelet.
+        Some(Disruption::Preempted) => None,
+        _ if outcome == Outcome::Evicted => Some(EVICTION_GRACE),
+        _ => shutdown_grace(observed, now),
+    };
+    limit.map_or(spec_grace(pod), |limit| limit.min(spec_grace(pod)))
 }
 
 /// The rest of the deletion's grace period. It counts from when this node noticed the

@@ -12,6 +12,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+pub(crate) use end::grace_left;
 pub use end::{SETTLE, spec_grace};
 use end::{plan_end, plan_finished, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use super::super::context::Context;
 use super::super::inbox::Inbox;
+use super::super::plan::grace_left;
 use super::Worker;
 use crate::add_on::{Companion, Sandbox, Wake, Wishes};
 use crate::events::Severity;
@@ -34,6 +35,7 @@ impl Worker {
             addresses: if is_adopted { self.known_addresses() } else { observed.ips.clone() },
             handler: live.map_or("", |it| it.label(labels::HANDLER)),
             has_begun,
+            grace: grace_left(&self.pod, self.gone, observed, now),
         };
         let mut all = Wishes::default();
         for companion in &mut self.companions {

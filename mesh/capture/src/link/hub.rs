@@ -80,6 +80,15 @@ impl Hub {
         self.wait_while(uid, ports::has_unsent).await;
     }
 
+    /// Waits until slow peers have taken those bytes, for as long as `has_time` holds.
+    pub async fn delivered(&self, uid: &str, has_time: impl Fn() -> bool) {
+        let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
+        let waits = || pod.sockets.namespace.run(async { ports::has_slow_peer() });
+        while has_time() && waits().await.unwrap_or(false) {
+            tokio::time::sleep(FLUSH_PAUSE.saturating_mul(5)).await;
+        }
+    }
+
     /// Tells the processes that a member has ended, and waits until they have closed its
     /// connections, which may be never. Without its network, no peer would learn of their end.
     pub async fn end(&self, uid: &str) {

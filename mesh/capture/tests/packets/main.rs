@@ -261,9 +261,18 @@ fn an_ended_pod_waits_for_its_last_bytes_but_not_for_idle_connections() {
         let hop = process.accept(Role::Outbound);
         assert_eq!(io::read_to_string(&hop).unwrap(), "result");
         assert!(!agent.is_flushed());
+        until(|| agent.is_delivered(true));
         drop(hop);
         until(|| agent.is_flushed());
     }
+    let hold = process.pod().sockets.namespace.hold().unwrap();
+    assert!(!agent.is_delivered(true) && agent.is_delivered(false));
+    drop(hold);
+    until(|| agent.is_delivered(true));
+    let (_slow, mut hop) = (world.peer.dial(at(V4.pod, 80)).unwrap(), process.accept(Role::Plain));
+    hop.set_nonblocking(true).unwrap();
+    while hop.write(&[0; 1 << 16]).is_ok() {}
+    assert!(!agent.is_delivered(true));
 }
 
 #[test]

@@ -149,6 +149,10 @@ impl Host {
 }
 
 impl Agent {
+    pub(crate) fn is_delivered(&self, has_time: bool) -> bool {
+        self.finishes(self.hub.delivered(UID, || has_time))
+    }
+
     pub(crate) fn is_flushed(&self) -> bool {
         self.finishes(self.hub.flushed(UID))
     }
