@@ -21,7 +21,7 @@ impl Plugin for DenyServiceExternalIps {
         let old: BTreeSet<_> = request.old.into_iter().flat_map(external_ips).collect();
         match external_ips(object).find(|ip| !old.contains(ip)) {
             Some(ip) => Err(request.forbidden(format!(
-                "this cluster denies new external IPs such as {ip}; use the type LoadBalancer or NodePort"
+                "this cluster denies new external IPs such as {ip}; use the type NodePort, or an Ingress"
             ))),
             None => Ok(()),
         }

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Service};
+use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use skiff_api::load_balancer::{condition, is_excluded, is_local, node_addresses, reserved};
@@ -135,7 +136,11 @@ impl Controller for LoadBalancers {
         if !services.iter().any(|service| is_balancer(service) || condition(service).is_some()) {
             return Ok(Next::OnChange);
         }
-        let cluster = Cluster { services, nodes: caches.nodes.all(), pods: caches.pods.all() };
+        let accounts = caches.namespaces.all().into_iter();
+        let accounts = accounts.filter(|it| it.labels().contains_key("skiff.dev/user"));
+        let accounts = accounts.map(|it| it.name_any()).collect();
+        let cluster =
+            Cluster { services, nodes: caches.nodes.all(), pods: caches.pods.all(), accounts };
         let plan = plan_addresses(&cluster, &settings, &|one, node| self.has_endpoint(one, node));
         let mut outcome = Ok(Next::OnChange);
         for (service, assignment) in plan {

@@ -93,8 +93,11 @@ impl<'a> Offer<'a> {
                 users.insert((port, protocol.to_owned()), "a pod's hostPort".to_owned());
             }
         }
-        for spec in cluster.services.iter().filter_map(|service| service.spec.as_ref()) {
-            let is_here = spec.external_ips.iter().flatten().any(|ip| ip.parse() == Ok(address));
+        for (spec, service) in
+            cluster.services.iter().filter_map(|it| it.spec.as_ref().zip(Some(it)))
+        {
+            let is_here = spec.external_ips.iter().flatten().any(|ip| ip.parse() == Ok(address))
+                && !cluster.accounts.iter().any(|it| it == meta::namespace(&service.metadata));
             for port in spec.ports.iter().flatten() {
                 // A load balancer may name its own port as node port or external address.
                 let is_own =

@@ -28,6 +28,8 @@ pub(super) struct Cluster {
     pub(super) services: Vec<Arc<Service>>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) pods: Vec<Arc<Pod>>,
+    /// The namespaces of `skiff user`, whose external IPs give way to load balancers.
+    pub(super) accounts: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default)]

@@ -39,6 +39,7 @@ fn check(settings: &Settings, cases: &[(Value, &str)]) {
         services: cases.iter().map(|case| from_value(case.0.clone()).unwrap()).collect(),
         nodes: vec![from_value(node).unwrap()],
         pods: vec![from_value(pod).unwrap()],
+        accounts: vec!["ann".into()],
     };
     let plan = plan_addresses(&cluster, settings, &|_, _| false);
     for (service, (_, expected)) in cluster.services.iter().zip(cases) {
@@ -151,6 +152,13 @@ fn nodes_lend_only_free_ports() {
         (service(json!({"loadBalancerIP": "192.0.2.9"})), "belongs to no node"),
     ];
     check(&Settings::default(), &cases);
+    for (namespace, expected) in [("ann", "[192.0.2.1]"), ("shop", "externalIPs")] {
+        let spec =
+            json!({"type": "ClusterIP", "externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]});
+        let mut other = service(spec);
+        other["metadata"]["namespace"] = namespace.into();
+        check(&Settings::default(), &[(other, "untouched"), (on(80), expected)]);
+    }
     let mut gateway = service(json!({"type": "NodePort", "ports": [{"port": 22}]}));
     gateway["metadata"]["labels"] = json!({"app.kubernetes.io/managed-by": "skiff-gateway"});
     check(&Settings::default(), &[(gateway, "untouched"), (on(22), "used by Skiff's gateway")]);
