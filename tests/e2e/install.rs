@@ -178,6 +178,9 @@ fn a_second_installation_changes_nothing() {
     assert_eq!(machine.install(), "skiff: nothing to change");
     let labels = machine.run("skiffctl get node solo -o jsonpath={.metadata.labels.disk}").ok();
     assert_eq!(labels, "ssd");
+    assert!(machine.built("install up --unset labels").refused().contains("no flag --labels"));
+    assert!(machine.built("install up --unset node-labels").ok().contains("restarted"));
+    assert!(!machine.run("cat /etc/skiff/up.env").ok().contains("ssd"));
     let refused = machine.built("install agent --server https://192.0.2.1").refused();
     assert!(refused.contains("skiff.service is installed"), "{refused}");
     machine.read_back();

@@ -148,7 +148,7 @@ async fn serve_in(
     config.validate()?;
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
         (Some(policy), Some(log)) => {
-            Some(Arc::new(Audit::open(policy, log)?))
+            Some(Arc::new(Audit::open(policy, log)?.rotating(log, limits)))
         }
         _ => None,
     };

@@ -420,10 +420,13 @@ pub struct InstallArgs {
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum ServiceCommand {
     /// Run a whole cluster, master and node, at every boot
+    #[command(arg = super::commands::install::settings::unset_flag())]
     Up(UpArgs),
     /// Run a master at every boot
+    #[command(arg = super::commands::install::settings::unset_flag())]
     Server(ServerArgs),
     /// Run a node at every boot
+    #[command(arg = super::commands::install::settings::unset_flag())]
     Agent(AgentArgs),
 }
 

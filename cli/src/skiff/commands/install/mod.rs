@@ -196,8 +196,8 @@ fn joins() -> bool {
     up.is_some_and(|up| up.contains_id("join"))
 }
 
-/// The flags of the command line.
-fn given_settings(service: Service) -> anyhow::Result<Vec<settings::Variable>> {
+/// The flags of the command line, and the variables that it unsets.
+fn given_settings(service: Service) -> anyhow::Result<(Vec<settings::Variable>, Vec<String>)> {
     let mut skiff = Cli::command();
     let arguments =
         crate::skiff::args::config_file::join_lists(std::env::args_os().collect(), &skiff);
@@ -207,15 +207,20 @@ fn given_settings(service: Service) -> anyhow::Result<Vec<settings::Variable>> {
         .find_subcommand("install")
         .and_then(|install| install.find_subcommand(service.command()));
     let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
-    let (Some(command), Some((_, given))) = (command, given) else { return Ok(Vec::new()) };
-    settings::given(command, given)
+    let (Some(command), Some((_, given))) = (command, given) else { return Ok(Default::default()) };
+    Ok((settings::given(command, given)?, settings::unset(command, given)?))
 }
 
 /// Writes flags to the service's file. Returns whether the service has to restart for them.
-fn ensure_settings(service: Service, given: &[settings::Variable]) -> anyhow::Result<bool> {
+fn ensure_settings(
+    service: Service,
+    given: &[settings::Variable],
+    unset: &[String],
+) -> anyhow::Result<bool> {
     let path = service.settings();
     let present = read_settings(service)?;
-    let mut text = settings::merge(present.as_deref(), given);
+    let merged = settings::merge(present.as_deref(), given);
+    let mut text = unset.iter().fold(merged, |text, name| settings::without(&text, name));
     if has_spent_token(service, &text) {
         text = settings::without(&text, TOKEN);
     }
@@ -278,7 +283,8 @@ async fn ensure_services(
         let agent = if is_wanted { promotion::predecessor(service).await? } else { None };
         let mut joining = None;
         let attempt = async {
-            let given = if is_wanted { given_settings(service)? } else { Vec::new() };
+            let (given, unset) =
+                if is_wanted { given_settings(service)? } else { Default::default() };
             if is_wanted || state.active {
                 touched.push(FormerService { service, settings: settings.clone(), state });
             }
@@ -286,7 +292,7 @@ async fn ensure_services(
                 touched.push(agent.clone());
                 promotion::begin(agent, &given).await?;
             }
-            let new_flags = is_wanted && ensure_settings(service, &given)?;
+            let new_flags = is_wanted && ensure_settings(service, &given, &unset)?;
             acted |= read_settings(service)? != settings;
             // Without its files, a former master would found an empty cluster.
             joining = data_dir(service)
@@ -294,7 +300,7 @@ async fn ensure_services(
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
             joining = None;
             // The join makes the token needless. A restart takes it out of the environment.
-            if started && is_wanted && ensure_settings(service, &given)? {
+            if started && is_wanted && ensure_settings(service, &given, &unset)? {
                 ensure_running(service, true, true).await?;
             }
             acted |= started;

@@ -11,9 +11,9 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Command, ValueHint};
+use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 
 use crate::skiff::args::config_file;
 
@@ -23,10 +23,30 @@ pub(super) type Variable = (String, String);
 /// First lines of a new file.
 const HEADER: &str = "# Flags of the service, as variables (SKIFF_API_PORT for --api-port).\n";
 
+const UNSET: &str = "unset";
+
+/// The flag `--unset` of the services.
+pub(crate) fn unset_flag() -> Arg {
+    let flag = Arg::new(UNSET).long(UNSET).value_name("FLAG").action(ArgAction::Append);
+    flag.value_delimiter(',').help("Remove a flag from the service, such as node-labels")
+}
+
+/// The variables of the flags that `--unset` names.
+pub(super) fn unset(command: &Command, matches: &ArgMatches) -> anyhow::Result<Vec<String>> {
+    let variable = |name: &String| {
+        let name = name.trim_start_matches('-');
+        ensure!(name != "data-dir", "--unset {name} would leave the cluster behind; give --{name}");
+        let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
+        let variable = flag.and_then(Arg::get_env).map(|it| it.to_string_lossy().into_owned());
+        variable.with_context(|| format!("the service has no flag --{name}; correct --unset"))
+    };
+    matches.get_many(UNSET).into_iter().flatten().map(variable).collect()
+}
+
 /// The flags that were given on the command line or by variables.
 pub(crate) fn given(command: &Command, matches: &ArgMatches) -> anyhow::Result<Vec<Variable>> {
     let mut variables = Vec::new();
-    for flag in command.get_arguments() {
+    for flag in command.get_arguments().filter(|flag| flag.get_id() != UNSET) {
         let id = flag.get_id().as_str();
         // Only flags of the command have values; `--help` has none.
         let source = matches.try_get_raw(id).ok().and_then(|_| matches.value_source(id));
