@@ -10,7 +10,7 @@ use serde_json::Value;
 use skiff_hostnet::nft::objects;
 
 use super::walk::Chains;
-use super::{Packet, drops, identity, rules_of, statements};
+use super::{Packet, drops, hook, identity, rules_of, statements};
 
 /// Parts of the names of clients' tables and chains.
 const NAMES: &str = "vpn mullvad killswitch wgquick windscribe surfshark cloudflarewarp";
@@ -36,7 +36,9 @@ pub(super) fn owns(table: &Value) -> bool {
         // The firewall of a VPN server may have such a name, too.
         fates.any(|fate| fate.dropped_in.is_some()) || !is_configured(table)
     } else {
-        fates.any(|fate| fate.dropped_in.is_some()) && !is_configured(table)
+        chains().any(|chain| hook(chain).is_some())
+            && fates.any(|fate| fate.dropped_in.is_some())
+            && !is_configured(table)
     }
 }
 
