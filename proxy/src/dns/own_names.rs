@@ -120,8 +120,10 @@ pub(super) async fn follow(
         };
         names_tx.send_replace(read(&data));
         let Some(file) = copy.clone() else { continue };
-        let write =
-            move || skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private);
+        let write = move || {
+            file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private)
+        };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
             warn!(%error, ?copy, "cannot keep the DNS settings for a start without a master");
         }
