@@ -4,7 +4,6 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Poll, ready};
 use std::time::SystemTime;
 
@@ -84,10 +83,6 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
         // Flow control may keep the responses of an ended server here, where no socket shows them.
         let session = connection.hop_session().filter(|_| is_draining && server.has_streams());
         hold = session.and_then(|session| hold.take().or_else(|| session.hop.hold_network()));
-        if hold.is_some() {
-            // The close has to linger, or the client's window updates would cause a reset.
-            connection.uploading.store(true, Relaxed);
-        }
         Poll::Pending
     })
     .await

@@ -1,7 +1,8 @@
 //! Lingering close, for a response that precedes the end of an upload.
 //!
 //! Closing a socket with unread data sends a reset, and the client would see
-//! that instead of its 401 or 413.
+//! that instead of its 401 or 413. A hop always lingers: a slow client of HTTP/2 sends window
+//! updates while it reads the end of a response.
 
 use std::io::IoSlice;
 use std::pin::Pin;
@@ -18,6 +19,7 @@ use super::Connection;
 use crate::socket::{Io, Polled, replay};
 
 const LIMIT: Duration = Duration::from_secs(5);
+const HOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// A stream whose shutdown discards input until the client closes.
 pub(super) struct Lingering {
@@ -40,8 +42,9 @@ impl AsyncWrite for Lingering {
         if deadline.is_none() {
             ready!(io.as_mut().poll_shutdown(cx))?;
         }
-        if connection.uploading.load(Relaxed) {
-            let deadline = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(LIMIT)));
+        let of_hop = connection.hop_session().map(|_| HOP_LIMIT);
+        if let Some(limit) = of_hop.or(connection.uploading.load(Relaxed).then_some(LIMIT)) {
+            let deadline = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(limit)));
             let mut buffer = [0; 16 << 10];
             while deadline.as_mut().poll(cx).is_pending() {
                 let mut buffer = ReadBuf::new(&mut buffer);

@@ -283,3 +283,30 @@ async fn a_busy_client_leaves_a_server_to_others_in_turn() {
     .await;
     hear(&mut scene.server().await, GET).await;
 }
+
+#[tokio::test]
+async fn a_response_in_flow_control_holds_the_network_of_its_ended_server() {
+    let scene = Scene::new(Path::Outside).await;
+    let (mut sender, client) = h2::client::handshake(scene.client("").await).await.unwrap();
+    tokio::spawn(client);
+    let request = http::Request::get("http://a/").body(()).unwrap();
+    let (response, _) = sender.send_request(request, true).unwrap();
+    let (hold, mut agent) = tokio::net::unix::pipe::pipe().unwrap();
+    *scene.ends[1].pod.hold.lock() = hold.into_nonblocking_fd().ok();
+
+    let mut server = soon(h2::server::handshake(scene.server().await)).await.unwrap();
+    let (_, mut respond) = soon(server.accept()).await.unwrap().unwrap();
+    let mut reply = respond.send_response(http::Response::new(()), false).unwrap();
+    reply.send_data(vec![0; 100_000].into(), true).unwrap();
+    server.graceful_shutdown();
+    assert!(soon(server.accept()).await.is_none());
+    tokio::time::sleep(BRIEF).await;
+    assert_eq!(agent.try_read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+
+    let (mut body, mut length) = (soon(response).await.unwrap().into_body(), 0);
+    while let Some(data) = soon(body.data()).await.transpose().unwrap() {
+        length += data.len();
+        body.flow_control().release_capacity(data.len()).unwrap();
+    }
+    assert_eq!((length, soon(agent.read(&mut [0])).await.unwrap()), (100_000, 0));
+}

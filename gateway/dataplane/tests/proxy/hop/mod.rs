@@ -3,6 +3,7 @@
 mod fate;
 
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ struct Pod {
     is_deleted: Mutex<bool>,
     is_direct: Mutex<bool>,
     refusals: Mutex<usize>,
+    hold: Mutex<Option<OwnedFd>>,
 }
 
 impl Observer for Pod {
@@ -50,6 +52,10 @@ impl Hop for Pod {
 
     fn observer(&self) -> Option<&dyn Observer> {
         Some(self)
+    }
+
+    fn hold_network(&self) -> Option<OwnedFd> {
+        self.hold.lock().take()
     }
 
     fn is_direct(&self, _: &Peer) -> bool {
@@ -96,6 +102,7 @@ impl End {
             dialler,
             handshakes: 0.into(),
             refusals: 0.into(),
+            hold: None.into(),
             is_deleted: false.into(),
             is_direct: false.into(),
         });
