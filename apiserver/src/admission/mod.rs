@@ -79,6 +79,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::dns_settings::DnsSettings,
     // Last, so that a refused request gets no warnings about the object.
     &plugins::warnings::ObjectWarnings,
+    &plugins::route_warnings::RouteWarnings,
 ];
 
 /// One admission step.

@@ -247,3 +247,36 @@ async fn a_start_takes_wider_rules_from_the_gateway() {
     let next = common::join_on(server.store.clone(), |config| config).await;
     assert_eq!(next.get(role).await.expect(200)["rules"], desired["rules"]);
 }
+
+#[tokio::test]
+async fn a_missing_target_and_a_shared_host_get_warnings() {
+    let server = start().await;
+    let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
+    let elsewhere = INGRESSES.replace("default", "kube-system");
+    let host = |host| json!({"spec": {"rules": [{"host": host}]}});
+    let target = |kind, name| {
+        let (version, spec) =
+            (format!("{POLICY_GROUP}/v1"), json!({"targetRefs": [{"kind": kind, "name": name}]}));
+        json!({"apiVersion": version, "kind": "TrafficPolicy", "spec": spec})
+    };
+    for (path, name, mut object, expected) in [
+        (INGRESSES, "blog", host("a.test"), ""),
+        (INGRESSES, "same", host("a.test"), ""),
+        (&elsewhere, "free", host("b.a.test"), ""),
+        (&elsewhere, "taken", host("a.test"), "namespace default also has"),
+        (&policies, "a", target("Ingress", "blog"), ""),
+        (&policies, "b", target("Ingress", "bolg"), "did you mean blog?"),
+        (&policies, "c", target("HTTPRoute", "blog"), "HTTPRoute blog does not exist"),
+        (&policies, "d", target("Namespace", "default"), ""),
+        (&policies, "e", target("Namespace", "shop"), "does not apply"),
+    ] {
+        object["metadata"] = json!({"name": name});
+        let answer = server.post(path, object).await;
+        let said = answer.warnings().concat();
+        answer.expect(201);
+        assert!(
+            said.contains(expected) && said.is_empty() == expected.is_empty(),
+            "{name}: {said}"
+        );
+    }
+}

@@ -20,6 +20,7 @@ pub(crate) mod pod_topology;
 pub(crate) mod priority;
 pub(crate) mod rbac_escalation;
 pub(crate) mod resource_quota;
+pub(crate) mod route_warnings;
 pub(crate) mod runtime_class;
 pub(crate) mod service_account;
 pub(crate) mod storage;
