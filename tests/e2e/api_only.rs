@@ -29,6 +29,14 @@ fn the_api_server_runs_alone_and_only_on_its_own_store() {
         "pods,replicasets,serviceaccounts,services,leases,storageclasses,ingressclasses,crds";
     assert_eq!(kubectl(&format!("get {kinds} -A -o name")), "pod/p\nservice/kubernetes");
     assert!(!kubectl("get clusterroles,roles,configmaps -A -o name").contains("skiff"));
+    for name in ["a", "b"] {
+        let node = format!(
+            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}}}, spec: {{podCIDR: 10.1.0.0/24}}}}"
+        );
+        run(kubectl_in(&kubeconfig, &words("create -f -")), Some(&format!("---\n{node}"))).ok();
+    }
+    let quota = run(kubectl_in(&kubeconfig, &words("create quota q --hard=pods=1")), None);
+    assert!(quota.stderr.contains("unlike envtest"), "{quota:?}");
     alone.stop();
     start(&["--api-only"]).stop();
 

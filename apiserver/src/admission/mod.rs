@@ -84,7 +84,7 @@ static PLUGINS: &[&dyn Plugin] = &[
 
 /// One admission step.
 trait Plugin: Sync {
-    /// Whether the step relies on objects that a controller creates.
+    /// Whether the step makes sense only in a cluster with controllers.
     fn needs_controllers(&self) -> bool {
         false
     }
@@ -283,6 +283,9 @@ impl Chain {
     /// Selects the plug-ins of `config` and `mode`.
     pub(crate) fn with_optional(mut self, config: &crate::Config, mode: Mode) -> Self {
         self.mode = mode;
+        if mode == Mode::Alone {
+            self.optional.push(&plugins::quota_alone::QuotaAlone);
+        }
         if config.deny_service_external_ips {
             self.optional.push(&plugins::external_ips::DenyServiceExternalIps);
         }

@@ -262,7 +262,7 @@ impl Lab {
         doing(format!("make {}", data_dir.display()), fs::create_dir_all(&data_dir))?;
         command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
         command.args(["--node-lease-seconds", NODE_LEASE_SECONDS]);
-        command.env(crate::MACHINE_VARIABLE, &machine.name);
+        command.env(crate::MACHINE_VARIABLE, &machine.name).env_remove("SKIFF_API_ONLY");
         // As a variable, because every user can see arguments.
         command.env_remove("SKIFF_TOKEN").envs(token.map(|token| ("SKIFF_TOKEN", token)));
         doing(what, process::start(command, &self.log(machine), &self.pid_file(machine))).map(drop)

@@ -28,6 +28,10 @@ static NODES: LazyLock<ParsedObjects<(String, Vec<IpNet>)>> = LazyLock::new(|| {
 pub(crate) struct UniquePodCidrs;
 
 impl Plugin for UniquePodCidrs {
+    fn needs_controllers(&self) -> bool {
+        true
+    }
+
     fn validate(&self, request: &Attributes<'_>, node: &Value) -> Result<(), ApiError> {
         if !request.is_write() || !request.is("", "nodes") {
             return Ok(());
