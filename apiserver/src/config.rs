@@ -70,18 +70,11 @@ pub struct Limits {
     pub watches_per_user: usize,
     /// The machine's memory, from which a new cluster gets a lower default quota. Default none.
     pub memory_bytes: Option<u64>,
-    /// Size at which the audit log is rotated. Default none: it only grows.
-    pub audit_log_bytes: Option<u64>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            store_bytes: None,
-            watches_per_user: 10_000,
-            memory_bytes: None,
-            audit_log_bytes: None,
-        }
+        Self { store_bytes: None, watches_per_user: 10_000, memory_bytes: None }
     }
 }
 

@@ -18,9 +18,7 @@ use skiff_api::load_balancer::node_addresses;
 use skiff_client::{Api, Cache, Reflector, warnings};
 use socket2::{Domain, Socket, Type};
 
-use crate::rules::Key;
-use crate::rules::reserved::{Rank, Ranks};
-use crate::view::{ObjectName, Protocol, Service, View};
+use crate::view::{ObjectName, Protocol, Rank, Ranks, Service, View};
 
 pub(crate) struct ExternalIps {
     client: Client,
@@ -99,7 +97,7 @@ impl ExternalIps {
             let is_here = bind(ip, Protocol::Tcp, 0).is_ok();
             let is_node = is_here || self.nodes.values().any(|own| own.contains(&ip));
             for (protocol, port) in service.ports.iter().map(|it| (it.protocol, it.port)) {
-                let key = Key::Address(ip, protocol, port);
+                let key = (ip, protocol, port);
                 let is_node_port = node_ports.get(&(protocol, port)).is_some_and(|owner| {
                     *owner != service && (is_account || owner.created_at <= service.created_at)
                 });

@@ -173,6 +173,21 @@ pub struct Entry {
     pub slices: BTreeMap<String, Slice>,
 }
 
+/// The external frontends of a Service that give way to others.
+pub(crate) type Ranks = BTreeMap<(IpAddr, Protocol, u16), Rank>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rank {
+    /// The Services of administrators come first, even younger ones.
+    AfterServices,
+    /// So does everything on this node.
+    AfterNode,
+    /// A server on this node has the port.
+    Served,
+    /// It is a node port, or another node decides.
+    Ignored,
+}
+
 /// All Services and their endpoints.
 #[derive(Debug, Default)]
 pub struct View {
@@ -186,7 +201,7 @@ pub struct View {
     /// Number of services by namespace.
     namespaces: HashMap<String, u32>,
     /// The frontends that give way, for each service with external IPs.
-    pub(crate) ranks: BTreeMap<ObjectName, crate::rules::reserved::Ranks>,
+    pub(crate) ranks: BTreeMap<ObjectName, Ranks>,
 }
 
 impl View {

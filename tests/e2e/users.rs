@@ -38,7 +38,6 @@ fn a_user_has_one_namespace_until_removed() {
         ("add one kube-system", "keeps this name"),
         ("add one --memory 512m", "512Mi"),
         ("add one admin -o data", "holds something else"),
-        ("add one --revoke --existing", "there is no user one"),
         ("remove shop --purge", "there is no user shop"),
     ] {
         let said = user(line).refused();
@@ -99,19 +98,8 @@ fn a_user_has_one_namespace_until_removed() {
     with("two.kubeconfig", "get pods").ok();
     assert!(user("list").ok().contains("removed"));
 
-    step("an administrator's account ends, too");
-    let mut print = skiff(&words("kubeconfig --account one --data-dir data"));
-    print.current_dir(&dir);
-    fs::write(dir.join("laptop"), run(print, None).ok()).unwrap();
-    eventually("the administrator", SOON, || with("laptop", "get secrets -A").result());
-    assert!(user("list").ok().contains("one.admin"));
-    user("remove one.admin").ok();
-    assert!(with("laptop", "get pods").refused().contains("logged in"));
-    assert!(!master.kubectl("get clusterrolebindings").ok().contains("one.admin"));
-
     step("the work stays, and the old kubeconfig stays dead");
     fs::copy(dir.join("one.kubeconfig"), dir.join("old")).unwrap();
-    assert_eq!(user("add one two --existing").ok().lines().count(), 1);
     let said = user("add one").stderr;
     assert!(said.contains("one was removed") && !said.contains("still work"), "{said}");
     assert!(user("add on --revoke").stderr.contains("nothing was revoked"));

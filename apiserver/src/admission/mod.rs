@@ -283,9 +283,6 @@ impl Chain {
     /// Selects the plug-ins of `config` and `mode`.
     pub(crate) fn with_optional(mut self, config: &crate::Config, mode: Mode) -> Self {
         self.mode = mode;
-        if mode == Mode::Alone {
-            self.optional.push(&plugins::quota_alone::QuotaAlone);
-        }
         if config.deny_service_external_ips {
             self.optional.push(&plugins::external_ips::DenyServiceExternalIps);
         }
@@ -336,6 +333,9 @@ impl Chain {
     pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         plugins::rbac_escalation::catch_up(request).await?;
         self.check(request, object)?;
+        if self.mode == Mode::Alone && request.creates("", "resourcequotas") {
+            request.recorder.warn("unlike envtest, --api-only enforces quotas; make fixtures fit");
+        }
         if request.operation != Operation::Delete {
             self.policies.validate(request, Some(object)).await?;
             return self.webhooks.validate(request, Some(object)).await;

@@ -42,8 +42,6 @@ pub enum Login<'a> {
     Account(&'a str, &'a str),
     /// Like `Admin`, with one name for cluster, user and context.
     Named(&'a str, &'a Issued),
-    /// Like `Named`, with a token.
-    Token(&'a str, &'a str),
 }
 
 struct Names {
@@ -101,9 +99,7 @@ impl Entries<'_> {
                     ("client-certificate-data".to_owned(), data(&identity.certificate_pem)),
                     ("client-key-data".to_owned(), data(&sec1::from_pkcs8(&identity.key_pem))),
                 ]),
-            Login::Account(_, token) | Login::Token(_, token) => {
-                fields.extend([("token".to_owned(), token.into())])
-            }
+            Login::Account(_, token) => fields.extend([("token".to_owned(), token.into())]),
         }
 
         let selects = !self.is_renewal() || self.lacks_working_context(observed);
@@ -155,9 +151,7 @@ impl Entries<'_> {
             let [context, user, cluster] = match self.login {
                 Login::Renewal(_) => [format!("{ADMIN}@{name}"), format!("{ADMIN}{suffix}"), name],
                 Login::Admin(_) => [name.clone(), format!("{name}-admin"), name],
-                Login::Named(name, _) | Login::Token(name, _) => {
-                    [(); 3].map(|()| format!("{name}{suffix}"))
-                }
+                Login::Named(name, _) => [(); 3].map(|()| format!("{name}{suffix}")),
                 Login::Account(user, _) => [(); 3].map(|()| format!("{name}-user-{user}")),
             };
             let names = Names { cluster, user, context };
@@ -177,7 +171,6 @@ impl Entries<'_> {
                 known.is_some_and(|pem| holder(&pem) == holder(identity.certificate_pem.as_bytes()))
             }
             Login::Account(..) => true,
-            Login::Token(..) => user["token"].is_string(),
         };
         let is_our_context = |context: &Value| {
             self.is_renewal()

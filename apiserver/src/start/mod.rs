@@ -147,9 +147,7 @@ async fn serve_in(
 ) -> Result<ApiServer, StartError> {
     config.validate()?;
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
-        (Some(policy), Some(log)) => {
-            Some(Arc::new(Audit::open(policy, log)?.rotating(log, limits)))
-        }
+        (Some(policy), Some(log)) => Some(Arc::new(Audit::open(policy, log)?)),
         _ => None,
     };
     let keys = |source| StartError::Pki { dir: config.data_dir.clone(), source };

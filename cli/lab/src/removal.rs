@@ -12,7 +12,7 @@ use crate::{netns, outside, switch};
 
 /// Files of the lab as a whole.
 const FILES: [&str; 10] = [
-    crate::saved::REVOKED,
+    "revoked-accounts",
     "admin.kubeconfig",
     "internal.kubeconfig",
     "front.log",

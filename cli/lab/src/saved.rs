@@ -20,8 +20,6 @@ use crate::lab::{Lab, LabError, RESETTING, SAVED, SETTINGS, STATE, doing, refuse
 use crate::plan::Plan;
 use crate::removal::remove;
 
-/// The lab's file of revoked accounts. It is no part of a state.
-pub const REVOKED: &str = "revoked-accounts";
 /// Parts of a data directory that describe running pods and the kernel's state.
 const TRANSIENT: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
 /// The name of the staging directory, which no state can have.

@@ -9,18 +9,9 @@
 //!
 //! An account's external IP on this node gets only the connections that nothing else wants. It
 //! leaves the usual chains through `@source-ranges`, and is looked up after the host ports and
-//! Docker's ports. These chains exist only while there is such an address:
-//!
-//! ```text
-//! chain postpone { accept }
-//! chain late-prerouting { type nat hook prerouting priority dstnat + 10;
-//!     socket transparent 0 accept
-//!     ip daddr . meta l4proto . th dport vmap @services
-//! }
-//! chain late-output { type nat hook output priority dstnat + 10; … vmap @services }
-//! ```
+//! Docker's ports. Those chains run `socket transparent 0 accept; … vmap @services`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use serde_json::{Value as Json, json};
@@ -33,7 +24,7 @@ use super::expr::vmap;
 use super::service::NodeContext;
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Scope, TABLE, Value};
-use crate::view::{ObjectName, Protocol, View};
+use crate::view::{ObjectName, Protocol, Rank, Ranks, View};
 
 /// The Service of the API servers.
 pub fn api_service() -> ObjectName {
@@ -80,24 +71,12 @@ pub fn is_reserved(
     }
 }
 
-/// The external frontends of a Service that give way to others.
-pub(crate) type Ranks = BTreeMap<Key, Rank>;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rank {
-    /// The Services of administrators come first, even younger ones.
-    AfterServices,
-    /// So does everything on this node.
-    AfterNode,
-    /// A server on this node has the port.
-    Served,
-    /// It is a node port, or another node decides.
-    Ignored,
-}
-
 /// Whether a frontend of this Service gets no rules.
 pub(crate) fn is_withheld(view: &View, name: &ObjectName, key: &Key) -> bool {
-    matches!(view.ranks.get(name).and_then(|it| it.get(key)), Some(Rank::Served | Rank::Ignored))
+    let (&Key::Address(ip, kind, port), Some(all)) = (key, view.ranks.get(name)) else {
+        return false;
+    };
+    matches!(all.get(&(ip, kind, port)), Some(Rank::Served | Rank::Ignored))
 }
 
 /// Whether a Service gets its frontends after those of administrators.
@@ -108,17 +87,14 @@ pub(crate) fn comes_last(view: &View, name: &ObjectName) -> bool {
 
 /// Moves a Service's frontends of [`Rank::AfterNode`] to the late chains.
 pub(crate) fn postpone(view: &View, name: &ObjectName, fragment: &mut Fragment) {
-    for (&key, _) in
-        view.ranks.get(name).into_iter().flatten().filter(|it| *it.1 == Rank::AfterNode)
-    {
+    let ranks = view.ranks.get(name).into_iter().flatten().filter(|it| *it.1 == Rank::AfterNode);
+    let elements = &mut fragment.elements;
+    for key in ranks.map(|(&(ip, protocol, port), _)| Key::Address(ip, protocol, port)) {
         // The kernel itself refuses a port without a server.
-        if fragment.elements.remove(&(MapName::Refused, key)).is_some()
-            || fragment.elements.contains_key(&(MapName::Frontends(Scope::Address), key))
-        {
+        let was_refused = elements.remove(&(MapName::Refused, key)).is_some();
+        if was_refused || elements.contains_key(&(MapName::Frontends(Scope::Address), key)) {
             let value = Value::Verdict(Target::Own("postpone".into()));
-            fragment
-                .elements
-                .insert((MapName::SourceRanges, key), Element { value, comment: None });
+            elements.insert((MapName::SourceRanges, key), Element { value, comment: None });
         }
     }
 }

@@ -18,7 +18,6 @@ pub(crate) mod pod_defaults;
 pub(crate) mod pod_security;
 pub(crate) mod pod_topology;
 pub(crate) mod priority;
-pub(crate) mod quota_alone;
 pub(crate) mod rbac_escalation;
 pub(crate) mod resource_quota;
 pub(crate) mod route_warnings;

@@ -2,10 +2,10 @@
 //!
 //! The log has one line of JSON (`audit.k8s.io/v1` Event) per stage of a request.
 //! A line is written before the client gets the end of the response, so every
-//! completed request is in the log. The file is only appended to, so it can also be
+//! completed request is in the log. The file is only appended to, so it can be
 //! rotated by copying and truncating.
 //!
-//! Left out: webhooks. An upgraded request counts as complete when
+//! Left out: rotation and webhooks. An upgraded request counts as complete when
 //! its tunnel begins.
 
 mod event;
@@ -25,7 +25,6 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::admission::Recorder;
-use crate::config::Limits;
 use crate::error::{ApiError, OwnError};
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
@@ -34,8 +33,6 @@ use policy::{Level, Policy, Stage};
 
 /// Header with the id of a request, chosen by the client or else by the server.
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
-/// Number of rotated files that are kept.
-const KEPT: u8 = 5;
 
 /// The address of a connection's client, in a request's extensions.
 #[derive(Debug, Clone, Copy)]
@@ -74,8 +71,6 @@ pub enum AuditError {
 pub(crate) struct Audit {
     policy: Policy,
     log: Mutex<Box<dyn std::io::Write + Send>>,
-    /// The log's file, and the size at which it is rotated.
-    rotation: Option<(PathBuf, u64)>,
 }
 
 impl Audit {
@@ -89,47 +84,22 @@ impl Audit {
         let sink: Box<dyn std::io::Write + Send> = if log == Path::new("-") {
             Box::new(std::io::stdout())
         } else {
+            tracing::warn!(?log, "the audit log only grows; use logrotate with copytruncate");
             let open = |source| AuditError::Open { path: log.to_owned(), source };
             Box::new(open_private(log).map_err(open)?)
         };
-        Ok(Self { policy: parsed, log: Mutex::new(sink), rotation: None })
-    }
-
-    /// Applies the size limit, if the log is a regular file.
-    pub(crate) fn rotating(self, log: &Path, limits: Limits) -> Self {
-        let file = log.canonicalize().ok().filter(|real| real.is_file() && log != Path::new("-"));
-        Self { rotation: file.zip(limits.audit_log_bytes), ..self }
+        Ok(Self { policy: parsed, log: Mutex::new(sink) })
     }
 
     fn write(&self, event: &Event, stage: Stage) {
         let mut line = event.render(stage, Timestamp::now()).to_string();
         line.push('\n');
         let mut log = self.log.lock();
-        if let Some((path, limit)) = &self.rotation
-            && !path.metadata().is_ok_and(|file| file.len() < *limit)
-        {
-            match rotate(path) {
-                Ok(file) => *log = Box::new(file),
-                Err(error) => tracing::error!(%error, "cannot rotate the audit log"),
-            }
-        }
         // The request goes on: a full disk must not stop a cluster.
         if let Err(error) = log.write_all(line.as_bytes()).and_then(|()| log.flush()) {
             tracing::error!(%error, "an audit event is lost");
         }
     }
-}
-
-/// Renames the log to `PATH.1`, and opens a new one. Older files move up as far as the first gap,
-/// so a rotation that fails again and again erases no more than one that succeeds.
-fn rotate(path: &Path) -> std::io::Result<File> {
-    let older = (1..=KEPT).map(|number| path.with_added_extension(number.to_string()));
-    let names = Vec::from_iter(std::iter::once(path.to_owned()).chain(older));
-    let gap = names.iter().position(|name| !name.exists()).unwrap_or(KEPT.into());
-    for pair in names[..=gap].windows(2).rev() {
-        skiff_files::rename(&pair[0], &pair[1])?;
-    }
-    open_private(path)
 }
 
 /// Opens the log with mode 0600, because request bodies may contain secrets.
@@ -307,28 +277,12 @@ mod tests {
         let policy =
             "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse}]}";
         let policy = Policy::parse(policy).unwrap();
-        let audit =
-            Arc::new(Audit { policy, log: Mutex::new(Box::new(std::io::sink())), rotation: None });
+        let audit = Arc::new(Audit { policy, log: Mutex::new(Box::new(std::io::sink())) });
         let request = Request::get(uri).body(Body::empty()).unwrap();
         let info = RequestInfo::parse(request.method(), request.uri());
         let mut context = AuditContext::begin(&audit, &info, &request);
         context.received(UserInfo::default(), &UserInfo::default(), long_running);
         context
-    }
-
-    #[test]
-    fn a_full_log_is_rotated_only_on_request() {
-        for (audit_log_bytes, files, lines) in [(None, 1, 9), (Some(1), 6, 1)] {
-            let dir = tempfile::tempdir().unwrap();
-            let (policy, log) = (dir.path().join("policy"), dir.path().join("audit.log"));
-            let rules = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}";
-            std::fs::write(&policy, rules).unwrap();
-            let limits = Limits { audit_log_bytes, ..Limits::default() };
-            let audit = Audit::open(&policy, &log).unwrap().rotating(&log, limits);
-            (0..9).for_each(|_| audit.write(&Event::default(), Stage::ResponseComplete));
-            assert_eq!(dir.path().read_dir().unwrap().count(), files + 1);
-            assert_eq!(std::fs::read_to_string(&log).unwrap().lines().count(), lines);
-        }
     }
 
     #[tokio::test]

@@ -6,11 +6,10 @@ use skiff_api::quantity::Quantity;
 use skiff_apiserver::config::Limits;
 
 const STORE_QUOTA: &str = "store-quota";
-const AUDIT_LOG: &str = "audit-log-rotate";
 const WATCHES: &str = "max-watches-per-user";
 
 /// The flags. They are no fields of `ClusterArgs`, which other crates build by literal.
-pub(crate) fn flags() -> [Arg; 3] {
+pub(crate) fn flags() -> [Arg; 2] {
     let flag = |name| Arg::new(name).long(name);
     [
         flag(STORE_QUOTA).value_name("SIZE").env("SKIFF_STORE_QUOTA").value_parser(size).help(
@@ -22,11 +21,6 @@ pub(crate) fn flags() -> [Arg; 3] {
             .env("SKIFF_MAX_WATCHES_PER_USER")
             .value_parser(value_parser!(u32).range(1..))
             .help("Watches that one user may have open on this master [default: 10000]"),
-        flag(AUDIT_LOG)
-            .value_name("SIZE")
-            .env("SKIFF_AUDIT_LOG_ROTATE")
-            .value_parser(size)
-            .help("Rotate the audit log at this size, and keep five older files [default: never]"),
     ]
 }
 
@@ -36,7 +30,6 @@ pub(crate) fn limits(skiff: &ArgMatches) -> Limits {
     limits.memory_bytes = skiff_agent::node::memory_bytes();
     let Some((_, given)) = skiff.subcommand() else { return limits };
     limits.store_bytes = given.get_one(STORE_QUOTA).copied();
-    limits.audit_log_bytes = given.get_one(AUDIT_LOG).copied();
     if let Some(watches) = given.get_one::<u32>(WATCHES) {
         limits.watches_per_user = *watches as usize;
     }

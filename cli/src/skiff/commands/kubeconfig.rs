@@ -19,7 +19,6 @@ use skiff_apiserver::pki;
 use skiff_apiserver::pki::merge::{Entries, Login};
 use skiff_lifecycle::advertised;
 
-use super::user;
 use crate::skiff::{access, cluster_dir};
 
 /// A name that the certificate of every master has, and that no node can get.
@@ -45,10 +44,6 @@ pub(crate) struct KubeconfigArgs {
     /// can be merged [default: skiff, and skiff-admin for the user]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
-    /// Use a token of the account NAME.admin, which `skiff user remove` can revoke, in place of a
-    /// certificate
-    #[arg(long, value_name = "NAME", value_parser = user::name)]
-    account: Option<String>,
 }
 
 pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
@@ -62,20 +57,14 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     };
     let (ca, url) = (access::authority(&keys)?, server.to_string());
     let identity = ca.issue(&pki::admin_leaf(), skiff_clock::now())?;
-    let account = args.account.map(|name| name + user::ADMIN);
-    let token = match &account {
-        Some(account) => Some(user::add_admin(&access::client(&dir)?, account).await?),
-        None => None,
-    };
     let entries = Entries {
         server: url.trim_end_matches('/'),
         // Old clients ignore `tls-server-name`, so it appears only where it is needed.
         server_name: verify_name(&keys, &server).is_err().then_some(SERVER_NAME),
         ca_pem: ca.certificate_pem(),
-        login: match (args.name.as_ref().or(account.as_ref()), &token) {
-            (Some(name), Some(token)) => Login::Token(name, token),
-            (Some(name), None) => Login::Named(name, &identity),
-            (None, _) => Login::Admin(&identity),
+        login: match &args.name {
+            Some(name) => Login::Named(name, &identity),
+            None => Login::Admin(&identity),
         },
     };
     match &args.user {
@@ -88,10 +77,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let (_, expires) = pki::ca::lifetime(&identity.certificate_pem)?;
     // A script that captures both streams must get a kubeconfig, so notes are YAML comments.
     eprintln!("# This access ends on {}; the same command renews it.", expires.strftime("%F"));
-    match account {
-        Some(account) => eprintln!("# `skiff user remove {account}` revokes it."),
-        None => eprintln!("# It cannot be revoked; that of --account NAME can."),
-    }
+    eprintln!("# It cannot be revoked; an account of `skiff user add NAME` can.");
     Ok(())
 }
 

@@ -31,13 +31,8 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 "skiff: created token {id}, with which {role} join the cluster in {}",
                 dir.display()
             );
-            let power = match master {
-                true => "take over the cluster",
-                false => "join under any node's name and read the Secrets of its pods",
-            };
-            eprintln!(
-                "skiff: its holder can {power}; after the join, run `skiff token delete {id}`"
-            );
+            let prey = if master { "the cluster" } else { "any node" };
+            eprintln!("skiff: it can take over {prey}; after use, run `skiff token delete {id}`");
             let command = advertised::join_command(&client, purpose, &token).await;
             eprintln!(
                 "\nRun as root on the new machine (with `install` after `skiff` to start it at every boot):\n\n  {command}"

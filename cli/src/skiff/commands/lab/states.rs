@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::{front, power, slow, up};
 use crate::skiff::args::lab::SaveArgs;
 use crate::skiff::certificates::span;
-use crate::skiff::commands::user::revocations;
+use crate::skiff::commands::user::revoke_again;
 use crate::skiffctl::shared::output::columns;
 
 /// Time for which a reset waits for the pods that were ready.
@@ -74,7 +74,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     lab.ensure_network()?;
     lab.heal()?;
     let mut client = up::start_masters(lab, &lab.plan.machines).await?;
-    revocations::repeat(&lab.plan.dir, &client).await.context("cannot end the revoked accounts")?;
+    revoke_again(&lab.plan.dir, &client).await.context("cannot end the revoked accounts")?;
     let mut missing = renew_pods(lab, &client).await.context("cannot list the pods")?;
     states.finish_reset()?;
     let restarted = Timestamp::now();

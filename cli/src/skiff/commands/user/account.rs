@@ -1,10 +1,11 @@
 //! Creates, lists and removes users through the API. Each step can be repeated.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota, ServiceAccount};
-use k8s_openapi::api::rbac::v1::{ClusterRoleBinding, RoleBinding};
+use k8s_openapi::api::rbac::v1::RoleBinding;
 use kube::api::{ApiResource, DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::{GroupVersion, Resource};
 use kube::{Client, ResourceExt as _};
@@ -12,12 +13,14 @@ use serde_json::{Map, Value, json};
 use skiff_client::Api;
 
 use super::objects::{self, ACCOUNTS, AMOUNTS, LABEL, NAME};
-use crate::skiff::access::tolerate;
+use crate::skiff::access::{self, tolerate};
 use crate::skiffctl::shared::discover::encode;
 use crate::skiffctl::shared::output::columns;
 
 /// Passes over the bindings of a namespace whose programs keep making new ones.
 const PASSES: usize = 20;
+/// A lab's file with lines `UID USER revoked` and `UID USER removed`. It outlasts resets.
+const REVOKED: &str = "revoked-accounts";
 
 /// Changes to a user, new or not.
 pub(super) struct Changes {
@@ -54,7 +57,7 @@ pub(super) async fn ensure_shared(client: &Client) -> anyhow::Result<()> {
 /// Creates the objects that a user lacks, and applies the changes.
 pub(super) async fn add(client: &Client, user: &str, changes: &Changes) -> anyhow::Result<()> {
     if changes.revoke {
-        revoke(client, user).await?;
+        tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
     }
     for object in &objects::of_user(user) {
         create(client, object).await?;
@@ -89,27 +92,6 @@ pub(super) async fn add(client: &Client, user: &str, changes: &Changes) -> anyho
     }
 }
 
-/// Makes an administrator's account, which has no namespace, and returns a token for one year.
-pub(crate) async fn add_admin(client: &Client, account: &str) -> anyhow::Result<String> {
-    for object in objects::shared().iter().chain(&objects::of_admin(account)) {
-        create(client, object).await?;
-    }
-    token(client, account, 365).await
-}
-
-pub(super) async fn get(client: &Client, user: &str) -> kube::Result<Option<ServiceAccount>> {
-    accounts(client).get_opt(user).await
-}
-
-pub(super) async fn all(client: &Client) -> kube::Result<Vec<ServiceAccount>> {
-    accounts(client).list(&ListParams::default()).await
-}
-
-/// Ends all tokens of a user.
-pub(super) async fn revoke(client: &Client, user: &str) -> kube::Result<()> {
-    tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)
-}
-
 /// Creates an object unless it exists, so that the administrator's changes stay.
 async fn create(client: &Client, object: &Value) -> anyhow::Result<()> {
     let text = |key: &str| object[key].as_str().unwrap_or_default();
@@ -133,7 +115,8 @@ pub(super) async fn token(client: &Client, user: &str, days: u32) -> anyhow::Res
 /// Refuses a name that has neither an account nor a namespace.
 pub(super) async fn check_known(client: &Client, user: &str) -> anyhow::Result<()> {
     ensure!(
-        own_namespace(client, user).await?.is_some() || get(client, user).await?.is_some(),
+        own_namespace(client, user).await?.is_some()
+            || accounts(client).get_opt(user).await?.is_some(),
         "there is no user {user}; `skiff user list` shows them"
     );
     Ok(())
@@ -141,17 +124,40 @@ pub(super) async fn check_known(client: &Client, user: &str) -> anyhow::Result<(
 
 /// Ends a user's access; with `purge` the namespace goes, too.
 pub(super) async fn remove(client: &Client, user: &str, purge: bool) -> anyhow::Result<()> {
-    revoke(client, user).await?;
-    if user.ends_with(super::ADMIN) {
-        let (api, name) =
-            (Api::<ClusterRoleBinding>::all(client.clone()), format!("{NAME}:{user}"));
-        return Ok(tolerate(404, api.delete(&name, &DeleteParams::default()).await)?);
-    }
+    tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
     let Some(namespace) = own_namespace(client, user).await? else { return Ok(()) };
     if purge && namespace.meta().deletion_timestamp.is_none() {
         tolerate(404, namespaces(client).delete(user, &DeleteParams::default()).await)?;
     }
     empty_bindings(client, user).await
+}
+
+/// Notes in a lab that an account is about to end.
+pub(super) async fn note(dir: &Path, client: &Client, user: &str, how: &str) -> anyhow::Result<()> {
+    let Some(_) = access::lab(dir)? else { return Ok(()) };
+    let uid = accounts(client).get_opt(user).await?.and_then(|it| it.uid()).unwrap_or_default();
+    let text = format!("{}{uid} {user} {how}\n", read_revoked(dir)?);
+    Ok(skiff_files::replace(&dir.join(REVOKED), text.as_bytes(), skiff_files::Access::Private)?)
+}
+
+/// Ends the revoked accounts that the reset of a lab has brought back.
+pub(crate) async fn revoke_again(dir: &Path, client: &Client) -> anyhow::Result<()> {
+    let text = read_revoked(dir)?;
+    for account in accounts(client).list(&ListParams::default()).await? {
+        let Some((_, since)) = account.uid().and_then(|it| text.split_once(&it)) else { continue };
+        let user = account.name_any();
+        match since.contains(&format!(" {user} removed\n")) {
+            true => remove(client, &user, false).await?,
+            false => accounts(client).delete(&user, &DeleteParams::default()).await?,
+        }
+        eprintln!("skiff: {user} stays revoked; `skiff user add {user}` makes a new kubeconfig");
+    }
+    Ok(())
+}
+
+fn read_revoked(dir: &Path) -> std::io::Result<String> {
+    let path = dir.join(REVOKED);
+    if path.try_exists()? { std::fs::read_to_string(path) } else { Ok(String::new()) }
 }
 
 /// Takes back the rights that a user has passed on, such as to an account whose token the user
@@ -193,7 +199,7 @@ pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
     let mut rows =
         vec![["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE"].map(String::from).to_vec()];
     let mut users = user_namespaces(client).await?;
-    let active = all(client).await?;
+    let active = accounts(client).list(&ListParams::default()).await?;
     let active: BTreeSet<String> = active.iter().map(ServiceAccount::name_any).collect();
     users.extend(active.iter().filter(|name| *name != "default").cloned());
     for user in users {
@@ -229,7 +235,7 @@ fn namespaces(client: &Client) -> Api<Namespace> {
     Api::all(client.clone())
 }
 
-fn accounts(client: &Client) -> Api<ServiceAccount> {
+pub(super) fn accounts(client: &Client) -> Api<ServiceAccount> {
     Api::namespaced(client.clone(), ACCOUNTS)
 }
 

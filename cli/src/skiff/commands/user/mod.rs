@@ -6,11 +6,10 @@
 mod account;
 mod file;
 mod objects;
-pub(super) mod revocations;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand};
 use futures::{StreamExt, stream};
 use kube::Client;
@@ -22,13 +21,11 @@ use skiff_sort::CollectByInsert;
 use super::kubeconfig;
 use crate::skiff::{access, cluster_dir};
 use account::Changes;
-pub(crate) use account::{add_admin, user_namespaces};
+pub(crate) use account::{revoke_again, user_namespaces};
 use file::File;
 
 /// Number of users that are added at a time, so that their writes share the store's syncs.
 const AT_ONCE: usize = 8;
-/// Ending of an administrator's account. No user's name has a dot.
-pub(super) const ADMIN: &str = ".admin";
 
 /// `skiff user`. It is no variant of `Command`, which other crates match exhaustively.
 #[derive(Debug, Parser)]
@@ -52,7 +49,7 @@ enum Action {
     /// End the access of users; their namespaces stay
     Remove {
         /// The users
-        #[arg(required = true, value_parser = account_name)]
+        #[arg(required = true, value_parser = name)]
         names: Vec<String>,
         /// Remove NAME-1 to NAME-N instead of NAME
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -74,9 +71,6 @@ struct AddArgs {
     /// End the users' earlier kubeconfigs, as after a loss; their RoleBindings stay
     #[arg(long)]
     revoke: bool,
-    /// Change only users who have access: refuse unknown names, and skip removed users
-    #[arg(long)]
-    existing: bool,
     /// Directory for the kubeconfigs
     #[arg(short, long, value_name = "DIR", default_value = ".")]
     output: PathBuf,
@@ -124,33 +118,22 @@ async fn run_in(dir: &Path, action: Action) -> anyhow::Result<()> {
 }
 
 async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
-    let (ca_pem, names) = (access::read(dir)?.ca_pem, expand(&args.names, args.count)?);
+    let (ca_pem, users) = (access::read(dir)?.ca_pem, expand(&args.names, args.count)?);
     // Check all names before the first change.
-    let (mut users, mut files, mut known, mut warnings) = (Vec::new(), Vec::new(), 0, Vec::new());
+    let (mut files, mut known) = (Vec::new(), 0);
     std::fs::create_dir_all(&args.output)
         .with_context(|| format!("cannot make the directory {}", args.output.display()))?;
-    for user in &names {
-        match (account::check_free(client, user).await?, account::get(client, user).await?) {
-            (_, Some(_)) => known += 1,
-            (true, None) if args.existing => {
-                eprintln!("skiff: user {user} stays removed");
-                continue;
-            }
-            (false, None) if args.existing => account::check_known(client, user).await?,
-            (true, None) => warnings.push(format!(
-                "{user} was removed, and has access again with the new file only; --existing skips removed users"
-            )),
-            (false, None) => warnings.extend(args.revoke.then(|| format!(
-                "{user} is a new user, so nothing was revoked; `skiff user list` shows the names"
-            ))),
+    for user in &users {
+        let has_namespace = account::check_free(client, user).await?;
+        if account::accounts(client).get_opt(user).await?.is_some() {
+            known += 1;
+        } else if has_namespace {
+            eprintln!("warning: {user} was removed, and gets access again with the new file");
+        } else if args.revoke {
+            eprintln!("warning: {user} is new, so nothing was revoked; see `skiff user list`");
         }
-        users.push(user.clone());
         files.push(File::choose(&args.output, user, &ca_pem)?);
     }
-    ensure!(
-        !users.is_empty(),
-        "all these users are removed; leave --existing out to add them again"
-    );
     let server = match args.server {
         Some(server) => server.to_string(),
         None => kubeconfig::advertised_url(dir).await?.to_string(),
@@ -162,11 +145,11 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
         .collect_by_insert();
     let (changes, days) = (&Changes { hard, pods: args.pods, revoke: args.revoke }, args.days);
 
-    if changes.revoke {
-        revocations::record(dir, client, &users, "revoked").await?;
-    }
     account::ensure_shared(client).await?;
     let added = stream::iter(&users).map(|user| async move {
+        if changes.revoke {
+            account::note(dir, client, user, "revoked").await?;
+        }
         account::add(client, user, changes).await.with_context(|| format!("cannot add {user}"))?;
         account::token(client, user, days).await
     });
@@ -176,7 +159,6 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
         println!("skiff: user {user} has namespace {user}, kubeconfig {}", file.path.display());
     }
     eprintln!("skiff: {}", summary(dir, users.len() - known, known, changes));
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     Ok(())
 }
 
@@ -220,14 +202,10 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
             .with_context(|| format!("nobody was removed from the cluster in {}", dir.display()))?;
     }
     eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
-    revocations::record(dir, client, names, "removed").await?;
     for user in names {
+        account::note(dir, client, user, "removed").await?;
         let removed = account::remove(client, user, purge).await;
         removed.with_context(|| format!("cannot remove {user}"))?;
-        if user.ends_with(ADMIN) {
-            println!("skiff: user {user} is removed");
-            continue;
-        }
         let fate = if purge {
             "is being deleted"
         } else {
@@ -238,11 +216,7 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
     Ok(())
 }
 
-fn account_name(text: &str) -> anyhow::Result<String> {
-    name(text.strip_suffix(ADMIN).unwrap_or(text)).map(|_| text.to_owned())
-}
-
-pub(super) fn name(text: &str) -> anyhow::Result<String> {
+fn name(text: &str) -> anyhow::Result<String> {
     if !dns1123_label(text).is_empty() {
         bail!("it names a namespace: use up to 63 small letters, digits and inner dashes");
     }

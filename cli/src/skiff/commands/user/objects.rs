@@ -110,18 +110,6 @@ pub(super) fn of_user(user: &str) -> [Value; 4] {
     ]
 }
 
-/// The objects of an account that administers the cluster.
-pub(super) fn of_admin(account: &str) -> [Value; 2] {
-    [
-        json!({"apiVersion": "v1", "kind": "ServiceAccount",
-            "metadata": {"name": account, "namespace": ACCOUNTS}}),
-        json!({"apiVersion": RBAC, "kind": "ClusterRoleBinding",
-            "metadata": {"name": format!("{NAME}:{account}")},
-            "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
-            "subjects": [{"kind": "ServiceAccount", "name": account, "namespace": ACCOUNTS}]}),
-    ]
-}
-
 /// Makes a user the administrator of the own namespace.
 pub(super) fn binding(user: &str) -> Value {
     json!({"apiVersion": RBAC, "kind": "RoleBinding", "metadata": {"name": NAME, "namespace": user},
