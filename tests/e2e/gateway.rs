@@ -171,16 +171,6 @@ fn ingresses_terminate_tls(lab: &Lab) {
         let trust = format!("--cacert {dir}/ingress.crt --connect-to ::127.0.0.1:");
         answers(lab, &format!("{trust} https://{host}"), "shop v1");
     }
-    kubectl(lab, "create ingress bank --rule=bank.example/*=shop-v1:80");
-    let ca = run(skiffctl(&lab.kubeconfig(), &["ingress", "ca", "--local"]), None).ok();
-    std::fs::write(lab.path().join("local.crt"), ca).unwrap();
-    let trust = |file| format!("--cacert {dir}/{file}.crt --connect-to ::127.0.0.1:");
-    answers(lab, &format!("{} https://safe.test", trust("local")), "shop v1");
-    answers(lab, &format!("{} https://bank.example", trust("ingress")), "shop v1");
-    let line = format!("curl -sS --noproxy * {} https://bank.example", trust("local"));
-    let refusal = lab.exec("node-1", &Vec::from_iter(line.split(' '))).result().unwrap_err();
-    assert!(refusal.contains("permitted subtree violation"), "{refusal}");
-    kubectl(lab, "delete ingress bank");
     let mut openssl = Command::new("openssl");
     openssl.args(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=safe".split(' '),

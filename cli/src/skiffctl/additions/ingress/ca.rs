@@ -16,38 +16,29 @@ use crate::skiffctl::shared::errors::is_not_found;
 /// Time for the controller to make the CA.
 const LIMIT: Duration = Duration::from_secs(30);
 
-const TRUST: &str = "Save this CA as skiff-ingress.crt, and trust it:
+const TRUST: &str = "Save this CA with `skiffctl ingress ca > skiff-ingress.crt`, and trust it:
   curl            curl --cacert skiff-ingress.crt https://HOST
   Debian, Ubuntu  sudo cp skiff-ingress.crt /usr/local/share/ca-certificates/ && sudo update-ca-certificates
   Fedora, Arch    sudo trust anchor skiff-ingress.crt
   macOS           sudo security add-trusted-cert -d -p ssl -k /Library/Keychains/System.keychain skiff-ingress.crt
   Windows         certutil -user -addstore Root skiff-ingress.crt
-  Firefox, and Chrome on Linux: import it as an authority in the browser's certificate settings";
-const WARNING: &str = "Warning: this CA signs the host of any Ingress, so the cluster's users could pose as any site \
-    to a client that trusts it. `skiffctl ingress ca --local` prints a certificate for local names only.";
+  Firefox, and Chrome on Linux: import it as an authority in the browser's certificate settings
+Warning: Skiff's own CA signs the host of any Ingress, so this cluster's users could pose as any site to a client that trusts it. To limit the names, see docs/reference/gateway.md#your-own-ca.";
 
-pub(super) async fn print(session: &Session, local: bool) -> anyhow::Result<()> {
-    let entry = if local { "local.crt" } else { "ca.crt" };
-    let pem = tokio::time::timeout(LIMIT, read(session, entry)).await.unwrap_or(Ok(None))?;
+pub(super) async fn print(session: &Session) -> anyhow::Result<()> {
+    let pem = tokio::time::timeout(LIMIT, read(session)).await.unwrap_or(Ok(None))?;
     let pem = pem.with_context(|| {
         format!(
             "the masters have not published the CA; upgrade them if they are older than \
              skiffctl, or see `skiffctl events -n kube-system --for secret/{NAME}`"
         )
     })?;
-    anyhow::ensure!(
-        !pem.is_empty(),
-        "Skiff cannot limit the CA that was installed in secret kube-system/{NAME}; omit --local"
-    );
     println!("{}", pem.trim_end());
     eprintln!("{TRUST}");
-    if !local {
-        eprintln!("{WARNING}");
-    }
     Ok(())
 }
 
-async fn read(session: &Session, entry: &str) -> anyhow::Result<Option<String>> {
+async fn read(session: &Session) -> anyhow::Result<Option<String>> {
     let maps = format!("/api/v1/namespaces/{PUBLIC_NAMESPACE}/configmaps");
     let path = format!("{maps}/{NAME}");
     let map = match session.get(&path).await {
@@ -62,7 +53,7 @@ async fn read(session: &Session, entry: &str) -> anyhow::Result<Option<String>> 
         }
         found => found?,
     };
-    let pem = |map: &Value| map["data"][entry].as_str().map(str::to_owned);
+    let pem = |map: &Value| map["data"]["ca.crt"].as_str().map(str::to_owned);
     if let Some(pem) = pem(&map) {
         return Ok(Some(pem));
     }

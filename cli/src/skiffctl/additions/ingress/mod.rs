@@ -19,19 +19,14 @@ pub(crate) struct IngressArgs {
 enum Action {
     /// Print the CA that signs for hosts without a certificate of their own, and explain how to
     /// trust it
-    Ca {
-        /// Print a certificate that is valid only for names below .test, .localhost, .internal and
-        /// .home.arpa
-        #[arg(long)]
-        local: bool,
-    },
+    Ca,
     /// List the differences from ingress-nginx for manifests or a cluster
     Check(check::CheckArgs),
 }
 
 pub(crate) async fn run(session: &Session, args: IngressArgs) -> anyhow::Result<ExitCode> {
     match args.action {
-        Action::Ca { local } => ca::print(session, local).await.map(|()| ExitCode::SUCCESS),
+        Action::Ca => ca::print(session).await.map(|()| ExitCode::SUCCESS),
         Action::Check(args) => check::run(session, args).await,
     }
 }

@@ -79,17 +79,11 @@ impl Authority {
         written.map(drop).doing(|| format!("write secret {NAMESPACE}/{name}"))
     }
 
-    async fn ensure_published(
-        &self,
-        observed: Option<&ConfigMap>,
-        signer: &Signer,
-    ) -> Result<(), Error> {
-        let entry = |name: &str| observed?.data.as_ref()?.get(name);
-        if entry("ca.crt") == Some(&signer.root) && entry("local.crt").is_some() {
+    async fn ensure_published(&self, observed: Option<&ConfigMap>, pem: &str) -> Result<(), Error> {
+        if observed.and_then(|map| map.data.as_ref()?.get("ca.crt")).is_some_and(|it| it == pem) {
             return Ok(());
         }
-        let local = signer.local_root(skiff_clock::now()).map_err(cannot_sign)?;
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}, "data": {"ca.crt": signer.root, "local.crt": local}});
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}, "data": {"ca.crt": pem}});
         let api = self.gateways.api("", "v1", "configmaps", PUBLIC_NAMESPACE);
         let applied = api.patch(NAME, &PatchParams::apply(NAME).force(), &Patch::Apply(&map)).await;
         applied.map(drop).doing(|| format!("apply config map {PUBLIC_NAMESPACE}/{NAME}"))
@@ -158,7 +152,7 @@ impl Controller for Authority {
             shards[usize::from(shard_of(&host))].insert(host);
         }
         // One refused write must not hold up the other shards.
-        let mut ensured = self.ensure_published(published.as_deref(), &signer).await;
+        let mut ensured = self.ensure_published(published.as_deref(), &signer.root).await;
         let mut renewals = Vec::<Duration>::new();
         for (shard, hosts) in (0..SHARDS).zip(&shards) {
             let renewal = self.ensure_shard(&secret, &signer, &shard_name(shard), hosts).await;

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SanType, SerialNumber,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
 use skiff_api::gateway::authority::{CHAIN_ENTRY, KEY_ENTRY, NAME, entry_of};
 use skiff_api::gateway::short_hash;
@@ -36,17 +36,10 @@ const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY_SECONDS);
 /// Annotation `HASH/TIME` of a shard: its CA, and its last renewal.
 const ISSUED: &str = "skiff.dev/issued";
 
-/// The start of the name of a CA that Skiff has made.
-const OWN_NAME: &str = "Skiff ingress CA";
-/// Domains that no public site can have.
-const LOCAL_DOMAINS: [&str; 4] = ["test", "localhost", "internal", "home.arpa"];
-
 /// A CA that can sign.
 pub(super) struct Signer {
     issuer: Issuer<'static, KeyPair>,
     hash: String,
-    /// `None` for a user's CA.
-    own_name: Option<String>,
     /// The certificates that follow a host's in a handshake.
     chain: String,
     /// The certificate that clients trust.
@@ -56,7 +49,12 @@ pub(super) struct Signer {
 /// The Secret of a new CA.
 pub(super) fn generate(now: Timestamp) -> Result<Secret, rcgen::Error> {
     // Browsers tell the CAs of several clusters apart by their names.
-    let params = ca_params(&format!("{OWN_NAME} {:.8}", Uuid::new_v4().to_string()), now);
+    let name = format!("Skiff ingress CA {:.8}", Uuid::new_v4().to_string());
+    // It must outlast the correction of a wrong clock.
+    let until = later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY);
+    let mut params = params(&name, now.min(EARLIEST_PLAUSIBLE), until);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;
     let data = [("tls.crt", params.self_signed(&key)?.pem()), ("tls.key", key.serialize_pem())];
     Ok(secret(NAME, "kubernetes.io/tls", entries(data)))
@@ -115,25 +113,12 @@ impl Signer {
             return Err(InvalidCa::CannotSign);
         }
         let is_root = certificate.subject().as_raw() == certificate.issuer().as_raw();
-        let name = certificate.subject().iter_common_name().find_map(|name| name.as_str().ok());
         Ok(Self {
-            own_name: name.filter(|name| name.starts_with(OWN_NAME)).map(str::to_owned),
             issuer: Issuer::from_ca_cert_pem(pem, key).map_err(|_| InvalidCa::NotPem)?,
             hash: short_hash(pem),
             chain: if is_root { String::new() } else { pem.to_owned() },
             root: root.to_owned(),
         })
-    }
-
-    /// A second root with the same name and key. Clients that trust only this one accept the same
-    /// certificates, but only for [`LOCAL_DOMAINS`]. Empty for a user's CA.
-    pub(super) fn local_root(&self, now: Timestamp) -> Result<String, rcgen::Error> {
-        let Some(name) = &self.own_name else { return Ok(String::new()) };
-        let mut params = ca_params(name, now);
-        let permitted_subtrees = LOCAL_DOMAINS.map(|it| GeneralSubtree::DnsName(it.into())).into();
-        params.name_constraints =
-            Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
-        Ok(params.self_signed(self.issuer.key())?.pem())
     }
 
     /// The shard for these hosts, and the time until its renewal. Good certificates stay.
@@ -196,15 +181,6 @@ impl Signer {
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(key, &self.issuer)?.der().to_vec())
     }
-}
-
-fn ca_params(name: &str, now: Timestamp) -> CertificateParams {
-    // It must outlast the correction of a wrong clock.
-    let until = later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY);
-    let mut params = params(name, now.min(EARLIEST_PLAUSIBLE), until);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params
 }
 
 /// The fields that the CA and its certificates share: all are only for TLS servers.
