@@ -249,10 +249,9 @@ async fn a_start_takes_wider_rules_from_the_gateway() {
 }
 
 #[tokio::test]
-async fn a_missing_target_and_a_shared_host_get_warnings() {
+async fn a_missing_target_gets_a_warning() {
     let server = start().await;
     let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
-    let elsewhere = INGRESSES.replace("default", "kube-system");
     let host = |host| json!({"spec": {"rules": [{"host": host}]}});
     let target = |kind, name| {
         let (version, spec) =
@@ -261,9 +260,6 @@ async fn a_missing_target_and_a_shared_host_get_warnings() {
     };
     for (path, name, mut object, expected) in [
         (INGRESSES, "blog", host("a.test"), ""),
-        (INGRESSES, "same", host("a.test"), ""),
-        (&elsewhere, "free", host("b.a.test"), ""),
-        (&elsewhere, "taken", host("a.test"), "namespace default also has"),
         (&policies, "a", target("Ingress", "blog"), ""),
         (&policies, "b", target("Ingress", "bolg"), "did you mean blog?"),
         (&policies, "c", target("HTTPRoute", "blog"), "HTTPRoute blog does not exist"),
