@@ -24,8 +24,6 @@ const LISTED: [(&str, &str); 8] = [
 ];
 /// Domains, with their subdomains, of the remaining controllers.
 const UNLISTED: [&str; 2] = ["ingress.kubernetes.io", "f5.com"];
-/// Annotations of controllers whose classes Skiff does not serve by default. They get an Event.
-const REPORTED: &str = "k8s.apisix.apache.org/* ingress.pomerium.io/* zalando.org/skipper-*";
 
 // In these lists `*` stands for any text. A name in `GUARDS` is never harmless.
 const TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
@@ -113,13 +111,12 @@ impl OwnGuards {
 /// Whether an annotation is meant for an ingress controller.
 pub(crate) fn is_for_controller(name: &str) -> bool {
     LISTED.iter().map(|(domain, _)| domain).chain(&UNLISTED).any(|domain| is_in(name, domain))
-        || lists(REPORTED, name)
 }
 
 /// Fails for an annotation that guards more than `own` does.
 pub(crate) fn check(name: &str, value: &str, own: OwnGuards) -> ConfigResult<()> {
     match Guard::of(name, value) {
-        Some(guard) if !guard.is_replaced_by(own) && !lists(REPORTED, name) => {
+        Some(guard) if !guard.is_replaced_by(own) => {
             Err(invalid!("Skiff cannot enforce {name}; replace it with {}", guard.replacement()))
         }
         _ => Ok(()),

@@ -35,7 +35,8 @@ pub(super) async fn authenticate(
         jwt.authenticate(traffic.digest, &state.key_sets, request).await?;
     }
     if let Some(external) = external.filter(|_| traffic.access.satisfy_any.is_none()) {
-        Box::pin(external_auth::check_with(&state.answers, policy, external, request, grant))
+        let auth = (&external.service, &external.options);
+        Box::pin(external_auth::check(&state.answers, traffic.digest, auth, request, grant))
             .await?;
     }
     Ok(())
@@ -70,8 +71,8 @@ async fn any(
         }
         return Ok(());
     };
-    let remote =
-        Box::pin(external_auth::check_with(&state.answers, policy, external, request, grant));
+    let auth = (&external.service, &external.options);
+    let remote = Box::pin(external_auth::check(&state.answers, 0, auth, request, grant));
     // The browser should still prompt for the password.
     let prompts = local.status == StatusCode::UNAUTHORIZED;
     remote.await.map_err(|remote| match remote.status.as_u16() {

@@ -12,8 +12,8 @@ use http::{Response, StatusCode};
 use super::Grant;
 use crate::message::{self, Refusal, digest, headers};
 use crate::request::{Remembered, Request, escape};
-use crate::table::traffic::{AuthCache, Subrequest, SubrequestOptions};
-use crate::table::{AuthTarget, Dialler, ExternalAuth, Policy, Variable};
+use crate::table::traffic::{AuthCache, SubrequestOptions};
+use crate::table::{AuthTarget, Dialler, ExternalAuth, Variable};
 use crate::upstream;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,39 +25,14 @@ const MAX_DEPTH: u16 = 3;
 
 pub(super) type Answers = Remembered<Arc<Response<Bytes>>>;
 
-/// Asks the service of a route's filter.
+/// Asks the service, unless the request or the cache has its answer. `policy` is a digest, or 0.
 pub(super) async fn check(
     answers: &Answers,
-    auth: &ExternalAuth,
-    request: &mut Request,
-    grant: &mut Grant,
-) -> Result<(), Refusal> {
-    let options = SubrequestOptions::default();
-    let response = answer(answers, 0, auth, &options, request).await?;
-    obey(auth, &options, &response, request, grant)
-}
-
-/// Asks the service of a policy.
-pub(super) async fn check_with(
-    answers: &Answers,
-    policy: &Policy,
-    Subrequest { service, options }: &Subrequest,
-    request: &mut Request,
-    grant: &mut Grant,
-) -> Result<(), Refusal> {
-    let policy = policy.traffic.as_ref().map_or(0, |traffic| traffic.digest);
-    let response = answer(answers, policy, service, options, request).await?;
-    obey(service, options, &response, request, grant)
-}
-
-/// Returns the answer that this request has got before, or a cached one, or a new one.
-async fn answer(
-    answers: &Answers,
     policy: u128,
-    auth: &ExternalAuth,
-    options: &SubrequestOptions,
+    (auth, options): (&ExternalAuth, &SubrequestOptions),
     request: &mut Request,
-) -> Result<Arc<Response<Bytes>>, Refusal> {
+    grant: &mut Grant,
+) -> Result<(), Refusal> {
     let server = (&auth.upstream.name, auth.upstream.tls.as_ref().map(|tls| tls.fingerprint));
     let question = (&auth.target, &auth.request_headers, &options.method, &options.headers);
     let settings = digest(format!("{policy}{server:?}{question:?}").as_bytes());
@@ -76,7 +51,7 @@ async fn answer(
         }
     };
     request.proofs.keep(settings, response.clone());
-    Ok(response)
+    obey(auth, options, &response, request, grant)
 }
 
 async fn ask(

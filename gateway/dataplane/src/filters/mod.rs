@@ -111,7 +111,8 @@ pub(crate) async fn judge(
     for filter in filters[0].iter().chain(filters[1]) {
         match filter {
             Filter::ExternalAuth(auth) => {
-                Box::pin(external_auth::check(&state.answers, auth, request, grant)).await?
+                let auth = (&**auth, &Default::default());
+                Box::pin(external_auth::check(&state.answers, 0, auth, request, grant)).await?
             }
             _ => edit::request(filter, matched, request)?,
         }
