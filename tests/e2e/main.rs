@@ -31,6 +31,7 @@ mod lab;
 mod lab_changes;
 mod lab_down;
 mod lab_outside;
+mod laptop;
 mod lessons;
 mod libraries;
 mod manual;
