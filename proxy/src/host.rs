@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 10.96.0.0/16 dev lo proto 116 scope link src NODE_IP
-//! 10.96.0.1 dev lo proto 116 scope link src 127.0.0.115
+//! 10.96.0.10 dev lo proto 116 scope link src 127.0.0.115
 //!
 //! fd00:10:96::/112 dev eth0 proto 116 src NODE_IP
 //! local fd73:6b69:6666::1 dev lo proto 116
@@ -15,13 +15,15 @@
 //! the connection before any hook sees the packet.) IPv6 treats a route over `lo` as
 //! `unreachable`, so its route uses the interface with the node's address, without a gateway.
 //!
-//! **The API.** A connection hangs when its source address goes away with a network or a VPN.
-//! While the only master is on this machine, a route gives the watches of the gateway, the mesh
-//! and other pods of the host's network the private address as their source.
+//! **Own services.** A connection hangs when its source address goes away with a network, and
+//! wg-quick drops answers to a VPN's address that are not from the VPN. So routes give the host's
+//! clients the private address as their source: those of DNS, and those of the API while the only
+//! master is on this machine.
 //!
 //! Other programs can remove them: systemd-networkd, `ip route flush`, or the removal
 //! of an address with its routes. Netlink reports that, and the route is restored.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -108,24 +110,24 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
     Ok(!missing.is_empty())
 }
 
-/// Reconciles the route to the API's Service, which has this IPv4 address if it is to exist.
-pub(crate) async fn ensure_api_route(api: Option<IpAddr>) -> Result<(), HostError> {
+/// Reconciles the routes to the IPv4 service addresses that this machine serves itself.
+pub(crate) async fn ensure_own_routes(own: &[IpAddr]) -> Result<(), HostError> {
     let (handle, source) = (connect()?, RouteAttribute::PrefSource(Family::V4.private().into()));
-    let mut missing = api.map(IpNet::from);
+    let mut missing = BTreeSet::from_iter(own.iter().copied().map(IpNet::from));
     for route in observe_routes(&handle, Family::V4).await? {
-        if is_ours(&route)
-            && route.attributes.contains(&source)
-            && missing.take_if(|api| route::destination(&route) == Some(*api)).is_none()
-        {
+        let is_own = is_ours(&route) && route.attributes.contains(&source);
+        if is_own && !missing.remove(&route::network(&route)) {
             remove_route(&handle, route).await?;
         }
     }
-    let Some(api) = missing else { return Ok(()) };
-    let route = route::to(api, None, ROUTE_PROTOCOL).output_interface(LOOPBACK);
-    let mut route = route.scope(RouteScope::Link).build();
-    route.attributes.push(source);
-    let added = handle.route().add(route).execute().await;
-    added.map_err(|source| HostError::Route { action: "add", source })
+    for address in missing {
+        let route = route::to(address, None, ROUTE_PROTOCOL).output_interface(LOOPBACK);
+        let mut route = route.scope(RouteScope::Link).build();
+        route.attributes.push(source.clone());
+        let added = handle.route().add(route).execute().await;
+        added.map_err(|source| HostError::Route { action: "add", source })?;
+    }
+    Ok(())
 }
 
 /// Whether the best of the host's routes for the whole range leads somewhere.

@@ -81,6 +81,16 @@ pub async fn run(
     ready: tokio::sync::watch::Sender<bool>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
+    let ended = serve(&config, client, ready, cancel).await;
+    ended.and(loopback::leave_to_pods(&config.data_dir).await)
+}
+
+async fn serve(
+    config: &Config,
+    client: Client,
+    ready: tokio::sync::watch::Sender<bool>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
     let view = Arc::new(RwLock::new(View::default()));
     let zone = Zone::new(
         &config.cluster_domain,
@@ -93,7 +103,7 @@ pub async fn run(
         .context("cannot start the DNS server")?;
     let mut tables = Vec::new();
     for family in config.service_cidr.families() {
-        tables.push(start_family(&config, family, server.address()).await?);
+        tables.push(start_family(config, family, server.address()).await?);
     }
     let health = HealthChecks::new(&config.node_name, config.service_cidr);
     info!(service_cidr = %config.service_cidr, dns = %server.address(), "proxy started");
@@ -121,9 +131,6 @@ pub async fn run(
         kept
     };
     let (names, packets, route) = tokio::join!(names, packets, route);
-    if config.service_cidr.get(Family::V4).is_some() {
-        loopback::leave_to_pods(&config.data_dir).await?;
-    }
     names.and(packets).and(route)
 }
 

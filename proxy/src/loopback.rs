@@ -31,8 +31,10 @@ pub fn close_loopback() -> Result<(), SettingError> {
 
 /// Restores the earlier setting, except for the present pods, whose ports stay on `localhost`.
 pub(crate) async fn leave_to_pods(data_dir: &Path) -> anyhow::Result<()> {
-    set_for_pods(&Setting::observe(ROUTE_LOCALNET)?.value);
     for setting in noted(&former_file(data_dir)).await?.unwrap_or_default() {
+        if Setting::observe(ROUTE_LOCALNET)?.value == "1" {
+            set_for_pods("1");
+        }
         setting.apply()?;
     }
     Ok(())

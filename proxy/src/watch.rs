@@ -198,8 +198,8 @@ pub(crate) async fn run(
     let mut removed = false;
     // Time before which nothing is applied.
     let mut not_before: Option<Instant> = None;
-    // `None` while the kernel's route to the API is unknown.
-    let mut api_route = None;
+    // `None` while the kernel's routes to DNS and the API are unknown.
+    let mut own_routes = None;
     loop {
         if intake.dirty.is_empty() && not_before.is_none() && *ready.borrow() {
             passes::applied(intake.newest);
@@ -213,7 +213,7 @@ pub(crate) async fn run(
             }
             changed = routes.changed() => {
                 changed.context("the kernel no longer tells of routes")?;
-                api_route = None;
+                own_routes = None;
                 join_all(tables.iter_mut().map(Rules::follow_host)).await;
             }
             touched = notices.changed() => {
@@ -233,7 +233,7 @@ pub(crate) async fn run(
             () = skiff_clock::sleep_until(not_before) => not_before = None,
         }
         if intake.is_complete() {
-            follow_api(&tables, &view, &mut api_route).await;
+            route_own(&tables, &view, &mut own_routes).await;
         }
         let wanted = intake.is_complete()
             && (!intake.dirty.is_empty() || tables.iter().any(Rules::is_stale));
@@ -271,12 +271,12 @@ pub(crate) async fn run(
     }
 }
 
-/// Changes the route to the API's Service if it differs from the one that was `laid`.
-async fn follow_api(tables: &[Rules], view: &RwLock<View>, laid: &mut Option<Option<IpAddr>>) {
+/// Changes the routes to the machine's own services if they differ from those that were `laid`.
+async fn route_own(tables: &[Rules], view: &RwLock<View>, laid: &mut Option<Vec<IpAddr>>) {
     let read = || view.read().unwrap_or_else(PoisonError::into_inner);
-    let desired = tables.iter().find_map(|rules| rules.local_api(&read()));
-    if laid.replace(desired) != Some(desired)
-        && let Err(err) = host::ensure_api_route(desired).await
+    let desired = Vec::from_iter(tables.iter().flat_map(|rules| rules.own_services(&read())));
+    if laid.as_ref() != Some(&desired)
+        && let Err(err) = host::ensure_own_routes(laid.insert(desired)).await
     {
         warn!(error = chain(&err), "a change of network may stall this host's clients of the API");
     }

@@ -328,7 +328,7 @@ fn watch_events_reach_rules_and_dns() {
         node.ip(removal);
         let removed = Instant::now();
         if removal.starts_with("address") {
-            while route().is_empty() {
+            while !route().contains("10.96.0.0/") {
                 assert!(removed.elapsed() < scaled(CHANGE), "no route without an address");
             }
             node.ip("address add 192.0.2.10/24 dev eth0");

@@ -5,7 +5,7 @@ admission:
   CertificateApproval: apiserver/src/admission/plugins/certificates.rs
   CertificateSigning: apiserver/src/admission/plugins/certificates.rs
   CertificateSubjectRestriction: apiserver/src/admission/plugins/certificates.rs
-  DefaultIngressClass: apiserver/src/admission/plugins/ingress_class.rs
+  DefaultIngressClass: apiserver/src/admission/plugins/gateway/ingress_class.rs
   DefaultStorageClass: apiserver/src/admission/plugins/storage.rs
   DefaultTolerationSeconds: apiserver/src/admission/plugins/pod_defaults.rs
   LimitRanger: apiserver/src/admission/plugins/limit_ranger.rs

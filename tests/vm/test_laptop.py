@@ -22,4 +22,4 @@ def test_laptop_lives_a_day(guest):  # noqa: F811
         assert time.monotonic() < deadline, f"the day does not end; see {guest.console}"
         time.sleep(10)
     print(said)
-    assert "ok. 1 passed" in said
+    assert "ok. 1 passed" in said.splitlines()[-1]

@@ -18,7 +18,7 @@ use skiff_ip::{Cidrs, Family, Ips};
 
 use interfaces::{Reach, lasting, ranked};
 pub use interfaces::{all, beside, is_shared, reachable};
-pub use watch::{all_changed, gone_offline, moved, own_moved, rerouted, wait_towards};
+pub use watch::{all_changed, gained, moved, moved_alone, own_moved, rerouted, wait_towards};
 
 /// Address of the documentation range (RFC 5737). It selects the default route in the
 /// kernel; no packet is sent to it.

@@ -11,7 +11,7 @@ use skiff_hostnet::local;
 use skiff_ip::{Family, is_offline};
 use tokio::time::timeout;
 
-use super::{all, best, is_shared, of_default_route, own_in, towards};
+use super::{all, beside, best, is_shared, of_default_route, own_in, towards};
 
 /// Time for addresses and routes to settle after a change: DHCP renews a lease in
 /// several steps.
@@ -104,15 +104,27 @@ fn replacement(
     Ok(pick().ok().filter(|ip| !is_offline(*ip) && (is_lost || !is_shared(*ip))))
 }
 
-/// Waits until the machine has lost `current` and has no other address, while it `is_alone`.
-/// Returns the offline address.
-pub async fn gone_offline(current: IpAddr, is_alone: impl Fn() -> bool) -> anyhow::Result<IpAddr> {
+/// Waits for the moves that only a machine that `is_alone` in its cluster makes: offline when it
+/// has lost its last address, and from a guess to a default route, however late that comes.
+pub fn moved_alone(
+    current: IpAddr,
+    is_alone: impl Fn() -> bool,
+) -> impl Future<Output = anyhow::Result<IpAddr>> {
     let family = Family::of(current);
-    wait_for(family, || {
-        let is_gone = !is_offline(current) && !has(current)? && best(family).is_none();
-        Ok((is_gone && is_alone()).then_some(family.offline()))
+    let is_guess = of_default_route(family).is_none();
+    wait_for(family, move || {
+        let found = match best(family) {
+            None if !has(current)? => family.offline(),
+            Some(best) if is_guess && of_default_route(family) == Some(best) => best,
+            _ => current,
+        };
+        Ok((found != current && is_alone()).then_some(found))
     })
-    .await
+}
+
+/// Waits until the interface with `address` has one of `family` too.
+pub async fn gained(address: IpAddr, family: Family) -> anyhow::Result<IpAddr> {
+    wait_for(family, || Ok(beside(address, family))).await
 }
 
 /// Waits until [`all`] differs from `known`.

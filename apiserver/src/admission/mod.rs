@@ -55,7 +55,7 @@ use reinvocation::Rounds;
 static PLUGINS: &[&dyn Plugin] = &[
     &plugins::namespace_lifecycle::NamespaceLifecycle,
     &plugins::node_restriction::NodeRestriction,
-    &plugins::gateway_restriction::GatewayRestriction,
+    &plugins::gateway::restriction::GatewayRestriction,
     &plugins::pod_cidrs::UniquePodCidrs,
     &plugins::service_account::ServiceAccount,
     &plugins::pod_security::PodSecurity,
@@ -68,7 +68,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::device_admin_access::DeviceAdminAccess,
     &plugins::runtime_class::RuntimeClass,
     &plugins::pod_topology::PodTopologyLabels,
-    &plugins::ingress_class::DefaultIngressClass,
+    &plugins::gateway::ingress_class::DefaultIngressClass,
     &plugins::certificates::CertificateRequester,
     &plugins::limit_ranger::LimitRanger,
     &plugins::certificates::CertificateApproval,
@@ -79,7 +79,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::dns_settings::DnsSettings,
     // Last, so that a refused request gets no warnings about the object.
     &plugins::warnings::ObjectWarnings,
-    &plugins::route_warnings::RouteWarnings,
+    &plugins::gateway::route_warnings::RouteWarnings,
 ];
 
 /// One admission step.

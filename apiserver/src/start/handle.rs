@@ -68,6 +68,12 @@ impl ApiServer {
         self.masters.own_node.get_or_init(|| name.to_owned());
     }
 
+    /// Whether the cluster has no other master, and at most one node.
+    pub fn is_only_machine(&self) -> bool {
+        let objects = &self.service.0.registry.admission.objects;
+        self.masters.all().len() == 1 && objects.list_shared("", "nodes", "").len() <= 1
+    }
+
     /// Updates the endpoints of `default/kubernetes` after a change of masters.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
         let client = self.unreviewed_client(UserInfo::loopback());

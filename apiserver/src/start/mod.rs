@@ -155,9 +155,11 @@ async fn serve_in(
     let listen = |source| StartError::Listen { address: config.bind, source };
     let listener = TcpListener::bind(config.bind).await.map_err(listen)?;
     let local_addr = listener.local_addr().map_err(listen)?;
-    let listener = match mode {
-        Mode::Cluster => Listeners::with_private(listener, Family::of(config.advertise).private()),
-        Mode::Alone => listener.into(),
+    // The proxy keeps other machines from the Service only if the node is on the loopback too.
+    let is_hidden = config.bind.ip().is_loopback() && !config.advertise.is_loopback();
+    let listener = match mode == Mode::Cluster && !is_hidden {
+        true => Listeners::with_private(listener, Family::of(config.advertise).private()),
+        false => listener.into(),
     };
     let kubeconfig = pki.ensure_admin_kubeconfig(local_addr).map_err(keys)?;
     let timeouts = Timeouts { headers: config.header_timeout, write: config.write_timeout };

@@ -98,10 +98,10 @@ impl ControlPlane {
             api.set_own_node(&name);
         }
         if runs_node && args.common.node_ip.is_none() {
-            // One of several masters can do nothing offline, and keeps its address for the others.
+            // With other machines it keeps its address through an outage.
             let api = api.clone();
-            let offline = address::gone_offline(address, move || api.masters().len() == 1);
-            supervisor.watch_address(address, offline);
+            let moved = address::moved_alone(address, move || api.is_only_machine());
+            supervisor.watch_address(address, moved);
         }
         let watch = start::watch(data_dir.clone(), store.clone(), api.successor());
         supervisor.spawn_cancellable("store", watch.map(Err));

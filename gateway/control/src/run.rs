@@ -135,7 +135,7 @@ pub async fn run_until_moved(
         if let Some(addresses) = state.new_addresses() {
             info!(?addresses, "the node has other addresses");
             state.proxy.drain(DRAIN_AFTER_MOVE).await;
-            return Ok(Some(addresses));
+            return Ok(stop.now_or_never().is_none().then_some(addresses));
         }
         if state.held.is_none() {
             state.start_writes();

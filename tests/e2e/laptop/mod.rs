@@ -67,6 +67,7 @@ impl Laptop {
         self.checks += 1;
         let (host, begun) = (format!("shop-{}.test", self.checks), Instant::now());
         let patch = format!(r#"[{{"op":"replace","path":"/spec/rules/0/host","value":"{host}"}}]"#);
+        let node_port = format!("{address}:30080");
         let says = |text: &str, said: Result<String, String>| match said? {
             said if said.contains(text) => Ok(()),
             said => Err(format!("expected {text:?}, not {said:?}")),
@@ -76,11 +77,9 @@ impl Laptop {
             self.kubectl(&format!("patch ingress shop --type=json -p {patch}"))?;
             says("started", self.kubectl("logs shop"))?;
             says("10.96.0.80 ok", self.kubectl("exec shop -- python3 /shop/look-around.py"))?;
-            for at in ["localhost", address] {
-                for port in [30080, 80] {
-                    let curl = format!("curl --noproxy '*' -fsS -m 2 -H Host:{host} {at}:{port}");
-                    says("open", self.sh(&curl).result())?;
-                }
+            for at in ["localhost", "localhost:30080", address, &node_port, "10.96.0.80"] {
+                let curl = format!("curl --noproxy '*' -fsS -m 2 -H Host:{host} {at}");
+                says("open", self.sh(&curl).result())?;
             }
             self.sh("ask_outside").result()
         });
@@ -105,7 +104,9 @@ fn a_day() {
     assert!(laptop.is_exposed(home, "10.96.0.1", 443));
     assert!(!laptop.is_exposed(home, OFFLINE, laptop.cluster.port()));
     let ca = laptop.cluster.data_dir().join("pki/ca.crt");
-    laptop.sh(&format!("curl --noproxy '*' -fsS --cacert {ca:?} https://{home}:10250/healthz")).ok();
+    laptop
+        .sh(&format!("curl --noproxy '*' -fsS --cacert {ca:?} https://{home}:10250/healthz"))
+        .ok();
 
     laptop.after("leave; join 2", office);
     laptop.after("vpn_up", office);
@@ -125,7 +126,10 @@ fn a_day() {
     assert_eq!(laptop.sh("curl --noproxy '*' -fsS -m 20 localhost:30080").ok(), "open");
     assert_eq!(laptop.sh("sysctl -n net.ipv4.conf.all.route_localnet").ok(), "0");
     laptop.cluster.down().ok();
-    assert_eq!(laptop.sh("{ ip address; ip route; } | grep -E 'skiff(host|vx)|proto 11' || :").ok(), "");
+    assert_eq!(
+        laptop.sh("{ ip address; ip route; } | grep -E 'skiff(host|vx)|proto 11' || :").ok(),
+        ""
+    );
 }
 
 #[test]

@@ -95,7 +95,7 @@ pub(crate) fn warn_if_unbound(bind: Option<IpAddr>, own: IpAddr) {
     let all = [own, Family::of(own).unspecified(), Family::V6.unspecified()];
     if let Some(bind) = bind.filter(|bind| !all.contains(bind)) {
         tracing::warn!(
-            "other machines will try to reach this one at {own}, but it listens only on \
+            "pods and other machines will try to reach this one at {own}, but it listens only on \
              {bind}; give --node-ip and --bind-address the same address"
         );
     }

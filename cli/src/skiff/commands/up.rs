@@ -92,6 +92,11 @@ async fn serve(
         own_cluster.restart_when_moved(&mut supervisor);
     }
     let ips = address::of_node(known, cluster.info.cluster_cidr)?;
+    // A network may give its addresses some seconds apart.
+    let lacking = cluster.info.cluster_cidr.families().find(|family| ips.get(*family).is_none());
+    if let Some(family) = lacking.filter(|_| args.common.node_ip.is_none()) {
+        supervisor.watch_address(address, address::gained(address, family));
+    }
     let node_started = skiff_clock::now();
     let issuer = Some(control_plane.node_issuer());
     let machine = node::Machine { lock, name: name.clone(), ips, bind, options, issuer };

@@ -200,7 +200,8 @@ impl Planner<'_> {
             let loopback = loopback(family).trunc();
             matches.push(format!("{peer} {ranges} {peer} != {loopback}"));
             let mut own = self.node.addresses.iter().filter(|own| Family::of(**own) == family);
-            if own.any(|own| peers.blocks.contains(*own)) {
+            let has_offline = peers.blocks.contains(family.offline());
+            if own.any(|own| peers.blocks.contains(*own) || own.is_loopback() && has_offline) {
                 matches.push(format!("{peer} {loopback}"));
             }
         }

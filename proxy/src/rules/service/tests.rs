@@ -254,7 +254,7 @@ fn the_longest_names_fit_the_kernel() {
 }
 
 #[test]
-fn a_local_api_server_is_reached_over_the_loopback() {
+fn a_local_api_server_is_reached_at_the_private_address() {
     let mut masters = [endpoint(1, "here", READY), endpoint(2, "there", READY)];
     masters[0].addresses = vec![[192, 0, 2, 10].into()];
     let entry = entry(service(), masters.to_vec());
@@ -267,7 +267,7 @@ fn a_local_api_server_is_reached_over_the_loopback() {
         };
         fragment.elements.values().filter_map(value).collect::<Vec<_>>()
     };
-    assert_eq!(addresses(&reserved::api_service()), ["127.0.0.1", "10.244.1.2"]);
+    assert_eq!(addresses(&reserved::api_service()), ["127.0.0.115", "10.244.1.2"]);
     assert_eq!(addresses(&ObjectName::new("a", "web")), ["192.0.2.10", "10.244.1.2"]);
 }
 
