@@ -30,6 +30,9 @@ struct External {
     router: Arc<PortRouter>,
     /// The clients that a load balancer admits; `None` for all.
     sources: Option<Vec<IpNet>>,
+    /// An account's external IP gives way to other Services. On a node's address it is left to
+    /// that node's proxy, which alone knows the ports that the node serves.
+    yields: bool,
 }
 
 #[derive(Clone, PartialEq)]
@@ -53,12 +56,13 @@ impl Node {
 }
 
 impl Addresses {
-    /// Adds the ports of a Service. The first that names an external address keeps it.
+    /// Adds the ports of a Service. Among equals, the first that names an external address keeps it.
     pub(super) fn add_service(
         &mut self,
         service: &Service,
         stored: &Object,
         routers: &[Arc<PortRouter>],
+        is_of_account: bool,
     ) {
         self.cluster_ips.extend(service.cluster_ips.iter().map(|ip| (*ip, routers.to_vec())));
         if !service.is_exposed {
@@ -70,12 +74,14 @@ impl Addresses {
             let port = router.port.number;
             let balancers =
                 status["loadBalancer"]["ingress"].list().iter().filter(|it| is_direct(it, port));
-            let own = object["spec"]["externalIPs"].list().iter().map(|ip| (ip, None));
-            for (ip, sources) in own.chain(balancers.map(|it| (&it["ip"], source_ranges(&object))))
-            {
+            let balancers = balancers.map(|it| (&it["ip"], source_ranges(&object), false));
+            let own = object["spec"]["externalIPs"].list().iter();
+            for (ip, sources, yields) in own.map(|ip| (ip, None, is_of_account)).chain(balancers) {
                 let Ok(ip) = ip.text().parse() else { continue };
-                let entry = self.external.entry(SocketAddr::new(ip, port));
-                entry.or_insert_with(|| External { router: router.clone(), sources });
+                let at = SocketAddr::new(ip, port);
+                if self.external.get(&at).is_none_or(|first| first.yields && !yields) {
+                    self.external.insert(at, External { router: router.clone(), sources, yields });
+                }
             }
         }
     }
@@ -84,7 +90,10 @@ impl Addresses {
     pub(super) fn add_node(&mut self, node: &Node) {
         self.nodes.extend(&node.addresses);
         self.tunnel_ends.extend(node.pod_ranges.iter().map(IpNet::network));
-        self.external.retain(|at, _| !node.pod_ranges.iter().any(|range| range.contains(&at.ip())));
+        self.external.retain(|at, it| {
+            let is_pod = node.pod_ranges.iter().any(|range| range.contains(&at.ip()));
+            !(is_pod || (it.yields && node.addresses.contains(&at.ip())))
+        });
     }
 
     pub(super) fn is_cluster_ip(&self, ip: IpAddr) -> bool {
@@ -104,7 +113,7 @@ impl Addresses {
         if let Some(router) = self.node_ports.get(&to.port()).filter(|_| is_node) {
             return Some((router, AddressKind::of(to.ip(), true)));
         }
-        let External { router, sources } = self.external.get(&to)?;
+        let External { router, sources, .. } = self.external.get(&to)?;
         let admits = |range: &IpNet| {
             client.addresses.iter().any(|ip| ip.is_ipv6() == to.is_ipv6() && range.contains(ip))
         };

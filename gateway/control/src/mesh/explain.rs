@@ -193,7 +193,7 @@ fn list_path(objects: &Objects, kind: Kind) -> Option<String> {
     let root = if group.is_empty() { "api" } else { "apis" };
     let path = format!("/{root}/{}/{plural}", kind.api_version());
     match kind {
-        Kind::Node | Kind::ConfigMap => None,
+        Kind::Namespace | Kind::Node | Kind::ConfigMap => None,
         Kind::Definition => Some(format!("{path}?labelSelector={}%3D{}", LABEL.0, LABEL.1)),
         _ if Kind::ISTIO.contains(&kind) => objects
             .get(&Key::new(Kind::Definition, "", &format!("{plural}.{group}")))

@@ -1,6 +1,6 @@
 //! Translates the changed objects, and joins the results into a table. Pure.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use skiff_mesh_identity::directory::Directory;
@@ -21,12 +21,17 @@ use crate::policies::Policies;
 use crate::services::Services;
 use crate::translation::Scope;
 
+/// Label of the namespace of a `skiff user` account.
+const USER_LABEL: &str = "skiff.dev/user";
+
 /// The results of all translations for one node.
 #[derive(Default)]
 pub(super) struct Model {
     here: Locality,
     directory: Directory,
     nodes: HashMap<Key, Node>,
+    /// The namespaces of accounts.
+    accounts: HashSet<Arc<str>>,
     /// Fences the servers that policies call.
     fenced: Services,
     lists: Lists,
@@ -57,8 +62,10 @@ impl Model {
         has_new_pods: bool,
     ) -> Vec<Key> {
         let mut translated = self.translate(objects, &changes);
+        let has_other_accounts = self.update_accounts(objects, &changes);
         // The addresses of a load balancer are in the status of its Service.
         let has_moved = self.update_nodes(objects, &mut changes)
+            || has_other_accounts
             || changes.touched.iter().any(|key| key.kind == Kind::Service);
         if has_new_pods {
             changes.endpoints.extend(self.lists.with_subsets());
@@ -103,6 +110,18 @@ impl Model {
         pass.translated
     }
 
+    /// Returns whether the set has changed.
+    fn update_accounts(&mut self, objects: &Objects, changes: &Changes) -> bool {
+        let mut has_changed = false;
+        for key in changes.edited.iter().filter(|key| key.kind == Kind::Namespace) {
+            has_changed |= match objects.value(key)["metadata"]["labels"].get(USER_LABEL) {
+                Some(_) => self.accounts.insert(key.name.clone()),
+                None => self.accounts.remove(&key.name),
+            };
+        }
+        has_changed
+    }
+
     /// Returns whether the addresses of nodes have changed.
     fn update_nodes(&mut self, objects: &Objects, changes: &mut Changes) -> bool {
         let mut has_moved = false;
@@ -138,7 +157,12 @@ impl Model {
                 let previous = previous.remove(&(key.clone(), port.number));
                 PortRouter::new(key, port, attachments, previous)
             }));
-            addresses.add_service(service, stored, &routers);
+            addresses.add_service(
+                service,
+                stored,
+                &routers,
+                self.accounts.contains(&key.namespace),
+            );
             self.routers.extend(routers.into_iter().map(|it| ((key.clone(), it.port.number), it)));
             services.entry(key.namespace.clone()).or_default().push(service.clone());
         }

@@ -24,6 +24,7 @@ use crate::writer::Writer;
 
 /// The kinds that are always watched. Istio's are watched while they have a definition.
 pub(super) const KINDS: &[Kind] = &[
+    Kind::Namespace,
     Kind::Node,
     Kind::Service,
     Kind::EndpointSlice,

@@ -393,6 +393,26 @@ fn external_addresses_of_members_are_captured_but_take_no_pod_or_service() {
 }
 
 #[test]
+fn an_accounts_external_ips_give_way_to_nodes_and_other_services() {
+    let mut mesh = Mesh::new();
+    mesh.pod("a/p", "10.0.0.1", "");
+    mesh.service(
+        "a/web",
+        "clusterIPs: [10.96.0.1], externalIPs: [192.0.2.1, 192.0.2.7, 192.0.2.8]",
+    );
+    mesh.service("b/own", "clusterIPs: [10.96.0.3], externalIPs: [192.0.2.7]");
+    let (web, addresses) = ("10.0.0.1:8080", ["192.0.2.1:80", "192.0.2.7:80", "192.0.2.8:80"]);
+    for (labels, expected) in
+        [("skiff.dev/user: a", ["no Service", "10.0.0.3:8080", web]), ("", [web; 3])]
+    {
+        mesh.put(Kind::Namespace, "/a", &format!("metadata: {{labels: {{{labels}}}}}"));
+        assert_eq!(addresses.map(|to| mesh.reach("b", to, "/")), expected);
+        let is_captured = mesh.table().extra_addresses().contains(&addresses[0].parse().unwrap());
+        assert_eq!(is_captured, labels.is_empty());
+    }
+}
+
+#[test]
 fn an_alias_of_a_service_leads_to_its_pods() {
     for (name, expected) in
         [("own.b.svc.cluster.local", "10.0.0.3:8080"), ("x.test", "x.test:80"), ("alias.a.svc", "")]
