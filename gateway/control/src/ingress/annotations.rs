@@ -163,14 +163,16 @@ impl<'a> Annotations<'a> {
     /// The address lists and logins among the unread annotations.
     pub(super) fn own_guards(&self) -> OwnGuards {
         let (defaults, has) = (self.defaults, |name| self.peek(name).is_some());
+        let has_default = |name| defaults.get(name, self.dialect).is_some();
+        let has_login = has("auth-type") || has("auth-url");
         // With `satisfy: any`, a default admits clients past the Ingress's own guards.
+        let is_any = self.peek("satisfy") == Some("any");
+        let lists_hold = !(is_any && has_default("auth-url"));
         let openers = ["allowlist-source-range", "whitelist-source-range", "auth-url"];
-        let hold = self.peek("satisfy") != Some("any")
-            || openers.iter().all(|name| defaults.get(name, self.dialect).is_none());
         OwnGuards {
-            allow_list: hold && defaults.has_allowlist,
-            deny_list: hold && has("denylist-source-range"),
-            login: hold && (has("auth-type") || has("auth-url")),
+            allow_list: lists_hold && defaults.has_allowlist,
+            deny_list: lists_hold && has("denylist-source-range"),
+            login: has_login && !(is_any && openers.into_iter().any(has_default)),
             certificate: false,
         }
     }

@@ -251,6 +251,7 @@ fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
         ("T/router.middlewares=a auth-url=http://web.a.svc.cluster.local/", None),
         ("T/router.Middlewares=a", Some("auth-url")),
         ("T/router.middlewares=a guard denylist-source-range=192.0.2.1", Some("auth-url")),
+        ("haproxy.org/allow-list=x guard auth-url=http://l.test satisfy=any", None),
         ("T/router.entrypoints=lan", Some("allowlist-source-range")),
         ("T/router.tls.options=mtls", Some("auth-tls-secret")),
         ("haproxy-ingress.github.io/denylist-source-range=x", Some("kubernetes.io/denylist")),
@@ -290,6 +291,8 @@ fn a_default_of_the_cluster_replaces_no_guard() {
         (login, "konghq.com/plugins=x", true),
         (login, "konghq.com/plugins=x auth-url=http://own.test", false),
         (wide, "konghq.com/plugins=x auth-url=http://own.test satisfy=any", true),
+        (login, "haproxy.org/allow-list=x guard satisfy=any", true),
+        (wide, "haproxy.org/deny-list=x denylist-source-range=192.0.2.1 satisfy=any", false),
     ] {
         let mut cluster = cluster(false, &format!("a/1 h.x/ {words}"));
         cluster.put(Kind::ConfigMap, "kube-system/skiff-gateway", &format!("data: {{{setting}}}"));
