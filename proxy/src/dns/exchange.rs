@@ -92,7 +92,8 @@ async fn send(server: SocketAddr, query: &Message) -> anyhow::Result<Message> {
     let read = |bytes: &[u8]| {
         let message = Message::from_vec(bytes).ok().filter(|message| message.id == query.id)?;
         // A refusal may omit the question.
-        let is_bare = message.queries.is_empty() && message.answers.is_empty();
+        let is_bare = message.queries.is_empty()
+            && !matches!(message.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
         let fits = is_bare || message.queries == query.queries;
         (fits && message.message_type == MessageType::Response).then_some(message)
     };
@@ -143,11 +144,13 @@ mod tests {
             let mut message = Message::from_vec(&buffer[..length]).unwrap();
             assert!(message.edns.as_ref().unwrap().flags().dnssec_ok && message.checking_disabled);
             message.metadata.message_type = MessageType::Response;
-            let [mut other_id, mut other_name, mut cut] = [(); 3].map(|()| message.clone());
+            let [mut other_id, mut other_name, mut bare, mut cut] =
+                [(); 4].map(|()| message.clone());
             other_id.metadata.id ^= 1;
             other_name.queries[0].set_name(Name::root());
+            bare.queries.clear();
             cut.metadata.truncation = true;
-            for datagram in [other_id, other_name, cut] {
+            for datagram in [other_id, other_name, bare, cut] {
                 udp.send_to(&datagram.to_vec().unwrap(), client).await.unwrap();
             }
             let mut stream = tcp.accept().await.unwrap().0;

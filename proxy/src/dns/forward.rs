@@ -143,19 +143,28 @@ async fn ask_host(
     uplinks: impl FnOnce() -> Vec<Arc<Server>>,
     question: &Question,
 ) -> Response {
-    let response = ask_any(servers, question).await;
-    let mut addresses = response.reply.answers.iter().filter_map(|record| record.data.ip_addr());
-    let is_local = servers.iter().any(|server| server.address.ip().is_loopback());
-    let Some(loopback) = addresses.find(|ip| is_local && ip.is_loopback()) else { return response };
-    let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
-    // Debian gives the machine's names this address.
-    let is_machine = loopback == IpAddr::from([127, 0, 1, 1])
-        || lower_case(&question.name).split('.').next() == host.split('.').next();
-    match uplinks().as_slice() {
-        [] if is_machine => ResponseCode::NXDomain.into(),
-        [] => response,
-        uplinks => ask_any(uplinks, question).await,
+    let loopback = |record: &Record| record.data.ip_addr().filter(IpAddr::is_loopback);
+    let mut response = ask_any(servers, question).await;
+    if response.reply.answers.iter().all(|record| loopback(record).is_none()) {
+        return response;
     }
+    let is_local = servers.iter().any(|server| server.address.ip().is_loopback());
+    let uplinks = if is_local { uplinks() } else { Vec::new() };
+    if !uplinks.is_empty() {
+        response = ask_any(&uplinks, question).await;
+    }
+    let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
+    let name = lower_case(&question.name);
+    let has_label = name.split('.').next() == host.split('.').next();
+    // Any server may be a dnsmasq on this machine, whose names Debian gives this address.
+    let is_machine = |ip| match (ip == IpAddr::from([127, 0, 1, 1]), is_local && uplinks.is_empty())
+    {
+        (is_debians, true) => has_label || is_debians,
+        (is_debians, false) => has_label && (is_debians || name == host),
+    };
+    let answers = &mut response.reply.answers;
+    let removed = answers.extract_if(.., |record| loopback(record).is_some_and(is_machine)).count();
+    if removed > 0 && answers.is_empty() { ResponseCode::NXDomain.into() } else { response }
 }
 
 /// The name servers of a resolv.conf, without this server.
@@ -218,6 +227,11 @@ mod tests {
             let found = reply.answers.first().and_then(|record| record.data.ip_addr());
             assert_eq!(found, expected.map(IpAddr::from), "{stub:?} {uplink:?}");
         }
+        let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
+        let question = Question::plain(Name::from_ascii(host + ".lan.").unwrap(), RecordType::A);
+        let dnsmasq = fake(machine).await;
+        let reply = ask_host(&[fake(machine).await], || vec![dnsmasq], &question).await.reply;
+        assert_eq!((reply.code, reply.answers), (ResponseCode::NXDomain, vec![]));
     }
 
     #[tokio::test]
