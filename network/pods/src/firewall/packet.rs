@@ -64,10 +64,11 @@ pub(super) enum Field<'a> {
 impl Packet {
     /// A packet from this machine to a web server, outside any tunnel.
     pub fn to_the_web(is_ipv6: bool) -> Self {
+        // Firewalls block the ranges for documentation. The packet is never sent.
         let ip: IpAddr = if is_ipv6 {
-            [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into()
+            [0x2001, 0xdb9, 0, 0, 0, 0, 0, 1].into()
         } else {
-            [203, 0, 113, 1].into()
+            [203, 0, 114, 1].into()
         };
         let (source, destination) = ((ip, 45678).into(), (ip, 443).into());
         let (input, output, protocol) = (None, Some("eth0".into()), "tcp");

@@ -215,6 +215,7 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
         )
     };
     let web = "set web { type inet_service; elements = { 443 }; };".to_owned();
+    let ssh = chain("input", "tcp dport 22 accept;");
     // The table, and whether a pod gets out, and whether Skiff has rules there.
     let cases = [
         ("inet mullvad", chain("forward", earlier), false, false),
@@ -227,6 +228,19 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
         ("inet mine", chain("forward", ""), true, true),
         ("inet strict", web + &closed("tcp dport @web accept;"), true, true),
         ("inet filter", closed(""), true, true),
+        ("inet unknown", chain("forward", &format!("{earlier} oifname wg0 accept;")), false, false),
+        ("inet unknown", closed("oifname { lo, wg0 } accept;") + &ssh, false, false),
+        ("inet unknown", closed("ip daddr 192.0.2.9 tcp dport 443 accept;"), false, false),
+        ("inet strict", closed("tcp dport 3128 accept;"), true, true),
+        ("inet strict", closed("ct state established accept;") + &ssh, true, true),
+        ("inet strict", closed("oifname wg0 accept; oifname enp3s0 accept;"), true, true),
+        ("inet mine", closed("meta skuid 1234 drop; accept;"), true, true),
+        ("inet mine", closed("ip daddr 203.0.113.0/24 drop; accept;"), true, true),
+        ("inet vpn_server", chain("forward", "") + &ssh, true, true),
+        ("inet router", chain("forward", "oifname eth0 drop;").replace("FORWARD", "f"), true, true),
+        ("inet filter", chain("forward", "oifname wg0 accept;") + &chain("output", ""), true, true),
+        ("ip filter", docker("", "") + &chain("output", "oifname wg0 accept;"), true, true),
+        ("ip filter", docker("drop;", "oifname eth0 tcp dport 25 drop;"), true, true),
     ];
     let (([node, peer], configs), pod) = (pair(24), Sandbox::start());
     let cluster = configs[0].cluster_cidr;
