@@ -87,6 +87,11 @@ pub(crate) async fn resolve(global: &GlobalArgs) -> anyhow::Result<kube::Config>
             config.proxy_url = None;
         }
     }
+    if let Some(url) = config.proxy_url.as_mut().filter(|url| url.port().is_none())
+        && let (Some("socks5" | "socks5h"), Some(proxy)) = (url.scheme_str(), url.authority())
+    {
+        *url = format!("socks5://{proxy}:1080").parse()?;
+    }
     Ok(config)
 }
 
@@ -128,10 +133,16 @@ pub(crate) fn expiry(config: &kube::Config) -> Option<String> {
 /// Whether `HTTPS_PROXY` does not apply to a server. `kube` applies it to all.
 fn is_direct(server: &http::Uri, exceptions: &str) -> bool {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
-    let rules = Matcher::builder().https("http://proxy").no(exceptions).build();
+    // The matcher lacks kubectl's forms `HOST:PORT` and `*.DOMAIN`.
+    let port = format!(":{}", server.port_u16().unwrap_or(443));
+    let entries = Vec::from_iter(exceptions.split(',').map(str::trim).map(|entry| {
+        let entry = entry.strip_suffix(&port).unwrap_or(entry).trim_matches(['[', ']']);
+        entry.strip_prefix("*.").unwrap_or(entry)
+    }));
+    let rules = Matcher::builder().https("http://proxy").no(entries.join(",")).build();
     host == "localhost"
         || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-        || exceptions == "*"
+        || entries.contains(&"*")
         || rules.intercept(server).is_none()
 }
 
@@ -364,9 +375,14 @@ mod tests {
             ("10.1.2.3", true),
             ("a.lan", true),
             ("a.test", false),
+            ("b.test", true),
+            ("a.c.test", true),
+            ("[fd00::1]", true),
         ] {
             let server = format!("https://{host}:6443").parse().unwrap();
-            assert_eq!(is_direct(&server, "10.0.0.0/8,.lan"), expected, "{host}");
+            let exceptions = "10.0.0.0/8,.lan,a.test:443, b.test:6443,*.c.test,[fd00::1]:6443";
+            assert_eq!(is_direct(&server, exceptions), expected, "{host}");
+            assert!(is_direct(&server, "a,*"), "{host}");
         }
     }
 

@@ -208,7 +208,9 @@ fn given_settings(service: Service) -> anyhow::Result<(Vec<settings::Variable>, 
         .and_then(|install| install.find_subcommand(service.command()));
     let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
     let (Some(command), Some((_, given))) = (command, given) else { return Ok(Default::default()) };
-    Ok((settings::given(command, given)?, settings::unset(command, given)?))
+    let variables = settings::given(command, given)?;
+    let text = settings::merge(read_settings(service)?.as_deref(), &variables);
+    Ok((variables, settings::unset(command, given, &text)?))
 }
 
 /// Writes flags to the service's file. Returns whether the service has to restart for them.

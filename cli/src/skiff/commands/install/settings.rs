@@ -31,16 +31,29 @@ pub(crate) fn unset_flag() -> Arg {
     flag.value_delimiter(',').help("Remove a flag from the service, such as node-labels")
 }
 
-/// The variables of the flags that `--unset` names.
-pub(super) fn unset(command: &Command, matches: &ArgMatches) -> anyhow::Result<Vec<String>> {
-    let variable = |name: &String| {
+/// The variables of the flags that `--unset` names. `text` has the service's settings.
+pub(super) fn unset(
+    command: &Command,
+    all: &ArgMatches,
+    text: &str,
+) -> anyhow::Result<Vec<String>> {
+    let (mut variables, mut rest) = (Vec::new(), text.to_owned());
+    for name in all.get_many::<String>(UNSET).into_iter().flatten() {
         let name = name.trim_start_matches('-');
-        ensure!(name != "data-dir", "--unset {name} would leave the cluster behind; give --{name}");
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
         let variable = flag.and_then(Arg::get_env).map(|it| it.to_string_lossy().into_owned());
-        variable.with_context(|| format!("the service has no flag --{name}; correct --unset"))
-    };
-    matches.get_many(UNSET).into_iter().flatten().map(variable).collect()
+        let Some(variable) = variable else { bail!("the service has no flag --{name} to unset") };
+        if value_in(text, &variable).is_none() {
+            eprintln!("warning: the service was not given --{name}; --unset edits no config file");
+        }
+        rest = without(&rest, &variable);
+        variables.push(variable);
+    }
+    if let Ok(dir) = data_dir(text, super::DATA_DIR) {
+        let stays = data_dir(&rest, super::DATA_DIR)? == dir;
+        ensure!(stays, "--unset would leave the cluster behind; keep it with --data-dir {dir}");
+    }
+    Ok(variables)
 }
 
 /// The flags that were given on the command line or by variables.
@@ -197,6 +210,18 @@ mod tests {
         let config = dir.path().join("skiff.yaml");
         std::fs::write(&config, "data-dir: /srv/skiff\n").unwrap();
         let config = format!("SKIFF_CONFIG={}\n", config.display());
+        let both = format!("{config}SKIFF_DATA_DIR=/srv/skiff\n");
+        let skiff = Cli::command();
+        let up = skiff.find_subcommand("install").unwrap().find_subcommand("up").unwrap();
+        for (text, flags, is_allowed) in [
+            (&config, "config", false),
+            (&both, "config", true),
+            (&both, "config,data-dir", false),
+            (&both, "", false),
+        ] {
+            let matches = up.clone().try_get_matches_from(["up", "--unset", flags]).unwrap();
+            assert_eq!(unset(up, &matches, text).is_ok(), is_allowed, "{flags} of {text}");
+        }
         for (text, expected) in [
             (String::new(), "/default"),
             ("SKIFF_DATA_DIR=\"/a b\"\n".to_owned(), "/a b"),

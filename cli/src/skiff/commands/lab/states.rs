@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::{front, power, slow, up};
 use crate::skiff::args::lab::SaveArgs;
 use crate::skiff::certificates::span;
-use crate::skiff::commands::user::revoke_again;
+use crate::skiff::commands::user::Revived;
 use crate::skiffctl::shared::output::columns;
 
 /// Time for which a reset waits for the pods that were ready.
@@ -74,7 +74,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     lab.ensure_network()?;
     lab.heal()?;
     let mut client = up::start_masters(lab, &lab.plan.machines).await?;
-    revoke_again(&lab.plan.dir, &client).await.context("cannot end the revoked accounts")?;
+    let mut revived = Revived::find(&lab.plan.dir, &client).await?;
+    // A webhook may refuse this until its pod runs, so the second attempt counts.
+    let _ = revived.revoke(&client).await;
     let mut missing = renew_pods(lab, &client).await.context("cannot list the pods")?;
     states.finish_reset()?;
     let restarted = Timestamp::now();
@@ -85,12 +87,17 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     }
     up::start_nodes(lab, &client, &lab.plan.machines).await?;
     let mut silent = BTreeSet::from_iter(lab.nodes().map(|node| node.name.clone()));
-    let back = async {
-        wait_for_heartbeats(client.clone(), &mut silent, restarted).await;
-        wait_for_pods(client, &mut missing).await;
-    };
     let agents_run = !slow::mode(lab).await.paused.iter().any(|part| part == "agents");
-    if agents_run && timeout(PODS_TIMEOUT, back).await.is_err() {
+    let back = async {
+        if !agents_run {
+            return;
+        }
+        wait_for_heartbeats(client.clone(), &mut silent, restarted).await;
+        wait_for_pods(client.clone(), &mut missing).await;
+    };
+    let is_late = timeout(PODS_TIMEOUT, back).await.is_err();
+    revived.revoke(&client).await.context("the lab is reset")?;
+    if is_late {
         if let Some(node) = silent.first() {
             bail!(
                 "{node} does not come back; its log is {}",

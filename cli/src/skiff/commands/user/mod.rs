@@ -21,7 +21,7 @@ use skiff_sort::CollectByInsert;
 use super::kubeconfig;
 use crate::skiff::{access, cluster_dir};
 use account::Changes;
-pub(crate) use account::{revoke_again, user_namespaces};
+pub(crate) use account::{Revived, user_namespaces};
 use file::File;
 
 /// Number of users that are added at a time, so that their writes share the store's syncs.
