@@ -161,12 +161,12 @@ impl Kinds {
         watch.is_none_or(|watch| watch.cache.is_synced())
     }
 
-    /// A kind that is not listed yet, and in which an owner of `namespace` can have dependents.
-    pub(super) fn unlisted(&self, namespace: &str) -> Option<Kind> {
+    /// The kinds that are not listed yet, and in which an owner of `namespace` can have dependents.
+    pub(super) fn unlisted(&self, namespace: &str) -> Vec<Served> {
         let known = self.known.borrow();
-        let mut kinds = known.iter().filter(|(_, it)| it.served.namespaced || namespace.is_empty());
-        let found = kinds.find(|(_, it)| it.watch.as_ref().is_some_and(|it| !it.cache.is_synced()));
-        found.map(|(kind, _)| kind.clone())
+        let kinds = known.values().filter(|it| it.served.namespaced || namespace.is_empty());
+        let found = kinds.filter(|it| it.watch.as_ref().is_some_and(|it| !it.cache.is_synced()));
+        found.map(|it| it.served.clone()).collect()
     }
 
     /// Waits until each kind is listed or has had its time. Before that, an object could

@@ -274,6 +274,20 @@ impl Collector {
         Ok(())
     }
 
+    /// Whether a list of the owner's namespace alone works, and has no dependent. A broken kind
+    /// must not hold up the whole cluster: Jobs are deleted with `Orphan` by default.
+    async fn owns_none(&self, uid: &str, namespace: &str, served: &Served) -> bool {
+        let permit = self.slow_lookups.try_acquire();
+        let (Ok(_permit), false) = (permit, namespace.is_empty()) else { return false };
+        let client = self.context.client.clone();
+        let api = Api::<Metadata>::namespaced_with(client, namespace, &served.resource);
+        let Ok(all) = api.list(&Default::default()).await else { return false };
+        all.into_iter()
+            .flat_map(|it| it.metadata.owner_references)
+            .flatten()
+            .all(|it| it.uid != uid)
+    }
+
     async fn apply(&self, uid: &str, object: &Object, action: Action) -> Result<(), Error> {
         match action {
             Action::Nothing => Ok(()),
@@ -299,7 +313,11 @@ impl Collector {
                 outcome?;
                 self.graph.lock().note_orphaning(uid);
                 // Unseen dependents would keep their reference, and be collected after a restart.
-                if let Some(Kind { group, kind }) = self.kinds.unlisted(&object.namespace) {
+                for served in self.kinds.unlisted(&object.namespace) {
+                    if self.owns_none(uid, &object.namespace, &served).await {
+                        continue;
+                    }
+                    let (kind, group) = (served.resource.kind, served.resource.group);
                     let why = format!(
                         "{kind}.{group} cannot be listed; repair its API, or remove the finalizer \
                          {ORPHAN} if this object owns none"

@@ -172,6 +172,10 @@ async fn a_dead_conversion_webhook_holds_up_neither_garbage_nor_a_namespace() {
     })
     .await;
     assert!(cluster.get(&map("parent")).await.is_some(), "it may own a Database");
+    let elsewhere = "/api/v1/namespaces/default/configmaps/parent";
+    cluster.apply(elsewhere, json!({"apiVersion": "v1", "kind": "ConfigMap"})).await;
+    cluster.delete(&format!("{elsewhere}?propagationPolicy=Orphan")).await;
+    cluster.gone(elsewhere).await;
     cluster.delete(&database("v1", "b")).await;
     cluster.gone(&map("b")).await;
     cluster.delete(NAMESPACE).await;
