@@ -91,6 +91,10 @@ impl Intake {
         for _ in 1..BATCH {
             let Some(()) = self.take().now_or_never() else { break };
         }
+        self.rank_external_ips();
+    }
+
+    fn rank_external_ips(&mut self) {
         let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
         self.external_ips.update(&mut view, &mut self.dirty);
     }
@@ -215,6 +219,7 @@ pub(crate) async fn run(
                 changed.context("the kernel no longer tells of routes")?;
                 own_routes = None;
                 join_all(tables.iter_mut().map(Rules::follow_host)).await;
+                intake.rank_external_ips();
             }
             touched = notices.changed() => {
                 if !touched.context("the kernel no longer tells of changed tables")?.own {

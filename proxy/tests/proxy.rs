@@ -247,6 +247,11 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
         check(client, "203.0.113.7:22", "ann");
     }
     check(&other, "192.0.2.10:83", "later");
+    node.ip("address add 203.0.113.7/32 dev eth0");
+    let added = Instant::now();
+    while !other.call("203.0.113.7:22").is_ok_and(|it| it.starts_with("host")) {
+        assert!(added.elapsed() < scaled(CHANGE), "the Service keeps the port of a new address");
+    }
     cancel.cancel();
     proxy.join().unwrap();
 }
