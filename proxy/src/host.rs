@@ -31,6 +31,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::FutureExt;
 use ipnet::IpNet;
+use nix::net::if_::InterfaceFlags;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -179,6 +180,17 @@ fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMes
 /// The interface with the node's address of this family, or else with its only one.
 pub(crate) fn uplink(family: Family, node_ips: Ips) -> io::Result<Option<String>> {
     local::interface_with(node_ips.get(family).unwrap_or(node_ips.primary()))
+}
+
+/// The addresses of the host's point-to-point interfaces.
+pub(crate) fn vpn_addresses(family: Family) -> Vec<IpAddr> {
+    let links = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let vpns = links.filter(|link| link.flags.contains(InterfaceFlags::IFF_POINTOPOINT));
+    let vpns = Vec::from_iter(vpns.map(|link| link.interface_name));
+    let all = local::addresses().unwrap_or_default().into_iter();
+    all.filter(|(name, ip)| vpns.contains(name) && Family::of(*ip) == family)
+        .map(|it| it.1)
+        .collect()
 }
 
 /// Restores the routes of the service ranges until cancelled.

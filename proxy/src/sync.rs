@@ -19,7 +19,7 @@ use tracing::{debug, warn};
 
 use crate::applied::{Applied, judge_all, plan_all};
 use crate::host;
-use crate::rules::base::{BaseConfig, plan_base, spare};
+use crate::rules::base::{BaseConfig, hide, plan_base, spare};
 use crate::rules::reserved::{api_service, observe_masters};
 use crate::rules::reserved::{needs_late_chains, plan_socket_rule};
 use crate::rules::service::NodeContext;
@@ -160,7 +160,7 @@ impl Rules {
             }
             None => {
                 let (whole, applied) = plan_all(&lock(), &self.base, &self.node);
-                let whole = spare(whole, &self.spared);
+                let whole = hide(spare(whole, &self.spared), &host::vpn_addresses(self.family()));
                 self.load(&whole).await?;
                 if is_late && let Err(err) = nft::apply(plan_socket_rule(self.family())).await {
                     debug!(

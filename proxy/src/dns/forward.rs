@@ -117,6 +117,10 @@ impl Forwarder {
     /// The servers behind systemd-resolved. Its proxy, which old versions lack, comes first
     /// because it knows the domains of a VPN.
     fn uplinks(&self) -> Vec<Arc<Server>> {
+        // Another local resolver may block names with a loopback address.
+        if !self.servers().iter().any(|it| it.address.ip() == IpAddr::from([127, 0, 0, 53])) {
+            return Vec::new();
+        }
         let Ok(text) = fs::read_to_string(UPLINKS) else { return Vec::new() };
         let real = plan_upstream(&text, &self.own).into_iter().filter(|ip| !ip.is_loopback());
         let all = [IpAddr::from([127, 0, 0, 54])].into_iter().chain(real);

@@ -23,7 +23,7 @@
 //!         ct status dnat meta mark & 0x4000 == 0x4000 masquerade fully-random
 //!         ct status dnat ip saddr 127.0.0.0/8 oifname != "lo" masquerade fully-random
 //!         ct status dnat ct original ip daddr SERVICE_CIDR ct mark & 0x4000 == 0x4000 masquerade fully-random
-//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" ip saddr @local oifname . ip saddr != @local-by-link masquerade fully-random
+//!         ct status dnat ct original ip daddr SERVICE_CIDR ip saddr != CLUSTER_CIDR oifname != "lo" oifname != "skiff*" ip saddr @local oifname . ip saddr != @local-by-link masquerade fully-random
 //!     }
 //!     chain transit { type filter hook forward priority filter - 1;
 //!         iifname "skiff*" return
@@ -75,8 +75,7 @@
 //! `refuse` would answer with a reset, which ends a healthy connection.
 //!
 //! **Source.** A process of the node gets its source address from the route to the service
-//! range. If the endpoint is behind another interface, it may have no way back to that address,
-//! and a VPN drops the answers of pods to its own.
+//! range. If the endpoint is behind another interface, it may have no way back to that address.
 //!
 //! **Transit.** The host's firewall accepts marked packets. Between a client and an endpoint
 //! that are both outside the pod network, every packet of both directions needs the mark.
@@ -239,6 +238,18 @@ pub(crate) fn spare(mut fragment: Fragment, networks: &[IpNet]) -> Fragment {
     fragment
 }
 
+/// Hides the host's addresses in VPNs from its pods, whose answers to them wg-quick would drop.
+pub(crate) fn hide(mut fragment: Fragment, addresses: &[IpAddr]) -> Fragment {
+    if let Some(postrouting) = fragment.chains.get_mut("postrouting") {
+        for &ip in addresses {
+            let to_pod = matches(meta("oifname"), "==", "skiff*");
+            let rule = vec![translated(), comes_from(ip.into()), to_pod, masquerade()];
+            postrouting.rules.push(rule.into());
+        }
+    }
+    fragment
+}
+
 /// Notes connections from outside the cluster to a cluster IP, and translates.
 fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let from_outside = vec![
@@ -269,6 +280,7 @@ fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
         to_range,
         matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
         matches(meta("oifname"), "!=", "lo"),
+        matches(meta("oifname"), "!=", "skiff*"),
         is_local(family, "saddr", "=="),
         source_is_off_link(family),
     ];

@@ -214,9 +214,13 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
 fn kill_switches(table: &Value) -> BTreeMap<&str, usize> {
     let chains = objects(table).map(|object| &object["chain"]);
     let chains = chains.filter(|it| hook(it) == Some("forward") || it["name"] == DOCKER_USER);
+    // Packets may return from Docker's chain ahead of its switch, so the jump there is one too.
+    let in_docker = rules_of(table).any(|it| it["chain"] == DOCKER_USER && vpn::is_kill_switch(it));
+    let to_docker = |rule| statements(rule).is_some_and(|it| it.1.contains(&jump(DOCKER_USER)));
+    let is_switch = |rule| vpn::is_kill_switch(rule) || in_docker && to_docker(rule);
     let last = |name: &Value| {
         let rules = rules_of(table).enumerate();
-        rules.filter(|(_, rule)| rule["chain"] == *name && vpn::is_kill_switch(rule)).last()
+        rules.filter(|(_, rule)| rule["chain"] == *name && is_switch(rule)).last()
     };
     chains.filter_map(|it| Some((it["name"].as_str()?, last(&it["name"])?.0))).collect_by_insert()
 }

@@ -59,8 +59,11 @@ pub(super) fn is_kill_switch(rule: &Value) -> bool {
         && links(rule, "oif").any(|link| begins(link, &UPLINKS))
         && tests(rule).all(|test| is_on(test, "oif") || test["op"] == "!=");
     let leaves_one = tests(rule).any(|test| is_on(test, "oif") && test["op"] == "!=");
-    is_named(text(&end["jump"]["target"]))
-        || drops(end) && (closes_uplink || leaves_one) && links(rule, "iif").next().is_none()
+    // A VPN server has such chains for the packets of its tunnel.
+    let to_client = is_named(text(&end["jump"]["target"]))
+        && !tests(rule).any(|test| is_on(test, "oif") && test["op"] == "==");
+    (to_client || drops(end) && (closes_uplink || leaves_one))
+        && links(rule, "iif").next().is_none()
 }
 
 /// The chains that an ordinary program's packet to the web enters, if no uplink lets it out.

@@ -241,6 +241,7 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
         ("inet filter", chain("forward", "oifname wg0 accept;") + &chain("output", ""), true, true),
         ("ip filter", docker("", "") + &chain("output", "oifname wg0 accept;"), true, true),
         ("ip filter", docker("drop;", "oifname eth0 tcp dport 25 drop;"), true, true),
+        ("ip filter", docker("oifname eth0 return; oifname != wg0 drop;", ""), true, true),
     ];
     let (([node, peer], configs), pod) = (pair(24), Sandbox::start());
     let cluster = configs[0].cluster_cidr;
