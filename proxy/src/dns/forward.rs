@@ -114,8 +114,7 @@ impl Forwarder {
         }
     }
 
-    /// The servers behind systemd-resolved. Its proxy, which old versions lack, comes first
-    /// because it knows the domains of a VPN.
+    /// The servers behind systemd-resolved. Its proxy at 127.0.0.54 serves `/etc/hosts` too.
     fn uplinks(&self) -> Vec<Arc<Server>> {
         // Another local resolver may block names with a loopback address.
         if !self.servers().iter().any(|it| it.address.ip() == IpAddr::from([127, 0, 0, 53])) {
@@ -123,8 +122,7 @@ impl Forwarder {
         }
         let Ok(text) = fs::read_to_string(UPLINKS) else { return Vec::new() };
         let real = plan_upstream(&text, &self.own).into_iter().filter(|ip| !ip.is_loopback());
-        let all = [IpAddr::from([127, 0, 0, 54])].into_iter().chain(real);
-        all.map(|ip| Server::new((ip, 53).into())).collect()
+        real.map(|ip| Server::new((ip, 53).into())).collect()
     }
 
     /// The servers of the current resolv.conf.
@@ -152,8 +150,13 @@ async fn ask_host(
     if response.reply.answers.iter().all(|record| loopback(record).is_none()) {
         return response;
     }
-    let is_local = servers.iter().any(|server| server.address.ip().is_loopback());
-    let uplinks = if is_local { uplinks() } else { Vec::new() };
+    // Records from `/etc/hosts` expire at once. Others may come from a VPN, unknown to the uplinks.
+    let is_local = servers.iter().any(|server| server.address.ip().is_loopback())
+        && response.reply.answers.iter().any(|record| record.ttl <= 1);
+    // The file may have the machine's real address too, which no uplink need know.
+    let is_real = |record: &Record| record.data.ip_addr().is_some_and(|ip| !ip.is_loopback());
+    let has_real = response.reply.answers.iter().any(is_real);
+    let uplinks = if is_local && !has_real { uplinks() } else { Vec::new() };
     if !uplinks.is_empty() {
         response = ask_any(&uplinks, question).await;
     }
@@ -224,6 +227,7 @@ mod tests {
             (real, Some(loopback), Some(real)),
             (loopback, Some(loopback), Some(loopback)),
             (loopback, None, Some(loopback)),
+            ([127, 0, 0, 2], Some(real), Some([127, 0, 0, 2])),
             (machine, None, None),
         ] {
             let uplinks = futures::future::join_all(uplink.map(fake)).await;

@@ -44,8 +44,8 @@ use exchange::{Question, Response};
 use forward::{Forwarder, Reply};
 use places::Places;
 
-/// Preferred port on 127.0.0.1. Any other works as well, but a constant one keeps flows
-/// working after a restart.
+/// Preferred port on the private address. Any other works as well, but a constant one keeps
+/// flows working after a restart.
 pub(crate) const PREFERRED_PORT: u16 = 10053;
 
 /// Time after the start during which queries wait for the list of Services.

@@ -155,7 +155,8 @@ pub(super) mod tests {
                     let name = message.queries[0].name().clone();
                     message.answers.push(Record::from_rdata(
                         name,
-                        3600,
+                        // As from `/etc/hosts`.
+                        if matches!(address, [127, 0, _, 1]) { 0 } else { 3600 },
                         RData::A(A(address.into())),
                     ));
                 }
