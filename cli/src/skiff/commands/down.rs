@@ -99,6 +99,9 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
         None => {
             let removed = skiff_proxy::teardown(&data_dir).await;
             failed.extend(removed.err().map(|error| format!("{error:#}")));
+            if !keep_images {
+                warn_of_saved_rules();
+            }
         }
         Some(other) => eprintln!("skiff: {}", left_alone(other, &data_dir)),
     }
@@ -115,6 +118,14 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
         service.set(&Installed::NO_JOIN)?;
     }
     Ok(Outcome { stopped, containers, network: had_node && other.is_none(), data })
+}
+
+/// No agent replaces these copies, so they would keep the ports of Services and pods.
+fn warn_of_saved_rules() {
+    for file in skiff_pod_network::firewall::saved_copies() {
+        let file = file.display();
+        eprintln!("skiff: warning: {file} has a copy of Skiff's rules; save the firewall again");
+    }
 }
 
 /// Takes a master out of its group, and stops the directory's services for good: the next boot

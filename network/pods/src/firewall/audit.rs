@@ -103,8 +103,9 @@ impl Firewall {
         self.tables.iter().map(|table| &table.listing).any(|table| {
             let has_switch =
                 kill_switches(table).keys().any(|chain| by.trail.iter().any(|it| it == chain));
+            let in_output = vpn::output_switches(table).contains(&by.chain.as_str());
             (identity(table).family, identity(table).name) == (&by.family, &by.table)
-                && (has_switch || vpn::owns(table))
+                && (has_switch || in_output || vpn::owns(table))
         })
     }
 }

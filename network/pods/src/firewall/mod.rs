@@ -48,6 +48,7 @@
 mod audit;
 mod iptables;
 mod packet;
+mod saved;
 mod vpn;
 mod walk;
 
@@ -67,6 +68,7 @@ use super::NetworkError;
 
 pub use audit::{Firewall, Obstacle, Tool};
 pub use packet::Packet;
+pub use saved::saved_copies;
 
 /// Comment that marks Skiff's rules in foreign tables.
 const COMMENT: &str = "skiff";
@@ -92,6 +94,7 @@ pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool
     for table in observe_filters(&Vec::from_iter(cluster.families())).await? {
         let is_owned = has_flag(&table, "owner");
         is_left |= is_owned || vpn::owns(&table) || !kill_switches(&table).is_empty();
+        is_left |= !vpn::output_switches(&table).is_empty();
         if !is_owned {
             commands.extend(plan_accepts(&table, cluster, transit));
         }
@@ -118,12 +121,12 @@ fn legacy_tables(family: Family) -> io::Result<String> {
     }
 }
 
-/// Listings of all foreign tables that filter forwarded or incoming packets of
-/// these families.
+/// Listings of all foreign tables that filter packets of these families.
 async fn observe_filters(families: &[Family]) -> Result<Vec<Value>, NftError> {
     let filters = |chain: &Value| {
         let family = chain["family"].as_str().unwrap_or_default();
-        hook(chain).is_some() && families.iter().any(|ours| sees(family, *ours))
+        (hook(chain).is_some() || vpn::filters_output(chain))
+            && families.iter().any(|ours| sees(family, *ours))
     };
     // Sets can have many elements, but may show that a table lets the host out after all.
     let terse = observe_tables(filters, &["-t", "list", "table"]).await?;

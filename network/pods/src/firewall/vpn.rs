@@ -4,14 +4,11 @@
 //! the host itself from the web. So does a strict host firewall, but that opens ports and has no
 //! exception for a tunnel.
 
-use std::fs;
-use std::path::PathBuf;
-
 use serde_json::Value;
 use skiff_hostnet::nft::objects;
 
 use super::walk::Chains;
-use super::{DOCKER_USER, Packet, drops, hook, identity, is_ours, rules_of, statements};
+use super::{DOCKER_USER, Packet, drops, hook, identity, is_ours, rules_of, saved, statements};
 
 /// Parts of the names of clients' tables and chains.
 const NAMES: &str = "vpn mullvad killswitch wgquick windscribe surfshark cloudflarewarp";
@@ -48,22 +45,50 @@ pub(super) fn owns(table: &Value) -> bool {
         let has_exception = outgoing().any(|rule| to_tunnel(rule) || is_marked(rule));
         chains().any(|chain| hook(chain).is_some()) && (has_exception || !rules().any(opens_port))
     };
-    is_client && !is_configured(table)
+    is_client && !saved::defines(identity(table))
 }
 
 /// Whether a forwarding rule leads to a client's chain, or closes a way out to all interfaces,
 /// as `oifname != "wg0" drop` and `iptables -A FORWARD -o eth0 -j DROP` do.
 pub(super) fn is_kill_switch(rule: &Value) -> bool {
     let Some((chain, [.., end])) = statements(rule) else { return false };
-    let closes_uplink = ["FORWARD", DOCKER_USER].contains(&chain)
-        && links(rule, "oif").any(|link| begins(link, &UPLINKS))
-        && tests(rule).all(|test| is_on(test, "oif") || test["op"] == "!=");
+    let closes_uplink = ["FORWARD", DOCKER_USER].contains(&chain) && is_for_uplink(rule);
     let leaves_one = tests(rule).any(|test| is_on(test, "oif") && test["op"] == "!=");
     // A VPN server has such chains for the packets of its tunnel.
     let to_client = is_named(text(&end["jump"]["target"]))
         && !tests(rule).any(|test| is_on(test, "oif") && test["op"] == "==");
     (to_client || drops(end) && (closes_uplink || leaves_one))
         && links(rule, "iif").next().is_none()
+}
+
+/// The output and postrouting chains that name a tunnel, jump to a client's chain or close an
+/// uplink. Such a kill switch may also stop the node's probes, and its answers to pods.
+pub(super) fn output_switches(table: &Value) -> Vec<&str> {
+    let is_switch = |rule: &Value| {
+        let end = statements(rule).and_then(|rule| rule.1.last());
+        links(rule, "oif").any(|link| begins(link, &TUNNELS) || is_named(link))
+            || end.is_some_and(|end| is_named(text(&end["jump"]["target"])))
+            || end.is_some_and(drops) && is_for_uplink(rule)
+    };
+    // ufw keeps the user's rules in a chain of its own.
+    let is_in = |rule: &Value, name: &str| {
+        let chain = text(&rule["chain"]);
+        chain == name || name == "OUTPUT" && chain.ends_with("-user-output")
+    };
+    let outputs = objects(table).map(|it| &it["chain"]).filter(|it| filters_output(it));
+    let names = outputs.map(|chain| text(&chain["name"]));
+    names.filter(|name| rules_of(table).any(|it| is_in(it, name) && is_switch(it))).collect()
+}
+
+/// Whether a base chain can drop the packets that leave this machine.
+pub(super) fn filters_output(chain: &Value) -> bool {
+    matches!(text(&chain["hook"]), "output" | "postrouting") && chain["type"] != "nat"
+}
+
+/// Whether a rule matches all packets that leave by an uplink, apart from exceptions.
+fn is_for_uplink(rule: &Value) -> bool {
+    links(rule, "oif").any(|link| begins(link, &UPLINKS))
+        && tests(rule).all(|test| is_on(test, "oif") || test["op"] == "!=")
 }
 
 /// The chains that an ordinary program's packet to the web enters, if no uplink lets it out.
@@ -123,39 +148,33 @@ fn links<'a>(rule: &'a Value, side: &str) -> impl Iterator<Item = &'a str> {
         .map(text)
 }
 
-/// Whether the administrator's files define a table that drops packets.
-fn is_configured(table: &Value) -> bool {
-    let included = ["/etc/nftables", "/etc/nftables.d"].into_iter().flat_map(fs::read_dir);
-    let included = included.flatten().flatten().map(|entry| entry.path());
-    let files = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"].map(PathBuf::from);
-    included
-        .chain(files)
-        .flat_map(fs::read_to_string)
-        .any(|file| defines(&file, identity(table).name))
-}
-
-fn defines(file: &str, table: &str) -> bool {
-    // A saved ruleset has the clients' tables too, but without Skiff's rules.
-    let is_saved = file.contains(" skiff-proxy {");
-    let parts = file.split("\n}").filter(|part| !is_saved || part.contains("\"skiff*\""));
-    let mut heads =
-        parts.flat_map(str::lines).map(|line| Vec::from_iter(line.split([' ', '\t', '{'])));
-    (file.contains("drop") || file.contains("reject"))
-        && heads.any(|words| words.contains(&"table") && words.contains(&table))
-}
-
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::defines;
+    use skiff_ip::Family;
+
+    use super::super::iptables;
+    use super::output_switches;
 
     #[test]
-    fn saving_the_ruleset_does_not_open_a_clients_table() {
-        let written = "table inet acme {\n drop\n}\ntable inet mine {\n iifname \"skiff*\"\n}\n";
-        let saved = format!("{written}table ip skiff-proxy {{\n}}\n");
-        assert!(defines(written, "acme") && defines(&saved, "mine") && !defines(&saved, "acme"));
+    fn a_kill_switch_in_the_output_chain_is_found() {
+        let cases = [
+            ("OUTPUT ! -o wg0 -j REJECT", 1),
+            ("OUTPUT -j IVPN-OUT", 1),
+            ("OUTPUT -o eth0 -j DROP", 1),
+            ("POSTROUTING -o eth0 -j DROP", 1),
+            ("ufw-user-output -o tun0 -j ACCEPT", 1),
+            ("ufw-user-forward -o tun0 -j ACCEPT", 0),
+            ("OUTPUT -o eth0 -p tcp --dport 25 -j DROP", 0),
+            ("OUTPUT -o lo -j DROP", 0),
+        ];
+        for (rule, found) in cases {
+            let saved = format!("*mangle\n:OUTPUT ACCEPT\n:POSTROUTING ACCEPT\n-A {rule}\nCOMMIT");
+            let table = iptables::listings(&saved, Family::ALL[0]).remove(0);
+            assert_eq!(output_switches(&table).len(), found, "{rule}");
+        }
     }
 }

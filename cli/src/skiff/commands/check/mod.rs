@@ -140,7 +140,7 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
         let found =
             firewall::finding(&site(Some(ips), &Flags::of(&dir), pods, &masters, &[])).await;
         if let Some(fix) = found.cure.as_ref().filter(|_| found.cure != told) {
-            tracing::warn!("firewall: {}. The fix, as from `skiff check`: {fix}", found.message);
+            tracing::warn!("firewall: {}. `skiff check` tests more. The fix: {fix}", found.message);
         }
         told = found.cure;
         // Docker changes its rules for every published port.

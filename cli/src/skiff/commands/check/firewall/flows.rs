@@ -111,6 +111,10 @@ pub(super) fn to_the_web(site: &Site) -> Option<Packet> {
 
 /// The opening for a flow in a VPN client's rules, which must lead nowhere but to the cluster.
 pub(super) fn within_cluster(site: &Site, flow: &Flow) -> Option<Opening> {
+    // The host has another source in the tunnel, and on its next network.
+    if flow.packet.input.is_none() && matches!(flow.opening, Opening::To(_)) {
+        return Some(flow.opening);
+    }
     let net = |ip: IpAddr| {
         let ranges = [site.cluster.get(Family::of(ip))?, local::loopback(Family::of(ip)).trunc()];
         let is_machine = site.peers.contains(&ip) || site.addresses.iter().any(|own| own.1 == ip);
