@@ -16,6 +16,7 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Config;
 use skiff_api::load_balancer::node_addresses;
 use skiff_client::{Api, Cache, Reflector, warnings};
+use skiff_hostnet::local;
 use socket2::{Domain, Socket, Type};
 
 use crate::view::{ObjectName, Protocol, Rank, Ranks, Service, View};
@@ -94,7 +95,9 @@ impl ExternalIps {
         let is_account = self.accounts.objects().is_some_and(|all| all.contains_key(&namespace));
         let mut ranks = Ranks::new();
         for &ip in service.external_ips.difference(&service.balancer_ips) {
-            let is_here = bind(ip, Protocol::Tcp, 0).is_ok();
+            // A local route, as for a load balancer on Google Cloud, is on no interface.
+            let is_here = bind(ip, Protocol::Tcp, 0).is_ok()
+                && (!binds_anywhere(ip) || local::interface_with(ip).is_ok_and(|it| it.is_some()));
             let is_node = is_here || self.nodes.values().any(|own| own.contains(&ip));
             for (protocol, port) in service.ports.iter().map(|it| (it.protocol, it.port)) {
                 let key = (ip, protocol, port);
@@ -120,6 +123,13 @@ impl ExternalIps {
         }
         ranks
     }
+}
+
+/// Whether every address of this one's family can be bound.
+fn binds_anywhere(ip: IpAddr) -> bool {
+    let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
+    let setting = std::fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
+    setting.is_ok_and(|it| it.trim() != "0")
 }
 
 /// Tests an address and port of this machine. The socket never listens.

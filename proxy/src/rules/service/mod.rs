@@ -228,7 +228,8 @@ impl Offer {
             Policy::InternalLocal => local.count,
             Policy::Internal | Policy::External | Policy::ExternalLocal => all.count,
         };
-        let comment = Some(self.owner.clone());
+        // A saved ruleset with a longer comment does not load.
+        let comment = Some(self.owner.chars().take(128).collect::<String>());
         if let Key::Address(_, Protocol::Udp, _) | Key::NodePort(Protocol::Udp, _) = key {
             let all = self.choice.serving.iter().filter(|_| usable > 0);
             fragment.datagrams.insert(key, all.copied().collect());
