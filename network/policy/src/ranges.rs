@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use skiff_ip::Family;
+use skiff_ip::{Family, is_offline};
 use skiff_sort::Order;
 
 /// Addresses of both families, as first and last address of sorted, disjoint ranges.
@@ -27,6 +27,17 @@ impl Ranges {
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&address))
+    }
+
+    /// Whether the node with this address is inside. A block that excepts the private networks
+    /// means the internet, so it has no offline node, although it has the offline address.
+    pub(crate) fn contains_node(&self, own: IpAddr) -> bool {
+        if !is_offline(own) {
+            return self.contains(own);
+        }
+        let (public, private) = ([192, 0, 1, 1].into(), [192, 168, 0, 1].into());
+        let is_internet = own.is_ipv4() && self.contains(public) && !self.contains(private);
+        !is_internet && (self.contains(own) || self.contains(Family::of(own).offline()))
     }
 
     /// The ranges of one family in `nft` syntax, if there are any.
@@ -70,9 +81,25 @@ fn step(address: IpAddr, by: i32) -> IpAddr {
 mod tests {
     use super::*;
 
+    /// Blocks are separated by commas; a block's exceptions follow its network.
+    fn parse(blocks: &str) -> Ranges {
+        Ranges::new(blocks.split(',').map(|block| {
+            let mut nets = block.split(' ').map(|net| net.parse().unwrap());
+            (nets.next().unwrap(), nets.collect())
+        }))
+    }
+
+    #[test]
+    fn an_offline_node_is_not_on_the_internet() {
+        for own in [Family::V4.offline(), [127, 0, 0, 1].into()] {
+            assert!(parse("0.0.0.0/0").contains_node(own));
+            assert!(parse("192.0.0.115/32").contains_node(own));
+            assert!(!parse("0.0.0.0/0 10.0.0.0/8 192.168.0.0/16").contains_node(own));
+        }
+    }
+
     #[test]
     fn exceptions_apply_to_their_own_block() {
-        // Blocks are separated by commas; a block's exceptions follow its network.
         let cases = [
             ("10.0.0.7/24", Some("10.0.0.0-10.0.0.255")),
             ("0.0.0.0/0 0.0.0.0/1 255.0.0.0/8", Some("128.0.0.0-254.255.255.255")),
@@ -83,11 +110,7 @@ mod tests {
             ("::/0 10.0.0.0/8", None),
         ];
         for (blocks, expected) in cases {
-            let ranges = Ranges::new(blocks.split(',').map(|block| {
-                let mut nets = block.split(' ').map(|net| net.parse().unwrap());
-                (nets.next().unwrap(), nets.collect())
-            }));
-            assert_eq!(ranges.expression(Family::V4).as_deref(), expected, "{blocks}");
+            assert_eq!(parse(blocks).expression(Family::V4).as_deref(), expected, "{blocks}");
         }
     }
 }

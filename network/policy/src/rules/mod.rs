@@ -196,13 +196,13 @@ impl Planner<'_> {
                 continue;
             }
             // The proxy leads to an API server on this node through the loopback, which
-            // stands for the node's address here.
-            let loopback = loopback(family).trunc();
-            matches.push(format!("{peer} {ranges} {peer} != {loopback}"));
+            // stands for the node's address here. So does the offline address, which stays when
+            // a network returns.
+            let (loopback, offline) = (loopback(family).trunc(), family.offline());
+            matches.push(format!("{peer} {ranges} {peer} != {loopback} {peer} != {offline}"));
             let mut own = self.node.addresses.iter().filter(|own| Family::of(**own) == family);
-            let has_offline = peers.blocks.contains(family.offline());
-            if own.any(|own| peers.blocks.contains(*own) || own.is_loopback() && has_offline) {
-                matches.push(format!("{peer} {loopback}"));
+            if own.any(|own| peers.blocks.contains_node(*own)) {
+                matches.push(format!("{peer} {{ {loopback}, {offline} }}"));
             }
         }
         matches
