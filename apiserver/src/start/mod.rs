@@ -155,9 +155,7 @@ async fn serve_in(
     let listen = |source| StartError::Listen { address: config.bind, source };
     let listener = TcpListener::bind(config.bind).await.map_err(listen)?;
     let local_addr = listener.local_addr().map_err(listen)?;
-    // The proxy keeps other machines from the Service only if the node is on the loopback too.
-    let is_hidden = config.bind.ip().is_loopback() && !config.advertise.is_loopback();
-    let listener = match mode == Mode::Cluster && !is_hidden {
+    let listener = match mode == Mode::Cluster {
         true => Listeners::with_private(listener, Family::of(config.advertise).private()),
         false => listener.into(),
     };
