@@ -97,12 +97,15 @@ impl OwnGuards {
         for policy in policies {
             let traffic = policy.traffic.as_deref();
             let certificate = traffic.and_then(|it| it.access.client_certificate.as_ref());
-            let admits_all = certificate.is_some_and(|it| it.is_optional && it.subject.is_none());
+            // A client can sign any subject itself.
+            let admits_all = certificate.is_some_and(|it| {
+                it.admits_unknown_issuers || (it.is_optional && it.subject.is_none())
+            });
             self.allow_list |= !policy.allow.is_empty();
             self.deny_list |= !policy.deny.is_empty();
             self.login |= policy.basic_auth.is_some()
                 || (traffic.is_some_and(|it| it.authenticates()) && !admits_all);
-            self.certificate |= certificate.is_some();
+            self.certificate |= certificate.is_some() && !admits_all;
         }
         self
     }
@@ -190,4 +193,24 @@ fn lists(patterns: &str, key: &str) -> bool {
             (false, false) => key == text,
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use skiff_gateway::table::Authorities;
+    use skiff_gateway::table::traffic::ClientCertificate;
+
+    use super::*;
+
+    #[test]
+    fn an_optional_certificate_replaces_no_guard() {
+        for (is_optional, key) in [(false, "client-ca"), (true, "client-ca"), (true, "auth-url")] {
+            let mut certificate = ClientCertificate::new(Authorities::default());
+            certificate.is_optional = is_optional;
+            let mut policy = Policy::default();
+            policy.traffic_mut().access.client_certificate = Some(certificate);
+            let own = OwnGuards::default().with(&[Arc::new(policy)]);
+            assert_eq!(check(&format!("haproxy.org/{key}"), "x", own).is_err(), is_optional);
+        }
+    }
 }
