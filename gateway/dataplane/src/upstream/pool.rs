@@ -21,9 +21,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A hop soon lets go of an application: it may serve one connection at a time, or close idle
 /// ones just as a request arrives.
 const HOP_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// For such a server's other clients, a hop also closes a busy connection of this age. It closes
-/// only one for each server in this time, so that a large pool does not use up the ports.
+/// For such a server's other clients, a hop also closes a busy connection of this age.
 const HOP_TURN: Duration = Duration::from_millis(300);
+/// Most closes for one server in a turn, so that a large pool does not use up the ports.
+const MAX_CLOSES: u8 = 8;
 /// A sweep tests all connections, so a pause follows it.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
 /// A request waits this long for an HTTP/2 connection that another one is opening.
@@ -51,8 +52,8 @@ struct Pool {
     /// Each is cancelled when its HTTP/2 connection is open or has failed.
     opening: HashMap<Key, CancellationToken>,
     down_since: HashMap<(Dialler, Address), Instant>,
-    /// The last close for [`HOP_TURN`].
-    turns: HashMap<Address, Instant, foldhash::fast::RandomState>,
+    /// The start of each server's [`HOP_TURN`], and the closes in it.
+    turns: HashMap<Address, (Instant, u8), foldhash::fast::RandomState>,
     last_change: Option<Instant>,
     /// Wakes the sweeper.
     changed: Rc<Notify>,
@@ -124,12 +125,16 @@ pub(super) async fn take_when_open(key: &Key) -> Option<Connection> {
 pub(super) fn put(mut connection: Box<http1::Connection>) {
     let (address, is_over) =
         (&connection.key.address, |since: &Instant| since.elapsed() >= HOP_TURN);
+    let has_room = |(since, closes): &(Instant, u8)| is_over(since) || *closes < MAX_CLOSES;
     if connection.origin.is_some()
         && !connection.link.is_trunk
         && is_over(&connection.opened_at)
-        && POOL.with_borrow(|pool| pool.turns.get(address).is_none_or(is_over))
+        && POOL.with_borrow(|pool| pool.turns.get(address).is_none_or(has_room))
     {
-        change(|pool, now| _ = pool.turns.insert(address.clone(), now));
+        change(|pool, now| {
+            let turn = pool.turns.entry(address.clone()).or_insert((now, 0));
+            *turn = if is_over(&turn.0) { (now, 1) } else { (turn.0, turn.1.saturating_add(1)) };
+        });
         return connection.close();
     }
     add(connection.key.clone(), Connection::Http1(connection));
@@ -248,7 +253,7 @@ impl Pool {
             }
             !list.is_empty()
         });
-        self.turns.retain(|_, since| now < after(*since, HOP_TURN));
+        self.turns.retain(|_, (since, _)| now < after(*since, HOP_TURN));
         self.opening.retain(|_, opened| !opened.is_cancelled());
         self.down_since.retain(|_, since| now < after(*since, DOWN_PERIOD));
         let expiries = self.connections.values().flatten().filter_map(Pooled::expiry);
