@@ -41,6 +41,8 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
                 made.id,
                 dir.display()
             );
+            let fix = format!("after use, run `skiff token delete {}`", made.id);
+            eprintln!("skiff: it can take over the cluster; {fix}");
             println!(
                 "On the new machine run, within a day (with `up` for `server` to run pods too):\n"
             );

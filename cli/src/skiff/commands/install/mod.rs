@@ -209,6 +209,10 @@ fn given_settings(service: Service) -> anyhow::Result<(Vec<settings::Variable>, 
     let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
     let (Some(command), Some((_, given))) = (command, given) else { return Ok(Default::default()) };
     let variables = settings::given(command, given)?;
+    // The server's own warning goes to the journal, which nobody reads at this moment.
+    if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
+        eprintln!("warning: the audit log only grows; use logrotate with copytruncate");
+    }
     let text = settings::merge(read_settings(service)?.as_deref(), &variables);
     Ok((variables, settings::unset(command, given, &text)?))
 }
