@@ -5,6 +5,7 @@
 //! 10.96.0.10 dev lo proto 116 scope link src 127.0.0.115
 //!
 //! fd00:10:96::/112 dev eth0 proto 116 src NODE_IP
+//! fd00:10:96::a dev skiffhost0 proto 116 src fd73:6b69:6666::2
 //! local fd73:6b69:6666::1 dev lo proto 116
 //! ```
 //!
@@ -18,7 +19,7 @@
 //! **Own services.** A connection hangs when its source address goes away with a network, and
 //! wg-quick drops answers to a VPN's address that are not from the VPN. So routes give the host's
 //! clients the private address as their source: those of DNS, and those of the API while the only
-//! master is on this machine.
+//! master is on this machine. IPv6 needs a source on an interface, so it takes the offline address.
 //!
 //! Other programs can remove them: systemd-networkd, `ip route flush`, or the removal
 //! of an address with its routes. Netlink reports that, and the route is restored.
@@ -111,18 +112,32 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
     Ok(!missing.is_empty())
 }
 
-/// Reconciles the routes to the IPv4 service addresses that this machine serves itself.
+/// Reconciles the routes to the service addresses that this machine serves itself.
 pub(crate) async fn ensure_own_routes(own: &[IpAddr]) -> Result<(), HostError> {
-    let (handle, source) = (connect()?, RouteAttribute::PrefSource(Family::V4.private().into()));
+    ensure_routes_from(Family::V4.private(), LOOPBACK, own).await?;
+    let offline = Family::V6.offline();
+    let name = local::interface_with(offline).map_err(HostError::Socket)?;
+    let link = name.and_then(|name| nix::net::if_::if_nametoindex(name.as_str()).ok());
+    let Some(link) = link else { return Ok(()) };
+    ensure_routes_from(offline, link, own).await
+}
+
+async fn ensure_routes_from(source: IpAddr, link: u32, own: &[IpAddr]) -> Result<(), HostError> {
+    let family = Family::of(source);
+    let (handle, source) = (connect()?, RouteAttribute::PrefSource(source.into()));
     let mut missing = BTreeSet::from_iter(own.iter().copied().map(IpNet::from));
-    for route in observe_routes(&handle, Family::V4).await? {
-        let is_own = is_ours(&route) && route.attributes.contains(&source);
-        if is_own && !missing.remove(&route::network(&route)) {
+    missing.retain(|net| Family::of(*net) == family);
+    for route in observe_routes(&handle, family).await? {
+        let net = route::network(&route);
+        // Offline, the route to the range has this source too.
+        let is_single = net.prefix_len() == net.max_prefix_len();
+        let is_own = is_single && is_ours(&route) && route.attributes.contains(&source);
+        if is_own && !missing.remove(&net) {
             remove_route(&handle, route).await?;
         }
     }
     for address in missing {
-        let route = route::to(address, None, ROUTE_PROTOCOL).output_interface(LOOPBACK);
+        let route = route::to(address, None, ROUTE_PROTOCOL).output_interface(link);
         let mut route = route.scope(RouteScope::Link).build();
         route.attributes.push(source.clone());
         let added = handle.route().add(route).execute().await;

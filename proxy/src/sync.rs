@@ -95,14 +95,13 @@ impl Rules {
         }
     }
 
-    /// The IPv4 service addresses that lead to this machine only, and that no network of the
-    /// host has.
+    /// The service addresses that lead to this machine only, and that no network of the host has.
     pub(crate) fn own_services(&self, view: &View) -> Vec<IpAddr> {
         let is_here = observe_masters(view).iter().all(|master| self.node.has(master.ip()));
         let api = view.entry(&api_service()).and_then(|entry| entry.service.as_ref());
         let api = api.and_then(|api| api.cluster_ips.first().copied()).filter(|_| is_here);
         let is_free = |ip: &IpAddr| !self.spared.iter().any(|net| net.contains(ip));
-        let is_served = |ip: &IpAddr| ip.is_ipv4() && self.service_cidr().contains(ip);
+        let is_served = |ip: &IpAddr| self.service_cidr().contains(ip);
         api.into_iter().chain([self.node.cluster_dns]).filter(is_served).filter(is_free).collect()
     }
 

@@ -8,7 +8,7 @@ use std::thread;
 
 use futures::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheInfo};
 use netlink_packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
@@ -202,6 +202,12 @@ pub(super) async fn ensure_address(
 ) -> Result<(), NetworkError> {
     let mut request = handle.address().add(link, ip, IpNet::from(ip).prefix_len()).replace();
     request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
+    if ip == Family::V6.offline() {
+        // Deprecated, or the kernel would prefer it to the node's address as the source for pods.
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = u32::MAX;
+        request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetimes));
+    }
     request.execute().await.map_err(failed(&format!("add the address {ip}")))
 }
 

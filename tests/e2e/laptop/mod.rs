@@ -3,6 +3,7 @@
 //! The script `stand-ins` changes the network of a namespace. In a guest, `TEST_LAPTOP` names the
 //! machine's own namespace, and the script `real-tools` uses NetworkManager and WireGuard.
 
+use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -25,23 +26,24 @@ struct Laptop {
 }
 
 impl Laptop {
-    fn start(variables: Vec<(&'static str, String)>) -> Self {
+    /// Starts a cluster after the line `before`.
+    fn start(before: &str, variables: Vec<(&'static str, String)>) -> Self {
         let own = Namespace::new();
         let (name, tools) = match std::env::var("TEST_LAPTOP") {
             Ok(name) => (name, concat!(include_str!("stand-ins"), include_str!("real-tools"))),
             Err(_) => (own.name.clone(), include_str!("stand-ins")),
         };
+        let router = Namespace::new();
+        run(shell(&name, tools, &router, before), None).ok();
         let cluster = Cluster::up_where(Some(name.clone()), variables);
         cluster.kubectl_with(&words("apply -f -"), include_str!("shop.yaml")).ok();
-        Self { cluster, name, tools, router: Namespace::new(), checks: 0, _own: own }
+        Self { cluster, name, tools, router, checks: 0, _own: own }
     }
 
     /// Runs a line that may call the functions of the tools.
     fn sh(&self, line: &str) -> Output {
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/{}", self.name));
-        command.args(["bash", "-ec", &format!("{}\n{line}", self.tools)]);
-        command.env("ROUTER", &self.router.name).env("KUBECONFIG", self.cluster.kubeconfig());
+        let mut command = shell(&self.name, self.tools, &self.router, line);
+        command.env("KUBECONFIG", self.cluster.kubeconfig());
         run(command, None)
     }
 
@@ -67,7 +69,8 @@ impl Laptop {
         self.checks += 1;
         let (host, begun) = (format!("shop-{}.test", self.checks), Instant::now());
         let patch = format!(r#"[{{"op":"replace","path":"/spec/rules/0/host","value":"{host}"}}]"#);
-        let node_port = format!("{address}:30080");
+        let [web, node_port] =
+            [80, 30080].map(|port| SocketAddr::new(address.parse().unwrap(), port).to_string());
         let says = |text: &str, said: Result<String, String>| match said? {
             said if said.contains(text) => Ok(()),
             said => Err(format!("expected {text:?}, not {said:?}")),
@@ -77,7 +80,7 @@ impl Laptop {
             self.kubectl(&format!("patch ingress shop --type=json -p {patch}"))?;
             says("started", self.kubectl("logs shop"))?;
             says("10.96.0.80 ok", self.kubectl("exec shop -- python3 /shop/look-around.py"))?;
-            for at in ["localhost", "localhost:30080", address, &node_port, "10.96.0.80"] {
+            for at in ["localhost", "localhost:30080", &web, &node_port, "10.96.0.80"] {
                 let curl = format!("curl --noproxy '*' -fsS -m 2 -H Host:{host} {at}");
                 says("open", self.sh(&curl).result())?;
             }
@@ -94,11 +97,18 @@ impl Laptop {
     }
 }
 
+fn shell(namespace: &str, tools: &str, router: &Namespace, line: &str) -> Command {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net=/run/netns/{namespace}")).env("ROUTER", &router.name);
+    command.args(["bash", "-ec", &format!("{tools}\n{line}")]);
+    command
+}
+
 #[test]
 fn a_day() {
     let (home, office, vpn) = ("172.30.1.7", "172.30.2.7", "10.8.0.2");
     step("start offline");
-    let mut laptop = Laptop::start(Vec::new());
+    let mut laptop = Laptop::start(":", Vec::new());
     laptop.works(OFFLINE, START);
     laptop.after("add_card; join 1", home);
     assert!(laptop.is_exposed(home, "10.96.0.1", 443));
@@ -136,7 +146,7 @@ fn a_day() {
 fn with_a_bind_address() {
     let home = "172.30.1.7";
     step("pods reach an API that other machines do not");
-    let mut laptop = Laptop::start(vec![("SKIFF_BIND_ADDRESS", "127.0.0.1".to_owned())]);
+    let mut laptop = Laptop::start(":", vec![("SKIFF_BIND_ADDRESS", "127.0.0.1".to_owned())]);
     laptop.works("127.0.0.1", START);
     laptop.after("add_card; join 1", "127.0.0.1");
     assert!(laptop.is_exposed(home, "10.96.0.80", 80));
@@ -152,4 +162,16 @@ fn with_a_bind_address() {
         laptop.kubectl(&format!("{server} exec shop -- python3 /shop/look-around.py"))
     });
     laptop.after("join 1", home);
+}
+
+#[test]
+fn with_ipv6_first() {
+    let ranges = vec![
+        ("SKIFF_CLUSTER_CIDR", "fd00:10:244::/56,10.244.0.0/16".to_owned()),
+        ("SKIFF_SERVICE_CIDR", "fd00:10:96::/112,10.96.0.0/16".to_owned()),
+    ];
+    let mut laptop = Laptop::start("add_card; join 1; join_v6 1", ranges);
+    laptop.works("fd00:30:1::7", START);
+    laptop.after("leave; join 2; join_v6 2", "fd00:30:2::7");
+    laptop.after("leave", "fd73:6b69:6666::2");
 }

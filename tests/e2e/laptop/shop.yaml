@@ -19,7 +19,7 @@ spec:
       image: skiff-example/python:latest
       imagePullPolicy: Never
       # With HTTP/1.1 the gateway keeps its connections.
-      command: [python3, -uc, "print('started'); import http.server as h; h.test(h.SimpleHTTPRequestHandler, protocol='HTTP/1.1', bind='0.0.0.0')"]
+      command: [python3, -uc, "print('started'); import http.server as h; h.test(h.SimpleHTTPRequestHandler, protocol='HTTP/1.1', bind='::')"]
       workingDir: /shop
       readinessProbe: {tcpSocket: {port: 8000}, periodSeconds: 2}
       volumeMounts: [{name: shop, mountPath: /shop}]
@@ -30,6 +30,7 @@ kind: Service
 metadata: {name: shop}
 spec:
   type: NodePort
+  ipFamilyPolicy: PreferDualStack
   clusterIP: 10.96.0.80
   selector: {app: shop}
   ports: [{port: 80, targetPort: 8000, nodePort: 30080}]

@@ -56,7 +56,8 @@ async fn serve(
     let name = name::choose(&node, &args.common.data_dir).await?;
     let data_dir = preflight::DataDir::take(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
-    if address == known.family().offline() {
+    // With IPv6 it is also the lasting source of the host's connections to DNS and the API.
+    if address == known.family().offline() || address.is_ipv6() {
         let added = skiff_pod_network::add_offline_address(known.family()).await;
         added.context("cannot give this machine an address; connect it to a network")?;
     }
