@@ -200,12 +200,13 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
     }
     for (chain, rules) in desired {
         for statements in rules.into_iter().rev() {
-            let mut rule = json!({"chain": chain, "expr": statements, "comment": COMMENT});
             if let Some(at) = switches.get(chain).filter(|_| may_leave(&statements)) {
-                rule["index"] =
-                    rules_of(table).take(*at).filter(|it| it["chain"] == chain).count().into();
+                let index = rules_of(table).take(*at).filter(|it| it["chain"] == chain).count();
+                let rule =
+                    json!({"chain": chain, "index": index, "expr": statements, "comment": COMMENT});
                 first.push(identity(table).command("add", "rule", rule));
             } else {
+                let rule = json!({"chain": chain, "expr": statements, "comment": COMMENT});
                 commands.push(identity(table).command("insert", "rule", rule));
             }
         }
