@@ -79,6 +79,9 @@ const DOCKER_USER: &str = "DOCKER-USER";
 /// Our chain in foreign tables, which accepts the packets that the proxy has marked.
 const MARKED: &str = "skiff-marked";
 
+/// firewalld drops new connections in this table while it reloads, which needs no fix.
+const RELOAD_TABLE: &str = "firewalld_policy_drop";
+
 static LEFT_ALONE: Notify = Notify::const_new();
 
 /// Waits until the agent has left rules alone that may stop pods. [`Firewall`] tells if they do.
@@ -91,7 +94,9 @@ pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool
     let mut commands = Vec::new();
     let filters = |family| legacy_tables(family).is_ok_and(|names| names.contains("filter"));
     let mut is_left = cluster.families().any(filters);
-    for table in observe_filters(&Vec::from_iter(cluster.families())).await? {
+    let tables = observe_filters(&Vec::from_iter(cluster.families())).await?;
+    let is_reloading = tables.iter().any(|table| identity(table).name == RELOAD_TABLE);
+    for table in tables {
         let is_owned = has_flag(&table, "owner");
         is_left |= is_owned || vpn::owns(&table) || !kill_switches(&table).is_empty();
         is_left |= !vpn::output_switches(&table).is_empty();
@@ -99,7 +104,7 @@ pub(super) async fn ensure_accepts(cluster: Cidrs, transit: bool) -> Result<bool
             commands.extend(plan_accepts(&table, cluster, transit));
         }
     }
-    if is_left {
+    if is_left && !is_reloading {
         LEFT_ALONE.notify_one();
     }
     let any = !commands.is_empty();
