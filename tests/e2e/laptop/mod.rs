@@ -162,6 +162,18 @@ fn with_a_bind_address() {
         laptop.kubectl(&format!("{server} exec shop -- python3 /shop/look-around.py"))
     });
     laptop.after("join 1", home);
+
+    step("the agent reports a kill switch, and keeps the lock of its directory");
+    let chain = "chain forward { type filter hook forward priority 0; policy drop; }";
+    laptop.sh(&format!("nft 'table inet acme-vpn {{ {chain}; }}'")).ok();
+    eventually("the warning", RECOVERY, || {
+        let log = laptop.cluster.log();
+        if log.contains("kill switch") { Ok(()) } else { Err(log) }
+    });
+    let lock = laptop.cluster.data_dir().join("skiff.lock");
+    let take = "import fcntl as f, sys; f.lockf(open(sys.argv[1], 'a'), f.LOCK_EX | f.LOCK_NB)";
+    let taken = laptop.sh(&format!("python3 -c {take:?} {lock:?} 2>&1 || :")).ok();
+    assert!(taken.contains("BlockingIOError"), "{taken}");
 }
 
 #[test]

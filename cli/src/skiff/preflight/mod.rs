@@ -169,7 +169,7 @@ fn record_program(mut lock: &File) -> io::Result<()> {
     lock.sync_data()
 }
 
-/// Returns the process that has locked a data directory.
+/// Returns the other process that has locked a data directory. A holder that asks loses its lock.
 pub(super) fn holder(path: &Path) -> Option<Holder> {
     let lock = File::options().read(true).write(true).open(path.join(LOCK_FILE)).ok()?;
     let mut query = whole_file();

@@ -19,7 +19,16 @@ impl Flags {
         let Some(Holder::Process(pid)) = preflight::holder(data_dir) else {
             return Self::default();
         };
-        let process = format!("/proc/{pid}");
+        Self::read(format!("/proc/{pid}"))
+    }
+
+    /// The flags of this process. It must not ask for the holder of its own directory: closing
+    /// the lock file would release its lock.
+    pub(super) fn own() -> Self {
+        Self::read("/proc/self".to_owned())
+    }
+
+    fn read(process: String) -> Self {
         let read = |file| std::fs::read_to_string(format!("{process}/{file}")).unwrap_or_default();
         Self { arguments: read("cmdline"), variables: read("environ"), process }
     }
