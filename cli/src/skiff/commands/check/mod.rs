@@ -137,8 +137,7 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
     loop {
         skiff_pod_network::firewall::left_alone().await;
         let masters = cluster_settings::remembered_masters(&dir);
-        let found =
-            firewall::finding(&site(Some(ips), &Flags::own(), pods, &masters, &[])).await;
+        let found = firewall::finding(&site(Some(ips), &Flags::own(), pods, &masters, &[])).await;
         if let Some(fix) = found.cure.as_ref().filter(|_| found.cure != told) {
             tracing::warn!("firewall: {}. `skiff check` tests more. The fix: {fix}", found.message);
         }
