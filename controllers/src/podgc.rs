@@ -20,7 +20,6 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
 use skiff_api::node::{is_ready, taints};
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
 use tracing::info;
 
 use crate::framework::context::Context;
@@ -195,7 +194,7 @@ fn plan_surplus(pods: Vec<Arc<Pod>>, kept: usize) -> Vec<Arc<Pod>> {
         .filter(|pod| pods::is_terminal(pod) && !meta::is_deleting(&pod.metadata))
         .collect();
     let surplus = ended.len().saturating_sub(kept);
-    ended.order_by_key(|pod| {
+    ended.sort_by_key(|pod| {
         let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
         let is_by_node = reason.is_some_and(|reason| reason != "DeadlineExceeded");
         (!is_by_node, pod.metadata.creation_timestamp.clone())

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use skiff_sort::Order;
-
 use crate::kind::Kind;
 pub use crate::marks::Mark;
 use crate::marks::{Change, Marks, Milestone};
@@ -197,7 +195,7 @@ impl Cluster {
         let events = self.objects.range(named('.')..named('/')).map(|(_, event)| &**event);
         let mut events: Vec<_> =
             events.filter(|event| event.involved_object.uid == about.metadata.uid).collect();
-        events.order_by_key(|event| std::cmp::Reverse(event.marks.modified.revision));
+        events.sort_by_key(|event| std::cmp::Reverse(event.marks.modified.revision));
         events
     }
 }

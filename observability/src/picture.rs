@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use skiff_sort::CollectByInsert;
 
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
@@ -87,7 +86,7 @@ pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
             let key = Key::new(Kind::named(kind)?, namespace, name);
             cluster.get(&key).map(|_| (id(&key), counts.0))
         });
-    counted.chain(served).collect_by_insert()
+    counted.chain(served).collect()
 }
 
 fn status(object: &Object) -> (State, String) {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
-use skiff_sort::Order;
 
 use crate::object::{Object, items};
 
@@ -180,7 +179,7 @@ pub(crate) fn recent(
         let all = served.flat_map(|it| it.recent.iter().flatten().rev());
         answers.extend(all.filter(|it| SignedDuration::from_millis(it.age_millis) <= limit));
     }
-    answers.order_by_key(|answer| answer.age_millis);
+    answers.sort_by_key(|answer| answer.age_millis);
     answers
 }
 

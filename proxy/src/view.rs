@@ -12,7 +12,6 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use skiff_ip::Family;
-use skiff_sort::{CollectByInsert, Order};
 
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
@@ -338,7 +337,7 @@ impl View {
     pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
         let mut gone: Vec<_> =
             self.owners.keys().filter(|name| !listed.contains(name)).cloned().collect();
-        gone.order_by(Ord::cmp);
+        gone.sort_by(Ord::cmp);
         gone.into_iter().filter_map(|name| self.remove_slice(&name)).collect()
     }
 }
@@ -441,7 +440,7 @@ pub fn read_slice(slice: &discovery::EndpointSlice) -> Option<(ObjectName, Slice
         Some(((port.name.clone().unwrap_or_default(), protocol), number))
     });
     let endpoints = slice.endpoints.iter().map(read_endpoint);
-    Some((service, Slice { ports: ports.collect_by_insert(), endpoints: endpoints.collect() }))
+    Some((service, Slice { ports: ports.collect(), endpoints: endpoints.collect() }))
 }
 
 fn read_endpoint(endpoint: &discovery::Endpoint) -> Endpoint {

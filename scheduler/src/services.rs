@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 use skiff_client::Change;
-use skiff_sort::CollectByInsert;
 
 use crate::pod_info::{Labels, PodInfo};
 
@@ -36,6 +35,6 @@ impl Services {
     pub(crate) fn selecting(&self, pod: &PodInfo) -> Labels {
         let has = |(key, value): &(String, String)| pod.labels.get(key) == Some(value);
         let selectors = self.0.get(&pod.namespace).into_iter().flat_map(HashMap::values);
-        selectors.filter(|selector| selector.iter().all(has)).flatten().cloned().collect_by_insert()
+        selectors.filter(|selector| selector.iter().all(has)).flatten().cloned().collect()
     }
 }

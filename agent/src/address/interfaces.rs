@@ -7,7 +7,6 @@ use nix::net::if_::InterfaceFlags;
 use skiff_hostnet::local;
 use skiff_ip::Family;
 use skiff_pod_network::HOST_INTERFACE;
-use skiff_sort::Order;
 
 /// Name prefixes of the interfaces of pods and containers.
 const OF_CONTAINERS: [&str; 7] =
@@ -104,7 +103,7 @@ pub(super) fn ranked(family: Family) -> Vec<(Reach, String, IpAddr)> {
         Some((reach(&name, flags, is_shared(ip)), name, ip))
     };
     let mut all: Vec<_> = lasting(family).into_iter().filter_map(rank).collect();
-    all.order_by_key(|one| one.0);
+    all.sort_by_key(|one| one.0);
     all
 }
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use skiff_api::pod::SYSTEM_CRITICAL;
-use skiff_sort::Order;
 
 /// Grace periods by pod priority. Pods of the lowest rank end first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,7 +53,7 @@ impl GracePeriods {
     /// One grace period for each rank.
     pub fn by_priority(ranks: impl IntoIterator<Item = Rank>) -> Result<Self, GraceError> {
         let mut ranks: Vec<_> = ranks.into_iter().collect();
-        ranks.order_by_key(|rank| rank.priority);
+        ranks.sort_by_key(|rank| rank.priority);
         match ranks.windows(2).find(|pair| pair[0].priority == pair[1].priority) {
             Some(pair) => Err(GraceError::Twice(pair[0].priority)),
             None => Ok(Self { ranks }),

@@ -27,7 +27,6 @@ use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
 use skiff_api::pod::uid;
-use skiff_sort::CollectByInsert;
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -102,7 +101,7 @@ impl Devices {
     /// Number of built-in devices by resource.
     pub fn capacity(&self) -> BTreeMap<String, Quantity> {
         let count = |pool: &Pool| Quantity(pool.ids.len().to_string());
-        self.offers.pools.iter().map(|(name, pool)| (name.clone(), count(pool))).collect_by_insert()
+        self.offers.pools.iter().map(|(name, pool)| (name.clone(), count(pool))).collect()
     }
 
     /// Adopts the devices in the label of a pod's sandbox. A pod without one has ended, and
@@ -132,7 +131,7 @@ impl Devices {
                 pool.ids.iter().filter(|id| !taken.contains(id.as_str())).cloned().collect()
             };
             let pools = self.offers.pools.iter().filter(|(name, _)| !self.plugins.serves(name));
-            pools.map(|(name, pool)| (name.clone(), free(pool))).collect_by_insert()
+            pools.map(|(name, pool)| (name.clone(), free(pool))).collect()
         };
         let taken = held.values().flat_map(|held| held.allocation.ids()).collect();
         match allocate::allocate(pod, free(taken)) {

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use skiff_sort::{CollectByInsert, Order};
 use tracing::{debug, info, warn};
 
 use super::facts::Facts;
@@ -94,15 +93,12 @@ fn by_name(known: &[String]) -> BTreeMap<String, Pool> {
         if devices.iter().any(is_lasting) {
             devices.retain(is_lasting);
         }
-        devices.order_by_key(|device| (device.parse::<u32>().unwrap_or(u32::MAX), *device));
+        devices.sort_by_key(|device| (device.parse::<u32>().unwrap_or(u32::MAX), *device));
         devices.dedup();
         let ids = devices.into_iter().map(|device| format!("{kind}={device}")).collect();
         Pool { driver: CDI, ids }
     };
-    kinds
-        .into_iter()
-        .map(|(kind, devices)| (kind.to_owned(), pool(kind, devices)))
-        .collect_by_insert()
+    kinds.into_iter().map(|(kind, devices)| (kind.to_owned(), pool(kind, devices))).collect()
 }
 
 /// UUIDs, or the driver's indexes while a UUID is unknown.

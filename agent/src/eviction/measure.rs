@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{spec, uid};
-use skiff_sort::CollectByInsert;
 
 use super::rank::PodUse;
 use crate::config::Config;
@@ -50,7 +49,7 @@ pub(super) async fn disk(
     place: Place,
 ) -> Result<BTreeMap<String, PodUse>> {
     let mut uses: BTreeMap<String, PodUse> =
-        pods.iter().map(|pod| (uid(pod).to_owned(), PodUse::default())).collect_by_insert();
+        pods.iter().map(|pod| (uid(pod).to_owned(), PodUse::default())).collect();
     for pod in pods {
         let Some(used) = uses.get_mut(uid(pod)) else { continue };
         if place.containers {

@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as Spec, Pod, PodStatus};
 use skiff_api::pod::{is_ready, is_sidecar, is_terminal, phase, spec, uid};
 use skiff_api::shape::equal;
-use skiff_sort::CollectByInsert;
 
 use super::node::{number, pod_address};
 use crate::pod::model::{Observed, spec_hash};
@@ -82,10 +81,8 @@ fn observed(pod: &Pod, address: Option<Ipv4Addr>, ends: bool, now: Timestamp) ->
         Observed::new([of(labels::SANDBOX, None, !ends)].into_iter().chain(init).chain(main));
     // As if all probes had passed.
     let health = Health { ready: Some(true), started: Some(true), ..Health::default() };
-    observed.health = observed
-        .running()
-        .map(|(_, attempt)| (attempt.id().to_owned(), health.clone()))
-        .collect_by_insert();
+    observed.health =
+        observed.running().map(|(_, attempt)| (attempt.id().to_owned(), health.clone())).collect();
     let known = pod.status.as_ref().and_then(|status| status.pod_ip.as_ref()?.parse().ok());
     observed.ips = known.or(address.map(IpAddr::V4)).into_iter().collect();
     observed

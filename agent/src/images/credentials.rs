@@ -10,7 +10,6 @@ use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
-use skiff_sort::Order;
 
 use super::access::PullSecret;
 use crate::runtime::Credentials;
@@ -27,7 +26,7 @@ pub fn pull_secrets(image: &str, secrets: &[Arc<Secret>]) -> Vec<PullSecret> {
             found.extend(entries.map(|credentials| PullSecret { uid: uid.clone(), credentials }));
         }
     }
-    found.order_by_key(|secret| std::cmp::Reverse(meant_by(&secret.credentials.registry).1.len()));
+    found.sort_by_key(|secret| std::cmp::Reverse(meant_by(&secret.credentials.registry).1.len()));
     found
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use skiff_clock::{earlier, signed};
-use skiff_sort::Order;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -70,7 +69,7 @@ fn plan(
             (!in_use.contains(&image.id)).then_some((brought, name, image))
         })
         .collect();
-    idle.order_by_key(|(brought, name, _)| (brought.used, *name));
+    idle.sort_by_key(|(brought, name, _)| (brought.used, *name));
     let mut freed: u64 = 0;
     let (mut names, mut counted) = (Vec::new(), BTreeSet::new());
     for (_, name, image) in idle {

@@ -25,7 +25,6 @@ use kube::api::ListParams;
 use rustls::ClientConfig;
 use skiff_api::node::is_quarantined;
 use skiff_client::Api;
-use skiff_sort::Order;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -178,7 +177,7 @@ fn candidates(nodes: &[Node], me: &str, image: &str, arch: &str) -> Vec<Candidat
             (ready || has).then_some(candidate)
         })
         .collect();
-    found.order_by(|a, b| (!a.has, !a.ready, &a.node).cmp(&(!b.has, !b.ready, &b.node)));
+    found.sort_by(|a, b| (!a.has, !a.ready, &a.node).cmp(&(!b.has, !b.ready, &b.node)));
     found.truncate(ASKED);
     found
 }

@@ -22,7 +22,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use skiff_sort::CollectByInsert;
 
 use super::access::Access;
 use crate::runtime::Image;
@@ -138,7 +137,7 @@ impl PullRecords {
         let images = images.into_iter().map(|(name, saved)| (canonical(&name), saved.record));
         Self {
             file: Some(file),
-            images: Mutex::new(images.collect_by_insert()),
+            images: Mutex::new(images.collect()),
             origins,
             lab: data_dir.parent().filter(|dir| dir.join("lab.json").exists()).map(Path::to_owned),
             ..Self::default()
@@ -373,7 +372,7 @@ impl PullRecords {
             let loaded = origin.filter(is_certain).map(|it| it == Origin::Loaded);
             (name.clone(), Saved { record: record.clone(), from_registry, loaded })
         };
-        images.iter().map(saved).collect_by_insert()
+        images.iter().map(saved).collect()
     }
 }
 

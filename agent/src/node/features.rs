@@ -13,8 +13,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use skiff_sort::CollectByInsert;
-
 use crate::devices::facts::{Facts, label_value};
 
 const PREFIX: &str = "feature.node.kubernetes.io/";
@@ -58,7 +56,7 @@ pub(super) fn labels(root: &Path) -> BTreeMap<String, String> {
         labels.insert("memory-numa".into(), "true".into());
     }
     let labels = labels.into_iter().map(|(name, value)| (format!("{PREFIX}{name}"), value));
-    labels.chain(Facts::read(root).labels()).collect_by_insert()
+    labels.chain(Facts::read(root).labels()).collect()
 }
 
 /// Whether a label has the prefix of these labels.
@@ -78,7 +76,7 @@ fn cpu(info: &str) -> BTreeMap<String, String> {
         .iter()
         .filter(|(flag, _)| flags.contains(flag))
         .map(|(_, name)| (format!("cpu-cpuid.{name}"), "true".to_owned()))
-        .collect_by_insert();
+        .collect();
     for (name, key) in [("vendor_id", "vendor_id"), ("family", "cpu family"), ("id", "model")] {
         if let Some(value) = field(key).and_then(label_value) {
             labels.insert(format!("cpu-model.{name}"), value);
@@ -112,7 +110,7 @@ fn pci_devices(dir: &Path) -> BTreeMap<String, String> {
             pci_label(&read(&path.join("class")), &read(&path.join("vendor")))
         })
         .map(|name| (name, "true".to_owned()))
-        .collect_by_insert()
+        .collect()
 }
 
 /// The label of a PCI device, from class `0x030200` and vendor `0x10de`.

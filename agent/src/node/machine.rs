@@ -9,7 +9,6 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sys::statvfs::statvfs;
 use skiff_api::pod::parse_quantity;
 use skiff_api::quantity::Quantity as Amount;
-use skiff_sort::CollectByInsert;
 
 use crate::config::thresholds::{Bounds, Signal};
 
@@ -66,7 +65,7 @@ impl Machine {
         ]
         .into_iter()
         .map(|(name, amount)| (name.to_owned(), Quantity(amount)))
-        .collect_by_insert();
+        .collect();
         resources.extend(
             self.huge_pages.iter().map(|(name, bytes)| (name.clone(), Quantity(bytes.to_string()))),
         );

@@ -6,7 +6,6 @@ use std::fs;
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use skiff_sort::CollectByInsert;
 
 use super::machine::meminfo;
 use super::pressure_watch::Reading;
@@ -106,7 +105,7 @@ pub(super) fn read(data_dir: &Path, runtime_dir: Option<&Path>) -> BTreeMap<Sign
     ]
     .into_iter()
     .filter_map(|(signal, reading)| Some((signal, reading?)))
-    .collect_by_insert()
+    .collect()
 }
 
 #[derive(Clone, Copy)]

@@ -16,7 +16,6 @@ use skiff_client::Change;
 use skiff_files::Access;
 use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::pod_cidrs;
-use skiff_sort::CollectByInsert;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -170,7 +169,7 @@ impl NodeAgent {
         ]
         .into_iter()
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .collect_by_insert();
+        .collect();
         labels.extend(hardware.clone());
         // Configured labels take precedence.
         labels.extend(self.config.node_labels.clone());

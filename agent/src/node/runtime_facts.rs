@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::ContainerImage;
-use skiff_sort::Order;
 use tokio::time::{Instant, timeout};
 
 use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
@@ -102,7 +101,7 @@ impl Facts {
 /// The largest images with a name.
 fn named_images(mut images: Vec<Image>) -> Vec<ContainerImage> {
     images.retain(|image| !image.tags.is_empty() || !image.digests.is_empty());
-    images.order_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
+    images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     images.truncate(MAX_IMAGES);
     images
         .into_iter()

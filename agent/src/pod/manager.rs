@@ -18,7 +18,6 @@ use skiff_api::pod::{is_static, is_terminal, mirrored_uid, uid};
 use skiff_client::{Api, Change, Reflector, warnings};
 use skiff_clock::after;
 use skiff_panics::{Work, guard};
-use skiff_sort::Order;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
@@ -270,7 +269,7 @@ impl Manager {
             restores::note(&self.ctx, revision);
         }
         let mut newcomers = std::mem::take(&mut self.newcomers);
-        newcomers.order_by_key(|pod| {
+        newcomers.sort_by_key(|pod| {
             (self.is_new(pod), !was_taken(pod), pod.metadata.creation_timestamp.clone())
         });
         for pod in newcomers {

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use skiff_api::selector::LabelSelector;
 use skiff_client::{Api, Cache, Change, Key, Reflector};
-use skiff_sort::Order;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -69,7 +68,7 @@ impl Objects {
                     && service.metadata.name.as_deref() == Some("kubernetes"))
         });
         // The namespace's own `kubernetes` comes last, and wins.
-        found.order_by_cached_key(|one| {
+        found.sort_by_cached_key(|one| {
             (one.metadata.name.clone(), one.metadata.namespace.as_deref() == Some(namespace))
         });
         found

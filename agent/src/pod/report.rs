@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 use skiff_api::conditions;
 use skiff_api::pod::{container_named, is_terminal_phase, spec};
 use skiff_api::shape::equal;
-use skiff_sort::{CollectByInsert, Order};
 
 use super::model::{DEADLINE_EXCEEDED, Work, waits_until};
 use super::worker::{JobResult, Worker};
@@ -239,7 +238,7 @@ fn same(known: &PodStatus, computed: &PodStatus) -> bool {
     let ours = |status: &PodStatus| {
         let conditions = status.conditions.iter().flatten().filter(|condition| is_ours(condition));
         let mut conditions: Vec<_> = conditions.cloned().collect();
-        conditions.order_by(|a, b| a.type_.cmp(&b.type_));
+        conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
         PodStatus { conditions: Some(conditions), ..status.clone() }
     };
     // Others set `DisruptionTarget` too, so it counts only if the agent has one to report.
@@ -292,7 +291,7 @@ fn back_offs(status: &PodStatus) -> BTreeMap<&str, BackOff<'_>> {
             BackOff { reason, restart_count: container.restart_count },
         ))
     })
-    .collect_by_insert()
+    .collect()
 }
 
 #[cfg(test)]

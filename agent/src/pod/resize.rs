@@ -14,7 +14,6 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::{condition, is_terminal, parse_quantity, raise, requests, spec};
-use skiff_sort::Order;
 
 use super::model::Attempt;
 use super::resources;
@@ -117,7 +116,7 @@ pub fn used_by_others<'a>(
 ) -> Amounts {
     let others = others.into_iter().filter(|(other, _)| other.metadata.uid != pod.metadata.uid);
     let mut all: Vec<_> = others.filter(|(other, _)| !is_terminal(other)).collect();
-    all.order_by_cached_key(|(other, _)| rank(other));
+    all.sort_by_cached_key(|(other, _)| rank(other));
     let own = all.partition_point(|(other, _)| rank(other) < rank(pod));
     all.insert(own, (pod, false));
     let taken = all.iter().map(|(one, resizes)| {

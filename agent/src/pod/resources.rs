@@ -7,7 +7,6 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 pub use skiff_api::pod::qos_class;
 use skiff_api::pod::{is_sidecar, parse_quantity, requests, spec};
 use skiff_api::quantity::Quantity as Amount;
-use skiff_sort::CollectByInsert;
 
 use crate::runtime::Limits;
 
@@ -80,7 +79,7 @@ pub fn pod_limits(
                 parse_quantity(&Quantity(name.strip_prefix("hugepages-")?.to_owned()))?.bytes();
             Some((page, asked(name) / 1000))
         })
-        .collect_by_insert();
+        .collect();
     if (cpu_quota_us, memory_bytes, pids) == (None, None, None) && huge_pages.is_empty() {
         return None;
     }

@@ -20,7 +20,6 @@ use skiff_api::catalogue;
 use skiff_api::pod::{CONFIG_MIRROR, CONFIG_SOURCE, uid};
 use skiff_api::shape::{self, Struct};
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
 use skiff_yaml::mistakes::{self, Written};
 use tokio::net::unix::pipe;
 use tracing::warn;
@@ -96,7 +95,7 @@ impl ManifestDir {
             !hidden && entry.path().is_file()
         });
         let mut files = Vec::from_iter(files.map(|file| (file.path(), std::fs::read(file.path()))));
-        files.order_by(|(a, _), (b, _)| a.cmp(b));
+        files.sort_by(|(a, _), (b, _)| a.cmp(b));
         files
     }
 }

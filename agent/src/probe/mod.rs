@@ -23,7 +23,6 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::Rng;
 use skiff_clock::after;
 use skiff_panics::{Work, catch, guard};
-use skiff_sort::CollectByInsert;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -212,7 +211,7 @@ impl Task {
                 let probe = probe_of(&target.container, kind)?;
                 Some((kind, Machine::new(probe, initial(kind, &target.known))))
             });
-        let machines: BTreeMap<_, _> = machines.collect_by_insert();
+        let machines: BTreeMap<_, _> = machines.collect();
         self.next_token += 1;
         let token = self.next_token;
         let id = target.id.clone();

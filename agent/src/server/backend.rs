@@ -14,7 +14,6 @@ use async_trait::async_trait;
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
 use tokio::net::TcpStream;
 
 use super::configz;
@@ -340,7 +339,7 @@ fn pick(mut containers: Vec<Container>, previous: bool) -> Option<Container> {
     let uid = newest.label(labels::POD_UID).to_owned();
     containers.retain(|container| container.label(labels::POD_UID) == uid);
     // The clock may have been set back between two attempts.
-    containers.order_by_key(|container| (attempt(container), container.created));
+    containers.sort_by_key(|container| (attempt(container), container.created));
     containers.into_iter().nth_back(usize::from(previous))
 }
 

@@ -9,7 +9,6 @@ use axum::{Json, extract::State};
 use k8s_openapi::api::core::v1::Taint;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::CollectByInsert;
 
 use super::backend::Backend;
 use crate::config::Config;
@@ -25,7 +24,7 @@ pub fn kubelet_configuration(config: &Config) -> Value {
     let thresholds = &config.thresholds;
     let graces: Map<String, Value> = (thresholds.soft_grace.iter())
         .map(|(signal, grace)| (signal.name().to_owned(), json!(go_duration(*grace))))
-        .collect_by_insert();
+        .collect();
     let ranks = config.shutdown.ranks().iter().filter(|_| !config.shutdown.is_off());
     let ranks: Vec<Value> = ranks
         .map(|rank| json!({"priority": rank.priority, "shutdownGracePeriodSeconds": rank.grace.as_secs()}))
@@ -61,7 +60,7 @@ pub fn kubelet_configuration(config: &Config) -> Value {
         "shutdownGracePeriodByPodPriority": ranks,
         "systemReserved": (config.reserved.iter())
             .map(|(name, amount)| (name.clone(), json!(amount.to_string())))
-            .collect_by_insert::<Map<String, Value>>(),
+            .collect::<Map<String, Value>>(),
     });
     if let Some(dir) = &config.static_pods {
         document.put(&["staticPodPath"], json!(dir));
@@ -75,9 +74,7 @@ fn bounds(all: &Bounds) -> Map<String, Value> {
         // The kubelet has no syntax for the smaller of two values.
         Bound::Percent(share) | Bound::PercentUpTo(share, _) => format!("{share}%"),
     };
-    all.iter()
-        .map(|(signal, bound)| (signal.name().to_owned(), json!(text(bound))))
-        .collect_by_insert()
+    all.iter().map(|(signal, bound)| (signal.name().to_owned(), json!(text(bound)))).collect()
 }
 
 /// Formats a duration as Go does: `1h0m5s`.

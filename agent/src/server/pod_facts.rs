@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 use skiff_api::untyped::{items, text};
 use skiff_api::{conditions, mesh, meta};
 use skiff_panics::Work;
-use skiff_sort::CollectByInsert;
 
 use super::Node;
 use super::backend::BackendError;
@@ -69,7 +68,7 @@ async fn facts(pod: &Value, running: &[Container], tags: &HashMap<&str, Tagged>)
         let running = named(name).map(|one| &one.image_id);
         Some((name, json!({"running": running, "tagged": tagged, "otherTags": others})))
     });
-    let images: BTreeMap<_, _> = images.collect_by_insert();
+    let images: BTreeMap<_, _> = images.collect();
     let ages = own.iter().filter_map(|one| match one.state {
         State::Running { started, .. } => {
             Some(skiff_clock::now().duration_since(started).as_secs())

@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume, VolumeProjection,
 };
 use skiff_api::pod::spec;
-use skiff_sort::CollectByInsert;
 
 use super::Lookup;
 use crate::env::{Sources, field_value, resource_value};
@@ -137,16 +136,11 @@ fn config_map_data(map: &ConfigMap) -> Data {
         map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
     let binary =
         map.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
-    text.chain(binary).collect_by_insert()
+    text.chain(binary).collect()
 }
 
 fn secret_data(secret: &Secret) -> Data {
-    secret
-        .data
-        .iter()
-        .flatten()
-        .map(|(key, value)| (key.clone(), value.0.clone()))
-        .collect_by_insert()
+    secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
 }
 
 /// Selects the keys in `items`, or all.

@@ -19,8 +19,6 @@ pub mod version;
 use std::collections::HashMap;
 use std::sync::{LazyLock, OnceLock};
 
-use skiff_sort::Order;
-
 use crate::{kinds, versions};
 
 pub use crate::field::{FieldError, FieldReason};
@@ -77,9 +75,7 @@ impl Catalogue {
                 versions.push(resource.version);
             }
         }
-        groups
-            .iter_mut()
-            .for_each(|(_, versions)| versions.order_by(|a, b| version::compare(a, b)));
+        groups.iter_mut().for_each(|(_, versions)| versions.sort_by(|a, b| version::compare(a, b)));
         let (by_plural, by_kind) = (index(|r| r.plural), index(|r| r.kind));
         Self { by_plural, by_kind, entries, groups, members: OnceLock::new() }
     }

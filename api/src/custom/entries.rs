@@ -7,8 +7,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use skiff_sort::Order;
-
 use super::definition::{Definition, Names, Scale};
 use super::kind::{Custom, Kind};
 use crate::catalogue::subresources::{SCALE, status};
@@ -38,7 +36,7 @@ impl Entries {
     pub fn of(&mut self, definition: &Arc<Definition>) -> Vec<&'static Resource> {
         let versions = definition.versions.iter().enumerate().filter(|(_, version)| version.served);
         let mut versions: Vec<_> = versions.collect();
-        versions.order_by(|(_, a), (_, b)| version::compare(&a.name, &b.name));
+        versions.sort_by(|(_, a), (_, b)| version::compare(&a.name, &b.name));
         let kinds = versions.into_iter().map(|(at, _)| Kind { definition: definition.clone(), at });
         kinds.map(|kind| self.entry(kind)).collect()
     }

@@ -10,7 +10,6 @@
 
 use serde_json::{Map, Value};
 use skiff_cel::Pattern;
-use skiff_sort::Order;
 
 use super::format::Format;
 
@@ -143,7 +142,7 @@ impl Schema {
         let mut properties: Vec<(Box<str>, Schema)> = (properties.into_iter().flatten())
             .map(|(name, schema)| (name.as_str().into(), Self::read(schema)))
             .collect();
-        properties.order_by(|a, b| a.0.cmp(&b.0));
+        properties.sort_by(|a, b| a.0.cmp(&b.0));
         let additional = match schema.get("additionalProperties") {
             Some(Value::Bool(true)) => {
                 Some(Self { preserves_unknown: true, nullable: true, ..Self::default() })

@@ -10,7 +10,6 @@
 use std::collections::HashSet;
 
 use serde_json::{Map, Value, json};
-use skiff_sort::CollectByInsert as _;
 
 use super::default::least_bytes;
 use super::keyed::{self, OldItems};
@@ -390,7 +389,7 @@ fn is_reordered(value: &Value, old: Option<&Value>, schema: &Schema) -> bool {
 /// The key fields of a list's item.
 fn key_fields(item: &Value, keys: &[Box<str>]) -> Value {
     let field = |key: &str| Some((key.to_owned(), item.get(key)?.clone()));
-    Value::Object(keys.iter().filter_map(|key| field(key)).collect_by_insert())
+    Value::Object(keys.iter().filter_map(|key| field(key)).collect())
 }
 
 fn unique(value: &Value, schema: &Schema, path: &mut String, found: &mut Vec<FieldError>) {

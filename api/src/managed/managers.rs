@@ -8,7 +8,6 @@ use std::fmt;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
-use skiff_sort::{CollectByInsert as _, Order as _};
 
 use super::fields::fields;
 use super::tree::Tree;
@@ -98,8 +97,7 @@ impl Managers {
 
     /// Whether the entries are equal except for their times.
     pub fn same_but_for_time(&self, other: &Self) -> bool {
-        let others: BTreeMap<_, _> =
-            other.0.iter().map(|it| (it.identity(), &it.fields)).collect_by_insert();
+        let others: BTreeMap<_, _> = other.0.iter().map(|it| (it.identity(), &it.fields)).collect();
         self.0.len() == other.0.len()
             && self.0.iter().all(|own| others.get(&own.identity()) == Some(&&own.fields))
     }
@@ -231,7 +229,7 @@ impl Managers {
             Conflict { manager: entry.to_string(), fields }
         });
         let mut conflicts: Vec<_> = each.filter(|conflict| !conflict.fields.is_empty()).collect();
-        conflicts.order_by(|a, b| a.manager.cmp(&b.manager));
+        conflicts.sort_by(|a, b| a.manager.cmp(&b.manager));
         conflicts
     }
 
@@ -261,7 +259,7 @@ impl Managers {
     fn finish(&mut self) {
         self.0.retain(|entry| !entry.fields.is_empty());
         self.cap();
-        self.0.order_by(|a, b| a.order().cmp(&b.order()));
+        self.0.sort_by(|a, b| a.order().cmp(&b.order()));
     }
 
     /// Merges the oldest `Update` entries of each version down to the limit.
@@ -274,7 +272,7 @@ impl Managers {
         }
         // An entry from an earlier merge comes first, so that a version gets no second one.
         self.0
-            .order_by_cached_key(|it| (it.manager != ANCIENT, it.time.clone(), it.manager.clone()));
+            .sort_by_cached_key(|it| (it.manager != ANCIENT, it.time.clone(), it.manager.clone()));
         let mut oldest: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
         for entry in std::mem::take(&mut self.0) {
             if excess > 0 && is_updater(&entry) {

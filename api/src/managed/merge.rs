@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use skiff_sort::CollectByInsert as _;
 
 use super::tree::Tree;
 use super::{Element, FieldSet, Type};
@@ -55,7 +54,7 @@ fn items(live: Vec<Value>, config: &[Value], tree: Tree<'_>) -> Vec<Value> {
     let identify = |item: &Value| tree.identify(item).ok();
     let wanted: Vec<Option<Element>> = config.iter().map(identify).collect();
     let order: Vec<Option<Element>> = live.iter().map(identify).collect();
-    let has: BTreeMap<&Element, ()> = wanted.iter().flatten().map(|e| (e, ())).collect_by_insert();
+    let has: BTreeMap<&Element, ()> = wanted.iter().flatten().map(|e| (e, ())).collect();
     let mut held: BTreeMap<Element, Value> = BTreeMap::new();
     let mut rest: Vec<Option<Value>> = Vec::with_capacity(live.len());
     for (element, item) in order.iter().zip(live) {

@@ -1,7 +1,6 @@
 //! JSON merge patch (RFC 7386).
 
 use serde_json::{Map, Value};
-use skiff_sort::CollectByInsert as _;
 
 /// Applies a merge patch: objects are merged, `null` removes, everything else
 /// replaces.
@@ -25,7 +24,7 @@ fn without_nulls(value: &Value) -> Value {
         Value::Object(map) => {
             let fields = map.iter().filter(|(_, value)| !value.is_null());
             let fields = fields.map(|(key, value)| (key.clone(), without_nulls(value)));
-            Value::Object(fields.collect_by_insert())
+            Value::Object(fields.collect())
         }
         Value::Array(items) => items.iter().map(without_nulls).collect(),
         plain => plain.clone(),

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 
 use serde_json::Value;
-use skiff_sort::Order;
 
 /// Identity of a list item: the value under the merge key, or the item itself
 /// in a list of plain values.
@@ -38,8 +37,8 @@ pub(super) fn arrange(
             None => theirs.push((place.unwrap_or(usize::MAX), place, item)),
         }
     }
-    ours.order_by_key(|(rank, ..)| *rank);
-    theirs.order_by_key(|(rank, ..)| *rank);
+    ours.sort_by_key(|(rank, ..)| *rank);
+    theirs.sort_by_key(|(rank, ..)| *rank);
 
     let mut arranged = Vec::with_capacity(ours.len() + theirs.len());
     let mut theirs = theirs.into_iter().peekable();

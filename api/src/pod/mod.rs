@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use skiff_sort::CollectByInsert as _;
 
 use crate::conditions;
 use crate::quantity::Quantity as Amount;
@@ -183,14 +182,14 @@ pub fn requests(pod: &Pod, given: Option<&PodStatus>) -> BTreeMap<String, i64> {
     });
     let known: BTreeMap<&str, _> = known
         .filter_map(|status| Some((status.name.as_str(), status.allocated_resources.as_ref()?)))
-        .collect_by_insert();
+        .collect();
     let none = BTreeMap::new();
     let of = |container: &Container| -> BTreeMap<String, i64> {
         let own = container.resources.as_ref().and_then(|own| own.requests.as_ref());
         let list = known.get(container.name.as_str()).copied().or(own).unwrap_or(&none);
         list.iter()
             .filter_map(|(name, amount)| Some((name.clone(), parse_quantity(amount)?.millis())))
-            .collect_by_insert()
+            .collect()
     };
     let add = |sum: &mut BTreeMap<String, i64>, more: BTreeMap<String, i64>| {
         for (name, amount) in more {

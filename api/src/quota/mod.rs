@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use serde_json::Value;
-use skiff_sort::CollectByInsert as _;
 
 use crate::quantity::Quantity;
 
@@ -59,13 +58,13 @@ pub fn parse(amounts: &Value) -> Usage {
             };
             Some((key.clone(), amount))
         })
-        .collect_by_insert()
+        .collect()
 }
 
 /// Writes a map of quantities.
 pub fn render(usage: &Usage) -> Value {
     let amounts = usage.iter().map(|(key, amount)| (key.clone(), amount.to_string().into()));
-    Value::Object(amounts.collect_by_insert())
+    Value::Object(amounts.collect())
 }
 
 /// The kind that a name of `spec.hard` belongs to; `None` for unknown names.
@@ -102,10 +101,7 @@ pub fn kinds(hard: &Usage) -> BTreeSet<Kind> {
 pub fn relevant(hard: &Usage, group: &str, resource: &str) -> Usage {
     let about =
         |name: &str| kind_of(name).is_some_and(|kind| kind.0 == group && kind.1 == resource);
-    hard.iter()
-        .filter(|(name, _)| about(name))
-        .map(|(name, hard)| (name.clone(), *hard))
-        .collect_by_insert()
+    hard.iter().filter(|(name, _)| about(name)).map(|(name, hard)| (name.clone(), *hard)).collect()
 }
 
 /// The usage of one object under every name that it counts for. A pod that has
@@ -178,7 +174,7 @@ pub fn total<'a>(
     objects: impl IntoIterator<Item = &'a Value>,
     now: Timestamp,
 ) -> Usage {
-    let mut sum: Usage = hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect_by_insert();
+    let mut sum: Usage = hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
     for object in objects {
         if !matches(spec, group, resource, object) {
             continue;

@@ -21,7 +21,6 @@ use skiff_client::{Recorder, RecorderOptions, Severity, chain};
 use skiff_clock::WallTimer;
 use skiff_files::output::{Output, readable};
 use skiff_files::room::Thresholds;
-use skiff_sort::Order as _;
 use skiff_store::{Backup, Store};
 use tracing::{info, warn};
 
@@ -233,7 +232,7 @@ impl Files {
         };
         let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut files = Vec::from_iter(files.filter_map(with_time));
-        files.order_by_key(|(time, _)| (*time <= now, *time));
+        files.sort_by_key(|(time, _)| (*time <= now, *time));
         files
     }
 

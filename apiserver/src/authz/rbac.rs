@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skiff_api::untyped::items;
-use skiff_sort::CollectByInsert as _;
 
 use super::Attributes;
 use crate::request::user::UserInfo;
@@ -331,7 +330,7 @@ fn read_cluster_role(object: &Value) -> ClusterRole {
         .into_iter()
         .flatten()
         .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-        .collect_by_insert();
+        .collect();
     let selectors = object["aggregationRule"]["clusterRoleSelectors"].as_array().cloned();
     ClusterRole { rules: read_rules(object), labels, selectors: selectors.unwrap_or_default() }
 }

@@ -14,7 +14,6 @@ use kube::Client;
 use ring::hmac;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::CollectByInsert as _;
 use skiff_store::KeyRange;
 
 use super::kubernetes_service::{PAUSE, changed_in};
@@ -61,8 +60,7 @@ async fn ensure(
     kubeconfig: &str,
 ) -> kube::Result<()> {
     let (secrets, now) = (objects.list("", "secrets", NAMESPACE), jiff::Timestamp::now());
-    let keys: BTreeMap<_, _> =
-        secrets.iter().filter_map(|one| signing_key(one, now)).collect_by_insert();
+    let keys: BTreeMap<_, _> = secrets.iter().filter_map(|one| signing_key(one, now)).collect();
     ensure_permissions(client, objects, !keys.is_empty()).await?;
     if !keys.is_empty() {
         let info = json!({"metadata": {"name": CLUSTER_INFO, "labels": {MANAGED_BY: "skiff"}}});

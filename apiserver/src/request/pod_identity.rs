@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use skiff_api::mesh;
 use skiff_api::pod::CONFIG_MIRROR;
 use skiff_api::untyped::{Place as _, items};
-use skiff_sort::CollectByInsert as _;
 
 use crate::request::info::RequestInfo;
 
@@ -74,5 +73,5 @@ pub(crate) fn of(pod: &Value) -> Value {
 
 fn pick(object: &Value, keys: &[&str]) -> Value {
     let fields = keys.iter().filter_map(|key| Some(((*key).to_owned(), object.get(key)?.clone())));
-    Value::Object(fields.collect_by_insert())
+    Value::Object(fields.collect())
 }

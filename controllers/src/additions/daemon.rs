@@ -16,7 +16,6 @@ use skiff_api::gateway::{IMAGE, NAMESPACE, POD_LABEL};
 use skiff_api::node::{HOLLOW, is_hollow};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
-use skiff_sort::CollectByInsert;
 use tokio::time::Instant;
 
 use crate::framework::context::Context;
@@ -276,7 +275,7 @@ fn daemon_set(name: &str, mut template: Value, versions: &str, account: &str) ->
 fn placement(set: &DaemonSet, template: &Value) -> Placement {
     let observed = json!(set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()));
     let changed = PLACEMENT.into_iter().filter(|field| observed[field] != template["spec"][field]);
-    changed.map(|field| (field.to_owned(), observed[field].clone())).collect_by_insert()
+    changed.map(|field| (field.to_owned(), observed[field].clone())).collect()
 }
 
 /// The release of a node's agent. Hollow nodes run no program.

@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{EndpointHints, ForNode, ForZone};
 use skiff_api::node::is_ready;
 use skiff_api::quantity::Quantity;
-use skiff_sort::CollectByInsert;
 
 use super::backend::{Backend, ZONE};
 use crate::framework::context::Context;
@@ -74,8 +73,7 @@ pub(super) fn add(
 fn plan_zones(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
     let (count, total) = (zones.len() as u128, cpus.values().sum::<u128>());
     let least = |cpu: u128| (count * cpu * 100).div_ceil(total * MOST_LOAD);
-    let mut lacking: BTreeMap<_, _> =
-        cpus.iter().map(|(zone, cpu)| (*zone, least(*cpu))).collect_by_insert();
+    let mut lacking: BTreeMap<_, _> = cpus.iter().map(|(zone, cpu)| (*zone, least(*cpu))).collect();
     if cpus.len() < 2 || lacking.values().sum::<u128>() > count {
         return None;
     }

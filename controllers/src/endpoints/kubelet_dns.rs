@@ -12,7 +12,6 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::{Value, json};
 use skiff_client::Api;
 use skiff_ip::Family;
-use skiff_sort::CollectByInsert;
 use tokio::sync::watch;
 
 use crate::framework::context::Context;
@@ -65,7 +64,7 @@ impl Controller for KubeletDns {
             .iter()
             .filter_map(|node| kubelet_addresses(node))
             .flatten()
-            .collect_by_insert();
+            .collect();
         let is_needed = !kubelets.is_empty();
         self.server.kubelets_tx.send_replace(kubelets);
         let api = Api::<Value>::of_resource(

@@ -14,7 +14,6 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use skiff_api::shape::equal;
-use skiff_sort::Order;
 
 use super::backend::{Backend, Port, families, is_headless, publishes_not_ready};
 use super::{HEADLESS, backends_of, trigger_time};
@@ -132,7 +131,7 @@ fn plan_endpoints(
         all.filter_map(|backend| Some((backend, backend.address(family?)?))).collect();
     if usable.len() > CAPACITY {
         // Ready ones first, since they serve.
-        usable.order_by_key(|(backend, _)| !backend.is_ready(service));
+        usable.sort_by_key(|(backend, _)| !backend.is_ready(service));
         usable.truncate(CAPACITY);
         desired
             .metadata
@@ -176,8 +175,8 @@ fn subsets(service: &Service, backends: Vec<(&Backend, &str)>) -> Option<Vec<End
         }
     }
     let subset = |(ports, mut group): (Vec<Port>, Group)| {
-        group.ready.order_by(|one, two| one.ip.cmp(&two.ip));
-        group.not_ready.order_by(|one, two| one.ip.cmp(&two.ip));
+        group.ready.sort_by(|one, two| one.ip.cmp(&two.ip));
+        group.not_ready.sort_by(|one, two| one.ip.cmp(&two.ip));
         let filled = |list: Vec<EndpointAddress>| (!list.is_empty()).then_some(list);
         let ports: Vec<EndpointPort> = ports
             .into_iter()

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use skiff_sort::Order;
 
 use super::backend::Port;
 use super::slices::{MANAGED_BY, SlicePlan, apply, slice_ports};
@@ -109,7 +108,7 @@ fn slices_of(endpoints: &Endpoints) -> Vec<EndpointSlice> {
             app_protocol: port.app_protocol.clone(),
         });
         let mut ports: Vec<Port> = ports.collect();
-        ports.order_by(Ord::cmp);
+        ports.sort_by(Ord::cmp);
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let unready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         for (address, ready) in ready.chain(unready) {

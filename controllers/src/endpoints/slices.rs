@@ -19,7 +19,6 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use skiff_ip::Family;
-use skiff_sort::Order;
 
 use super::backend::{Backend, Port, families, is_headless};
 use super::{HEADLESS, backends_of, hints, trigger_time};
@@ -242,7 +241,7 @@ fn keep_endpoints(
 /// Fills the slices that are written anyway, then the others, then new ones.
 fn add_endpoints(drafts: &mut Vec<Draft>, new: Vec<Endpoint>) {
     let mut new = new.into_iter();
-    drafts.order_by_key(|draft| !draft.changed);
+    drafts.sort_by_key(|draft| !draft.changed);
     for draft in drafts.iter_mut() {
         let before = draft.endpoints.len();
         draft.endpoints.extend(new.by_ref().take(SLICE_CAPACITY.saturating_sub(before)));

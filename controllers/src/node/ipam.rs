@@ -22,7 +22,6 @@ use serde_json::json;
 use skiff_api::node::is_hollow;
 use skiff_api::pod::PREFERRED_POD_CIDRS;
 use skiff_ip::{Cidrs, Family};
-use skiff_sort::Order;
 use tracing::info;
 
 use crate::framework::context::Context;
@@ -167,7 +166,7 @@ fn plan_blocks(
         .filter(|node| lacks_block(node, cluster) && !meta::is_deleting(&node.metadata))
         .filter(|node| known(node).is_none_or(|given| !given.written))
         .collect();
-    wanting.order_by_key(|node| node.metadata.creation_timestamp.clone());
+    wanting.sort_by_key(|node| node.metadata.creation_timestamp.clone());
     // Preferences come first, so that no new node takes the addresses of running pods.
     let mut preferred = HashMap::new();
     for node in wanting.iter().filter(|node| known(node).is_none() && block_of(node).is_none()) {

@@ -12,7 +12,6 @@ use std::marker::PhantomData;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use skiff_gateway::table::{ConfigResult, invalid};
-use skiff_sort::Order;
 
 use crate::issued::HostCertificates;
 use crate::json::Json as _;
@@ -68,7 +67,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn list(&self, kind: Kind, namespace: &str) -> Vec<Value> {
         self.record(kind, namespace, "");
         let mut objects = Vec::from_iter(self.objects.list(kind, namespace));
-        objects.order_by_key(|(_, object)| object.created);
+        objects.sort_by_key(|(_, object)| object.created);
         objects.iter().map(|(_, object)| object.value()).collect()
     }
 
@@ -230,7 +229,7 @@ fn by_age<'a, T: Any>(mut memos: Vec<(&'a Key, &'a Memo)>) -> Vec<(&'a Key, &'a 
     fn created((_, memo): &(&Key, &Memo)) -> i64 {
         memo.created
     }
-    memos.order_by_key(created);
+    memos.sort_by_key(created);
     let memos = memos.into_iter();
     memos.filter_map(|(key, memo)| Some((key, memo.plan.as_ref()?.downcast_ref()?))).collect()
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use skiff_api::gateway::ADMIN_PORT;
 use skiff_gateway::table::{Port, Socket, Table};
-use skiff_sort::Order;
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
@@ -78,7 +77,7 @@ impl Model {
         let conflicts = std::mem::take(&mut self.ingresses.conflicts);
         self.frontends.extend(self.ingresses.assemble(&mut self.node_ports.holders));
         self.frontends
-            .order_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
+            .sort_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
         self.read_holders(objects, &BTreeSet::new());
         self.node_ports.update(objects, &self.frontends, &self.gateway_api, &mut self.warnings);
         let news = self.warnings.iter().filter(|&(key, all)| before.get(key) != Some(all));

@@ -9,7 +9,6 @@ use serde_json::Value;
 use skiff_gateway::table::{
     Address, ConfigResult, Endpoint, Endpoints, Fence, Upstream, Within as _, invalid,
 };
-use skiff_sort::Order;
 
 use crate::isolation::{Isolation, has_selector, is_generated};
 use crate::json::Json as _;
@@ -193,7 +192,7 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: 
     }
     let by_pod = |found: HashMap<SocketAddr, &str>| {
         let mut sorted = Vec::from_iter(found.into_iter().map(|(ip, pod)| (pod.to_owned(), ip)));
-        sorted.order_by(Ord::cmp);
+        sorted.sort_by(Ord::cmp);
         Vec::from_iter(
             sorted.into_iter().map(|(pod, ip)| Endpoint { address: Address::Ip(ip), pod }),
         )

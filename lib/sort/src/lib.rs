@@ -1,11 +1,4 @@
-//! The standard library's stable sort, compiled once.
-//!
-//! Each call of `sort_by` in the source adds a copy of the algorithm, about 7 kB. [`Order`] has
-//! the same results with one copy, which sorts positions. That costs an allocation and an indirect
-//! call for each comparison, so code that runs for every request keeps `sort_by`.
-//!
-//! `collect` into a `BTreeMap` or a JSON map sorts, too, with a copy for each call in the source.
-//! [`CollectByInsert`] needs none.
+//! Released names for the standard library's `sort_by` and `collect`. Skiff does not use them.
 
 use std::cmp::Ordering;
 
@@ -24,19 +17,16 @@ pub trait Order<T> {
 }
 
 impl<T> Order<T> for [T] {
-    fn order_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
-        let sources = sorted_positions(self.len(), &mut |a, b| compare(&self[a], &self[b]));
-        permute(sources, &mut |a, b| self.swap(a, b));
+    fn order_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering) {
+        self.sort_by(compare);
     }
 
     fn order_by_cached_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K) {
-        let keys: Vec<K> = self.iter().map(key).collect();
-        let sources = sorted_positions(self.len(), &mut |a, b| keys[a].cmp(&keys[b]));
-        permute(sources, &mut |a, b| self.swap(a, b));
+        self.sort_by_cached_key(key);
     }
 }
 
-/// Collects an iterator without sorting it first.
+/// Collects an iterator into anything that can be extended.
 pub trait CollectByInsert: Iterator + Sized {
     /// As [`Iterator::collect`], by inserting each item. The last value of a key wins in both.
     fn collect_by_insert<C: Default + Extend<Self::Item>>(self) -> C {
@@ -47,24 +37,6 @@ pub trait CollectByInsert: Iterator + Sized {
 }
 
 impl<I: Iterator> CollectByInsert for I {}
-
-fn sorted_positions(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
-    let mut positions = Vec::from_iter(0..len);
-    positions.sort_by(|a, b| compare(*a, *b));
-    positions
-}
-
-/// Moves the item at `sources[i]` to `i`, cycle by cycle. A filled place becomes its own source.
-fn permute(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
-    for start in 0..sources.len() {
-        let mut place = start;
-        while sources[place] != start {
-            swap(place, sources[place]);
-            place = std::mem::replace(&mut sources[place], place);
-        }
-        sources[place] = place;
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -39,7 +39,6 @@ use skiff_hostnet::local_sets::is_local;
 use skiff_hostnet::nft::expr::{dnat, header, ip, jump, matches};
 use skiff_hostnet::nft::{Hook, Rule, Table, objects};
 use skiff_ip::Family;
-use skiff_sort::Order;
 
 use super::TABLE;
 
@@ -187,7 +186,7 @@ pub(super) fn plan_forwards(family: Family, forwards: &Forwards) -> Vec<Value> {
 
 fn plan_rules(forwards: &Forwards) -> impl Iterator<Item = Value> {
     let mut all: Vec<&Forward> = forwards.values().flatten().collect();
-    all.order_by_key(|forward| (forward.port.address.is_none(), *forward));
+    all.sort_by_key(|forward| (forward.port.address.is_none(), *forward));
     all.into_iter().map(rule)
 }
 

@@ -22,7 +22,6 @@ use netlink_packet_route::route::RouteMessage;
 use rtnetlink::Handle;
 use skiff_hostnet::route::{destination, gateway, output_interface};
 use skiff_ip::{Cidrs, Family, Ips};
-use skiff_sort::CollectByInsert;
 
 use super::NetworkError;
 use super::netlink::{InterfaceAddress, Link, delete_route, ensure_route, route_to};
@@ -99,7 +98,7 @@ pub(super) fn plan_next_hops(
         .filter_map(|peer| {
             Some((peer.pod_cidr.get(family)?, direct(peer).or_else(|| tunnel(peer))?))
         })
-        .collect_by_insert()
+        .collect()
 }
 
 /// A change to the routing table.

@@ -16,7 +16,6 @@ use skiff_hostnet::setting::{Setting, note_former, noted_former};
 use skiff_hostnet::survey::{self, Used};
 use skiff_hostnet::{flows, nft};
 use skiff_ip::Family;
-use skiff_sort::CollectByInsert;
 use tracing::{info, warn};
 
 use super::TABLE;
@@ -201,5 +200,5 @@ async fn observe_pods(
         let ip = routed(link.index).or_else(|| addresses_in_alias(&link.alias)?.get(family))?;
         Some((key.to_owned(), ip))
     });
-    Ok(pods.collect_by_insert())
+    Ok(pods.collect())
 }

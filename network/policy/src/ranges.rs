@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use skiff_ip::{Family, is_offline};
-use skiff_sort::Order;
 
 /// Addresses of both families, as first and last address of sorted, disjoint ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,7 +53,7 @@ impl Ranges {
 
 fn subtract(net: IpNet, mut holes: Vec<IpNet>) -> Vec<(IpAddr, IpAddr)> {
     holes.retain(|hole| net.contains(hole));
-    holes.order_by_key(IpNet::network);
+    holes.sort_by_key(IpNet::network);
     let mut ranges = Vec::new();
     let mut first = net.network();
     for hole in holes {

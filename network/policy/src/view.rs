@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use serde_json::Value;
-use skiff_sort::Order;
 
 use crate::name::Name;
 use crate::pod::{Pod, addresses, is_gateway};
@@ -151,7 +150,7 @@ impl View {
         let mut listed: Vec<_> = self.pods.values().filter(|pod| &*pod.node == node).collect();
         // Later entries win. A mirror's UID is only an annotation, which must not
         // replace the rules of another pod.
-        listed.order_by_key(|pod| !pod.is_mirror);
+        listed.sort_by_key(|pod| !pod.is_mirror);
         let mut by_uid = BTreeMap::new();
         by_uid.extend(listed.into_iter().chain(self.attached.values()).map(|pod| (&pod.uid, pod)));
         by_uid.into_values().collect()

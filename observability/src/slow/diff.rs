@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use skiff_sort::CollectByInsert;
 
 /// Bookkeeping that would bury the decision.
 const NOISE: [&str; 8] = [
@@ -45,7 +44,7 @@ fn without_noise(value: &Value) -> Value {
             (fields.iter())
                 .filter(|(key, value)| !NOISE.contains(&key.as_str()) && !value.is_null())
                 .map(|(key, value)| (key.clone(), without_noise(value)))
-                .collect_by_insert(),
+                .collect(),
         ),
         scalar => scalar.clone(),
     }

@@ -5,8 +5,6 @@
 
 use std::cmp::Reverse;
 
-use skiff_sort::Order;
-
 use super::advice::has_any;
 
 /// Greatest number of lines, without the marks for gaps, and of characters in each.
@@ -79,7 +77,7 @@ fn candidates(lines: &[String]) -> Vec<usize> {
     let Some(last) = lines.len().checked_sub(1) else { return Vec::new() };
     let rated = lines.iter().enumerate().map(|(index, line)| (severity(line), index));
     let mut errors = Vec::from_iter(rated.filter(|(severity, _)| *severity > 0));
-    errors.order_by_key(|error| Reverse(*error));
+    errors.sort_by_key(|error| Reverse(*error));
     let (worst, centre) = errors.first().copied().unwrap_or((0, last));
     let mut best = Vec::from_iter(errors.iter().take(2).map(|(_, index)| *index));
     // The first of equal errors may have caused the others.

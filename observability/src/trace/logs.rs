@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skiff_sort::Order;
 
 use super::{Answers, MAX_SEARCHES, Scope, Stage, State, Step, Trace, excerpt};
 use crate::object::{ContainerStatus, Object};
@@ -81,7 +80,7 @@ impl<'a> Scope<'a> {
             None => one.state.running.is_some() || one.is_restarted(),
         });
         let mut telling = Vec::from_iter(telling);
-        telling.order_by_key(|(_, one)| one.ready);
+        telling.sort_by_key(|(_, one)| one.ready);
         let wanted = telling.into_iter().take(MAX_SEARCHES);
         wanted
             .map(|(pod, one)| (pod.name().to_owned(), one.name.clone(), reads_previous(pod, one)))

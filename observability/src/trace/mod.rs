@@ -26,7 +26,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use skiff_sort::Order;
 
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
@@ -120,7 +119,7 @@ impl<'a> Scope<'a> {
             let is_replaced = has_others && !intermediate.unwrap_or(root).is("Failed");
             pods.retain(|pod| !(pod.is_deleting() || is_replaced && pod.status.phase == "Failed"));
         }
-        pods.order_by_cached_key(|pod| Reverse((pod_status(pod).0, pod.marks.created.revision)));
+        pods.sort_by_cached_key(|pod| Reverse((pod_status(pod).0, pod.marks.created.revision)));
         if backends.is_empty() {
             let selects =
                 |service: &&Object| pods.iter().take(max_pods).any(|pod| service.selects(pod));
@@ -233,7 +232,7 @@ impl<'a> Scope<'a> {
 
 /// Sorts the steps, and measures each from the last request before it.
 fn order(steps: &mut [Step]) {
-    steps.order_by_key(|step| {
+    steps.sort_by_key(|step| {
         // With its pods failing, a controller's failure is a consequence.
         let cause = (step.state != State::Done)
             .then_some((step.stage != Stage::Controller, Reverse(step.stage)));

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use serde_json::Value as Json;
 use skiff_hostnet::flows::Judged;
 use skiff_ip::Family;
-use skiff_sort::CollectByInsert;
 use tracing::debug;
 
 use crate::rules::base::{BaseConfig, plan_base};
@@ -43,7 +42,7 @@ pub(crate) struct Change {
 /// The complete ruleset for a view.
 pub(crate) fn plan_all(view: &View, base: &BaseConfig, node: &NodeContext) -> (Fragment, Applied) {
     let mut applied = Applied { masters: observe_masters(view), ..Applied::default() };
-    let names: BTreeSet<_> = view.entries().map(|(name, _)| name.clone()).collect_by_insert();
+    let names: BTreeSet<_> = view.entries().map(|(name, _)| name.clone()).collect();
     let services = applied.plan_services(view, node, &names);
     let added = services.targets();
     let (_, shared) = applied.shared.replace(std::iter::empty(), added, node.cluster_cidr);
@@ -175,8 +174,7 @@ pub(crate) fn judge_all(whole: &Fragment, node: &NodeContext) -> Judged {
 fn judge_changed(observed: &Fragment, desired: &Fragment) -> Judged {
     let mut judged = Judged::default();
     let none = BTreeSet::new();
-    let keys: BTreeSet<_> =
-        observed.datagrams.keys().chain(desired.datagrams.keys()).collect_by_insert();
+    let keys: BTreeSet<_> = observed.datagrams.keys().chain(desired.datagrams.keys()).collect();
     for key in keys {
         let before = observed.datagrams.get(key).unwrap_or(&none);
         let now = desired.datagrams.get(key).unwrap_or(&none);

@@ -50,7 +50,6 @@ use std::net::{IpAddr, SocketAddr};
 use serde_json::{Value as Json, json};
 use skiff_hostnet::nft::{self, Table};
 use skiff_ip::Family;
-use skiff_sort::CollectByInsert;
 
 use crate::view::Protocol;
 pub use skiff_hostnet::nft::{Hook, Rule};
@@ -276,7 +275,7 @@ pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Js
     commands.extend(chains.iter().map(|name| table.named("delete", "chain", name)));
     commands.extend(base::plan_host_sets(family));
     let kept = kept.into_iter().filter_map(|name| Some((name.clone(), *desired.sets.get(&name)?)));
-    let observed = Fragment { sets: kept.collect_by_insert(), ..Fragment::default() };
+    let observed = Fragment { sets: kept.collect(), ..Fragment::default() };
     commands.extend(plan_changes(family, &observed, desired));
     commands
 }

@@ -26,7 +26,6 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use parking_lot::Mutex;
 use skiff_api::pod::uid;
 use skiff_panics::Work;
-use skiff_sort::CollectByInsert;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
@@ -216,6 +215,6 @@ impl Devices {
     fn holders(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
         let held = self.held.lock();
         let all = held.iter().map(|(uid, held)| (uid.clone(), held.allocation.ids_of(resource)));
-        all.filter(|(_, ids)| !ids.is_empty()).collect_by_insert()
+        all.filter(|(_, ids)| !ids.is_empty()).collect()
     }
 }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{is_critical, is_static, is_terminal, spec};
-use skiff_sort::Order;
 
 use super::super::resources::qos_class;
 use super::fit::{Place, lacks_only_room, misfit};
@@ -31,7 +30,7 @@ pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
         return None;
     }
     // Most important first: pods that can stay are kept.
-    candidates.order_by_key(|other| worth(other));
+    candidates.sort_by_key(|other| worth(other));
     let mut victims = Vec::new();
     while let Some(candidate) = candidates.pop() {
         staying.push(candidate);

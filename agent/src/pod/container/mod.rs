@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile, SecurityContext};
 use skiff_api::pod::{spec, uid};
-use skiff_sort::CollectByInsert;
 
 use super::admit::sysctl_name;
 use super::image_users::ImageUsers;
@@ -142,7 +141,7 @@ pub fn sandbox(
             .into_iter()
             .flatten()
             .map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone()))
-            .collect_by_insert(),
+            .collect(),
         read_only_rootfs: true,
         // It only sleeps, so it needs no limits, variables or terminal.
         ..ContainerSpec::default()

@@ -15,7 +15,6 @@ use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerState, ContainerStateTerminated, ContainerStatus, Pod,
 };
 use skiff_clock::later;
-use skiff_sort::Order;
 
 use super::admit::Refusal;
 use super::resize::{Pending, restart_key};
@@ -325,7 +324,7 @@ impl Observed {
             }
             None => {
                 attempts.push(attempt);
-                attempts.order_by_key(|attempt| attempt.number);
+                attempts.sort_by_key(|attempt| attempt.number);
             }
         }
     }

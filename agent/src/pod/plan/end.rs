@@ -6,7 +6,6 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{is_ready, is_sidecar, is_static, spec};
 use skiff_clock::{elapsed, later, left, signed};
-use skiff_sort::Order;
 
 use super::super::model::{Disruption, Observed, Work, waits_until};
 use super::{Action, Outcome, Plan};
@@ -104,7 +103,7 @@ pub(super) fn stop_all(
     let is_ephemeral =
         |name: &str| spec(pod).ephemeral_containers.iter().flatten().any(|one| one.name == name);
     let mut running: Vec<_> = observed.running().collect();
-    running.order_by_key(|(name, _)| turn(name));
+    running.sort_by_key(|(name, _)| turn(name));
     for (name, attempt) in running.iter().filter(|(name, _)| open(name)) {
         let before =
             running.iter().filter(|(other, _)| turn(other) < turn(name) && !is_ephemeral(other));

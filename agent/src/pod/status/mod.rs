@@ -18,7 +18,6 @@ use skiff_api::pod::{
     condition, ephemeral_as_container, is_sidecar, is_terminal, is_terminal_phase, mirrored_uid,
     spec,
 };
-use skiff_sort::Order;
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
@@ -163,7 +162,7 @@ impl View<'_> {
         if done {
             self.close(&mut inits, &mut regular);
         }
-        regular.order_by(|a, b| a.name.cmp(&b.name));
+        regular.sort_by(|a, b| a.name.cmp(&b.name));
         let ephemeral = spec.ephemeral_containers.iter().flatten().map(ephemeral_as_container);
         let ephemeral = ephemeral.map(|own| ContainerStatus {
             ready: false,

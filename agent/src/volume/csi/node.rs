@@ -19,7 +19,6 @@ use kube::runtime::watcher;
 use kube::{Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 use skiff_client::{Api, Reflector};
-use skiff_sort::{CollectByInsert, Order};
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -226,10 +225,9 @@ fn plan_drivers(
         });
         labels.extend(topology);
     }
-    entries.order_by(|one, other| one.name.cmp(&other.name));
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
     labels.retain(|key, _| !node.labels().contains_key(key));
-    let ids: BTreeMap<_, _> =
-        entries.iter().map(|one| (&one.name, &one.node_id)).collect_by_insert();
+    let ids: BTreeMap<_, _> = entries.iter().map(|one| (&one.name, &one.node_id)).collect();
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
     let differs = !labels.is_empty() || node.annotations().get(NODE_IDS) != ids.as_ref();
     (

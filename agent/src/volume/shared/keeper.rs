@@ -17,7 +17,6 @@ use skiff_api::volume::size_limit;
 use skiff_api::volume_transfer::{Transfer, blocked};
 use skiff_hostnet::nft;
 use skiff_hostnet::notices::TableNotices;
-use skiff_sort::CollectByInsert;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
@@ -126,7 +125,7 @@ impl Keeper {
         let report = desired.held.iter().map(|(name, held)| {
             (name.clone(), self.answer(name, held, paths.get(name), failures.get(name)))
         });
-        Ok(report.collect_by_insert())
+        Ok(report.collect())
     }
 
     /// The access of each client of a volume. Those that have to wait are left out.
@@ -162,9 +161,7 @@ impl Keeper {
             ))
         };
         let clients = held.clients.iter();
-        clients
-            .filter_map(|(node, client)| Some((node.clone(), access(node, *client)?)))
-            .collect_by_insert()
+        clients.filter_map(|(node, client)| Some((node.clone(), access(node, *client)?))).collect()
     }
 
     /// Ends the exports that `next` lacks, and stores it.
@@ -191,7 +188,7 @@ impl Keeper {
             return failures;
         }
         if let Err(why) = server::store(exports).and_then(|()| server::ensure_running()).await {
-            return exports.keys().map(|name| (name.clone(), why.to_string())).collect_by_insert();
+            return exports.keys().map(|name| (name.clone(), why.to_string())).collect();
         }
         if self.granted.is_empty() {
             server::order_shutdown().await;

@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 use skiff_api::shared_volume::{Assignment, Client, Held, Used};
-use skiff_sort::CollectByInsert;
 
 /// The address of the server, and of its client, on a volume's own node.
 pub(super) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -55,7 +54,7 @@ impl Export {
             Client::Unconfirmed(ip) if self.clients.contains_key(node) => Some((node.clone(), *ip)),
             Client::Unconfirmed(_) | Client::SameDisk => None,
         });
-        Self { clients: admitted.collect_by_insert(), ..self.clone() }
+        Self { clients: admitted.collect(), ..self.clone() }
     }
 }
 
@@ -78,14 +77,14 @@ impl State {
         retired.extend(gone.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
         let owned = |(name, held): (&String, &Held)| Some((name.clone(), self.owner(name, held)?));
-        let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect_by_insert();
+        let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owned).collect();
         let exports = self
             .exports
             .iter()
             .filter_map(|(name, export)| {
                 Some((name.clone(), export.admit(desired.held.get(name)?, owners.get(name))))
             })
-            .collect_by_insert();
+            .collect();
         let direct = self.direct.iter().filter(|name| desired.held.contains_key(*name));
         Self {
             servers: desired.servers.clone(),

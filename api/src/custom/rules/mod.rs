@@ -22,7 +22,6 @@ use skiff_cel::{Decl, DeclKind, Env, ListDecl, ListOrder, Program, Type, escape}
 
 use crate::expressions;
 use schema::Schema;
-use skiff_sort::CollectByInsert as _;
 
 pub use check::Outcome;
 pub use definition::check_schema;
@@ -113,7 +112,7 @@ impl Rules {
                     declared.or_else(|| unnamed.entry(address).or_insert_with(declare).clone())?;
                 Some((name.as_str().into(), Rules::of(schema, node, &declared, unnamed)?))
             })
-            .collect_by_insert();
+            .collect();
         let mut below = |name: &str| {
             let (schema, node) = (schema.inner(name)?, node.inner(name)?);
             let decl = decl.element().filter(|_| schema.has_rules())?;

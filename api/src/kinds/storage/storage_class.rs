@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1::StorageClass;
-use skiff_sort::CollectByInsert as _;
 
 use super::{STORAGE, driver_and_parameters, unchanged};
 use crate::catalogue::{Part, Resource, Typed, Validate};
@@ -79,10 +78,8 @@ fn topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
             label_key(errors, &label.key, &path.child("key"));
         });
         distinct(errors, labels.iter().map(|label| &label.key), &path, Some("key"));
-        let unordered: BTreeMap<_, BTreeSet<_>> = labels
-            .iter()
-            .map(|label| (&label.key, label.values.iter().collect()))
-            .collect_by_insert();
+        let unordered: BTreeMap<_, BTreeSet<_>> =
+            labels.iter().map(|label| (&label.key, label.values.iter().collect())).collect();
         // As upstream, an empty term counts as a duplicate.
         if labels.is_empty() || !seen.insert(unordered) {
             errors.duplicate(&path, "");

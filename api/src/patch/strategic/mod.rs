@@ -22,8 +22,6 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use skiff_sort::CollectByInsert as _;
-
 use self::lists::{delete_from_list, item_fields, merge_list, set_element_orders};
 use super::{PatchError, directive};
 use crate::shape::{Element, Field, Merge, Shape, Struct};
@@ -172,7 +170,7 @@ fn without_directives(map: Map<String, Value>) -> Map<String, Value> {
     let kept = map
         .into_iter()
         .filter(|(key, value)| !value.is_null() && !is_directive(key) && !deletes(value));
-    kept.map(|(key, value)| (key, clean(value))).collect_by_insert()
+    kept.map(|(key, value)| (key, clean(value))).collect()
 }
 
 fn malformed(message: impl Into<String>) -> PatchError {

@@ -18,7 +18,6 @@ use kube::{
 };
 use rand::Rng;
 use skiff_client::Api;
-use skiff_sort::Order;
 
 use crate::authn::bootstrap_token::{self, NAMESPACE, SECRET_TYPE};
 use crate::request::user::JOINING_MASTERS;
@@ -128,7 +127,7 @@ pub async fn list_tokens(client: &Client) -> Result<Vec<TokenInfo>, kube::Error>
     let fields = format!("type={SECRET_TYPE}");
     let found = secrets.list(&ListParams::default().fields(&fields)).await?;
     let mut tokens: Vec<TokenInfo> = found.into_iter().filter_map(|secret| info(&secret)).collect();
-    tokens.order_by(|a, b| a.id.cmp(&b.id));
+    tokens.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(tokens)
 }
 

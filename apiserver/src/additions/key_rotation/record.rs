@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skiff_sort::CollectByInsert as _;
 use skiff_store::{Compare, Draft, KeyRange, Revision, Store, StoreError, Txn, Write};
 
 /// Key of the record. No API group begins with `~`.
@@ -101,9 +100,7 @@ impl<'a> Observed<'a> {
         let members = store.members().into_iter();
         Ok(Self {
             rotation: rotation.map_err(|error| StoreError::Invalid(format!("{KEY}: {error}")))?,
-            members: members
-                .map(|member| (member.id.to_string(), member.contact.name))
-                .collect_by_insert(),
+            members: members.map(|member| (member.id.to_string(), member.contact.name)).collect(),
             store,
             revision: snapshot.revision(),
             unchanged: match entry {

@@ -16,7 +16,6 @@ use skiff_observability::facts::{Facts, NodeFacts, Wanted};
 use skiff_observability::kind::Kind;
 use skiff_observability::trace::{Answers, Elsewhere, PodQuestion, Questions};
 use skiff_observability::traffic::{Report, Reports, Revisions};
-use skiff_sort::CollectByInsert as _;
 use tokio::time::timeout;
 
 use super::shared::{Pods, SharedQuestions};
@@ -178,7 +177,7 @@ impl<'a> Asker<'a> {
             if let Some(answer) = question.answer(ask).await {
                 let all = answer.as_ref().map_err(AskError::repeat)?;
                 let own = pods.keys().filter_map(|uid| Some((uid.clone(), all.get(uid)?.clone())));
-                return Ok(own.collect_by_insert());
+                return Ok(own.collect());
             }
         }
         self.new_facts(node, pods).await

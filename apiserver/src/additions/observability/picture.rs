@@ -15,7 +15,6 @@ use serde_json::json;
 use skiff_observability::kind::Kind;
 use skiff_observability::picture;
 use skiff_observability::trace::Answers;
-use skiff_sort::CollectByInsert as _;
 use tokio::sync::mpsc;
 
 use super::Observability;
@@ -84,9 +83,7 @@ async fn follow(
 
 fn changes(mirror: &mut Mirror) -> Option<String> {
     let changed = std::mem::take(&mut mirror.changed);
-    let items: BTreeMap<_, _> = changed
-        .iter()
-        .map(|key| (picture::id(key), picture::item(&mirror.cluster, key)))
-        .collect_by_insert();
+    let items: BTreeMap<_, _> =
+        changed.iter().map(|key| (picture::id(key), picture::item(&mirror.cluster, key))).collect();
     Some(format!("{{\"items\":{}}}", serde_json::to_string(&items).ok()?))
 }

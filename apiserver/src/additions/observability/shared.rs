@@ -13,7 +13,6 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use skiff_observability::facts::NodeFacts;
 use skiff_observability::traffic::Report;
-use skiff_sort::CollectByInsert as _;
 use tokio::sync::OnceCell;
 
 use super::COUNT_PERIOD;
@@ -77,7 +76,7 @@ impl SharedQuestions {
         facts.take_if(|question| now.duration_since(question.began) >= FRESH_FACTS);
         let question = facts.get_or_insert_with(|| {
             let all = wanted.iter().map(|(uid, (revision, _))| (uid.clone(), *revision));
-            Question::new(all.collect_by_insert(), now)
+            Question::new(all.collect(), now)
         });
         let is_covered =
             pods.iter().all(|(uid, revision)| question.pods.get(uid) >= Some(revision));

@@ -10,7 +10,6 @@ use skiff_observability::cluster::{Cluster, Key};
 use skiff_observability::picture;
 use skiff_observability::trace::{Answers, DEFAULT_PODS, MAX_NODES, Questions, Scope};
 use skiff_observability::verdicts::{self, Verdict};
-use skiff_sort::CollectByInsert as _;
 
 /// A round takes no further object after this time, or with this many pods or nodes.
 const ROUND_TIME: Duration = Duration::from_millis(25);
@@ -73,7 +72,7 @@ impl Verdicts {
             tokio::task::yield_now().await;
         }
         let current = self.found.iter().map(|(_, about, verdict)| (about.clone(), verdict.clone()));
-        let mut earlier = std::mem::replace(&mut self.sent, current.collect_by_insert());
+        let mut earlier = std::mem::replace(&mut self.sent, current.collect());
         let mut changes = BTreeMap::new();
         for (key, verdict) in &self.sent {
             if earlier.remove(key).as_ref() != Some(verdict) {

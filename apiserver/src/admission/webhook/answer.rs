@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_sort::CollectByInsert as _;
 
 use super::hook::ReviewVersion;
 use crate::extensions::service_client::InvalidAnswer::{self, Rule};
@@ -85,9 +84,7 @@ impl Verdict {
             allowed,
             status: response.status,
             patch,
-            annotations: annotations
-                .map(|(key, text)| (key, text.unwrap_or_default()))
-                .collect_by_insert(),
+            annotations: annotations.map(|(key, text)| (key, text.unwrap_or_default())).collect(),
             warnings: response.warnings.into_iter().flatten().flatten().map(one_line).collect(),
         })
     }

@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::{catalogue, conditions};
-use skiff_sort::Order;
 
 use crate::extensions::resource_metrics;
 use crate::extensions::service_client::{
@@ -69,7 +68,7 @@ impl Aggregation {
         // Our own documents have the metrics, whoever answers for them.
         let metrics = (resource_metrics::GROUP, resource_metrics::VERSION);
         remotes.retain(|remote| (&*remote.group, &*remote.version) != metrics);
-        remotes.order_by(|a, b| {
+        remotes.sort_by(|a, b| {
             let priority = |remote: &Remote| (remote.group_priority, remote.version_priority);
             priority(b).cmp(&priority(a)).then_with(|| a.group.cmp(&b.group))
         });

@@ -18,7 +18,6 @@ use skiff_api::catalogue::{self, Catalogue, Resource, version};
 use skiff_api::custom::conditions::{Taken, plan_status};
 use skiff_api::custom::{Definition, Entries};
 use skiff_panics::{Work, catch};
-use skiff_sort::Order;
 use skiff_store::{Key, KeyRange, Revision, Snapshot, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -145,7 +144,7 @@ impl Kinds {
             entries.extend(own.unwrap_or_default());
         }
         // Discovery shows groups and versions in this order, and clients prefer the first.
-        entries.order_by(|a, b| {
+        entries.sort_by(|a, b| {
             a.group.cmp(b.group).then_with(|| version::compare(a.version, b.version))
         });
         self.current.send_replace(Served {

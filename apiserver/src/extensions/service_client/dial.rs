@@ -17,7 +17,6 @@ use rustls_pki_types::ServerName;
 use serde_json::Value;
 use skiff_api::untyped::text;
 use skiff_http::{Stream, TlsStream};
-use skiff_sort::Order;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -82,7 +81,7 @@ impl Dialer {
             return Err(ConnectError(format!("no endpoints available for service {name:?}")));
         }
         targets.shuffle(&mut rand::rng());
-        targets.order_by_key(|target| !self.is_local(target));
+        targets.sort_by_key(|target| !self.is_local(target));
         targets.truncate(ATTEMPTS);
         Ok(targets)
     }

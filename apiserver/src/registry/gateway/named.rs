@@ -6,7 +6,6 @@ use std::sync::Arc;
 use skiff_api::gateway::references::{SOURCES, Summary, named, settings};
 use skiff_api::gateway::{NAME, NAMESPACE, POLICY_GROUP};
 use skiff_api::mesh;
-use skiff_sort::CollectByInsert as _;
 use skiff_store::{Entry, Event, Snapshot};
 
 use crate::stored::decode;
@@ -31,8 +30,7 @@ impl Routes {
         let own = settings(&own.and_then(|entry| decode(&entry)).unwrap_or_default());
         let all = named(&Vec::from_iter(summaries.iter().map(Arc::as_ref).chain([&own])));
         let all = all.into_iter().filter(|object| object.kind == kind);
-        all.map(|object| entry(snapshot, plural, &object.namespace, &object.name))
-            .collect_by_insert()
+        all.map(|object| entry(snapshot, plural, &object.namespace, &object.name)).collect()
     }
 
     /// The mesh's settings, and the ConfigMaps that TrafficPolicies name.
@@ -45,7 +43,7 @@ impl Routes {
             .map(|object| (&*object.namespace, &*object.name))
             .chain([(mesh::NAMESPACE, mesh::NAME)])
             .map(|(namespace, name)| entry(snapshot, "configmaps", namespace, name))
-            .collect_by_insert()
+            .collect()
     }
 }
 

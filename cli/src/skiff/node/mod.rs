@@ -16,7 +16,6 @@ use skiff_agent::NamespaceLock;
 use skiff_agent::config::ContainerOptions;
 use skiff_api::cluster_settings::ClusterSettings;
 use skiff_ip::{Family, Ips};
-use skiff_sort::CollectByInsert;
 use tokio::sync::watch;
 
 use super::args::{CommonArgs, NodeArgs};
@@ -67,8 +66,8 @@ pub(super) fn start(
         cluster_domain: cluster.info.cluster_domain.clone(),
         cluster_cidr: cluster.info.cluster_cidr,
         static_pods: node.static_pods.clone(),
-        node_labels: node.node_labels.iter().cloned().collect_by_insert(),
-        extended_resources: node.resources.extended_resource.iter().cloned().collect_by_insert(),
+        node_labels: node.node_labels.iter().cloned().collect(),
+        extended_resources: node.resources.extended_resource.iter().cloned().collect(),
         hardware_root: node.resources.hardware_root.clone(),
         thresholds: node.resources.thresholds(),
         image_gc: node.resources.image_gc(),

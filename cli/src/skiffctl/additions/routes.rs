@@ -11,7 +11,6 @@ use skiff_api::gateway::{ADMIN_PORT, NAME, NAMESPACE, POD_LABEL};
 use skiff_api::untyped::items;
 use skiff_gateway::server::TOKEN_HEADER;
 use skiff_gateway::telemetry::{ConsumerStats, Explanation, Question, RouteStats, Stats};
-use skiff_sort::Order;
 
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::encode;
@@ -98,7 +97,7 @@ fn table(routes: Vec<Row>, args: &TopRoutesArgs) -> String {
         sums.entry(names).or_default().add(&stats);
     }
     let mut sums: Vec<_> = sums.into_iter().collect();
-    sums.order_by_key(|(_, stats)| {
+    sums.sort_by_key(|(_, stats)| {
         Reverse(match args.sort_by.as_str() {
             "errors" => stats.classes[4],
             "latency" => (stats.quantile(0.99) * 1e6) as u64,

@@ -11,7 +11,6 @@ use jiff::tz::TimeZone;
 use skiff_advice::{complete, complete_remedy};
 use skiff_observability::kind::Kind;
 use skiff_observability::trace::{Diagnosis, Excerpt, Stage, State, Step};
-use skiff_sort::CollectByInsert;
 
 use crate::skiffctl::FAILED;
 use crate::skiffctl::shared::connect::Session;
@@ -154,8 +153,7 @@ impl Printer {
     fn render(&mut self, diagnosis: &Diagnosis) -> String {
         let Diagnosis { trace, logs, .. } = diagnosis;
         let quoted = std::mem::replace(&mut self.quoted, logs.clone());
-        let current =
-            trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect_by_insert();
+        let current = trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect();
         let earlier = std::mem::replace(&mut self.printed, current);
         if trace.steps.is_empty() {
             return format!("{}\n", escape_controls(&trace.summary));

@@ -4,7 +4,6 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::items;
-use skiff_sort::Order;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
@@ -124,7 +123,7 @@ fn list_fields(
     let (level, path) = (above.len() + 1, [above, &[schema]].concat());
     let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
     let mut fields: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
-    fields.order_by_key(|(name, _)| *name);
+    fields.sort_by_key(|(name, _)| *name);
     for (name, field) in fields {
         let mark = if required.iter().any(|known| known == name) { " -required-" } else { "" };
         let indent = "  ".repeat(level);

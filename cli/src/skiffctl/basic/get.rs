@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use skiff_api::jsonpath::Template;
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items, text};
-use skiff_sort::Order;
 use tokio::io::AsyncWriteExt;
 
 use crate::skiffctl::shared::connect::{Session, warn};
@@ -204,11 +203,11 @@ fn sort<T>(rows: &mut [T], path: &str, object: impl Fn(&T) -> &Value) -> anyhow:
     let quantity = |row: &T| field(row)?.parse::<Quantity>().ok();
     if rows.iter().all(|row| field(row).is_none() || number(row).is_some()) {
         let number = |row: &T| number(row).unwrap_or(f64::NEG_INFINITY);
-        rows.order_by(|one, other| number(one).total_cmp(&number(other)));
+        rows.sort_by(|one, other| number(one).total_cmp(&number(other)));
     } else if rows.iter().all(|row| field(row).is_none() || quantity(row).is_some()) {
-        rows.order_by_cached_key(quantity);
+        rows.sort_by_cached_key(quantity);
     } else {
-        rows.order_by(|one, other| match (field(one), field(other)) {
+        rows.sort_by(|one, other| match (field(one), field(other)) {
             (Some(one), Some(other)) => natural(&one, &other),
             (one, other) => one.cmp(&other),
         });

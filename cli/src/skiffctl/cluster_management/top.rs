@@ -7,7 +7,6 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::items;
-use skiff_sort::Order;
 
 use crate::skiffctl::additions::routes;
 use crate::skiffctl::shared::connect::Session;
@@ -131,8 +130,8 @@ async fn metrics(
 
 fn sort<T>(rows: &mut [T], flags: &TopFlags, usage: impl Fn(&T) -> Usage) {
     match flags.sort_by.as_deref() {
-        Some("cpu") => rows.order_by_key(|row| Reverse(usage(row).cpu)),
-        Some(_) => rows.order_by_key(|row| Reverse(usage(row).memory)),
+        Some("cpu") => rows.sort_by_key(|row| Reverse(usage(row).cpu)),
+        Some(_) => rows.sort_by_key(|row| Reverse(usage(row).memory)),
         None => {}
     }
 }

@@ -1,7 +1,6 @@
 //! `api-resources` and `api-versions`: show what the server knows.
 
 use clap::Args;
-use skiff_sort::Order;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
@@ -58,9 +57,9 @@ pub(crate) async fn run(session: &Session, args: ApiResourcesArgs) -> anyhow::Re
         }
     }
     match args.sort_by.as_deref() {
-        Some("kind") => found.order_by_key(|kind| kind.kind.clone()),
-        Some(_) => found.order_by_key(|kind| kind.plural.clone()),
-        None => found.order_by_key(|kind| (kind.group.clone(), kind.plural.clone())),
+        Some("kind") => found.sort_by_key(|kind| kind.kind.clone()),
+        Some(_) => found.sort_by_key(|kind| kind.plural.clone()),
+        None => found.sort_by_key(|kind| (kind.group.clone(), kind.plural.clone())),
     }
     if args.output.as_deref() == Some("name") {
         found.iter().for_each(|kind| println!("{}", kind.full_plural()));

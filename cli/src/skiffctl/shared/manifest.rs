@@ -9,7 +9,6 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 use skiff_api::selector::LabelSelector;
 use skiff_api::untyped::{Place as _, text};
-use skiff_sort::Order;
 
 use super::connect::{Session, download, warn};
 use super::discover::Kind;
@@ -218,7 +217,7 @@ fn files_below(directory: &Path, args: &FileArgs) -> anyhow::Result<Vec<PathBuf>
     let entries = fs::read_dir(directory).and_then(Iterator::collect);
     let mut entries: Vec<fs::DirEntry> =
         entries.with_context(|| format!("cannot read {}", directory.display()))?;
-    entries.order_by_key(fs::DirEntry::file_name);
+    entries.sort_by_key(fs::DirEntry::file_name);
     let mut files = Vec::new();
     for entry in entries {
         let path = entry.path();

@@ -6,7 +6,6 @@ use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::conditions;
 use skiff_api::untyped::{Place as _, text};
-use skiff_sort::Order;
 
 use super::connect::Session;
 use super::discover::{Kind, encode};
@@ -179,7 +178,7 @@ pub(crate) enum Purpose {
 /// Finds a pod by its name, or by TYPE/NAME of its owner.
 pub(crate) async fn pod(session: &Session, word: &str, purpose: Purpose) -> anyhow::Result<Value> {
     let mut found = pods(session, word).await?;
-    found.order_by_key(|pod| rank(pod, purpose));
+    found.sort_by_key(|pod| rank(pod, purpose));
     let count = found.len();
     let pod = found.into_iter().next().with_context(|| format!("no pods of {word} found"))?;
     if count > 1 && purpose == Purpose::Logs {

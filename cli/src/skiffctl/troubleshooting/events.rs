@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use serde_json::Value;
 use skiff_api::table::human_duration;
 use skiff_api::untyped::{Place as _, text};
-use skiff_sort::Order;
 
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::encode;
@@ -62,7 +61,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<(
     let version = text(&list["metadata"]["resourceVersion"]).to_owned();
     let mut events = target::items(list);
     events.retain(&is_wanted);
-    events.order_by_key(last_seen);
+    events.sort_by_key(last_seen);
     let format = args.output.as_deref().map(Format::parse).transpose()?;
     if let Some(format) = &format {
         for event in &mut events {

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::gateway::{NAME, SLICE_MANAGED_BY};
 use skiff_api::pod::{is_terminal, spec};
-use skiff_sort::CollectByInsert;
 
 use crate::framework::cache::Cache;
 use crate::framework::context::Caches;
@@ -55,7 +54,7 @@ impl Named {
         let addresses = |generated: bool| -> BTreeSet<IpAddr> {
             let mut slices = caches.slices.all();
             slices.retain(|slice| is_generated(slice, &caches.services) == generated);
-            slices.iter().flat_map(|slice| listed(slice)).collect_by_insert()
+            slices.iter().flat_map(|slice| listed(slice)).collect()
         };
         let mut named = addresses(false);
         named.extend(caches.services.all().iter().filter_map(|it| external_address(it)));

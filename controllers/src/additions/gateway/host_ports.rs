@@ -10,7 +10,6 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use skiff_api::gateway::{HOST_PORTS, NAME, NAMESPACE, POD_LABEL};
 use skiff_api::pod::node_name;
-use skiff_sort::CollectByInsert;
 
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
@@ -37,7 +36,7 @@ pub(super) fn plan_annotations(pods: &[Arc<Pod>]) -> Vec<(&str, Option<String>)>
             let entries = ports.iter().take(MAX_PORTS).map(|((number, protocol), user)| {
                 (format!("{protocol}/{number}"), user.to_string())
             });
-            json!(entries.collect_by_insert::<BTreeMap<_, _>>()).to_string()
+            json!(entries.collect::<BTreeMap<_, _>>()).to_string()
         });
         (desired.as_deref() != meta::annotation(&pod.metadata, HOST_PORTS))
             .then(|| (meta::name(&pod.metadata), desired))

@@ -10,7 +10,6 @@ use skiff_api::load_balancer::{
     reserved,
 };
 use skiff_api::{gateway, node, pod};
-use skiff_sort::Order;
 
 use super::plan::{Assignment, Cluster, HasEndpoint, is_balancer};
 use super::pool::annotation;
@@ -30,7 +29,7 @@ pub(super) fn from_nodes(
             let mut offer = Offer::new(node, address, cluster);
             let mut claims: Vec<_> = services.iter().zip(&mut all).collect();
             claims.retain(|(service, _)| accepts(service, address));
-            claims.order_by_cached_key(|(service, _)| !holds(service, address));
+            claims.sort_by_cached_key(|(service, _)| !holds(service, address));
             for (service, one) in claims {
                 if is_local(service) && !has_endpoint(service, offer.node) {
                     let why =

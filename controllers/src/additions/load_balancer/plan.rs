@@ -13,7 +13,6 @@ use skiff_api::load_balancer::{
     CONDITION, FROM_NODES, FROM_POOL, Frontend, assigned, condition, frontends, node_addresses,
 };
 use skiff_api::untyped::Place as _;
-use skiff_sort::{CollectByInsert, Order};
 
 use super::nodes::from_nodes;
 use super::pool::{from_pool, sharing_key};
@@ -67,18 +66,18 @@ pub(super) fn plan_addresses<'a>(
 ) -> Vec<(&'a Service, Option<Assignment>)> {
     let (mut ours, others): (Vec<&Service>, Vec<_>) =
         cluster.services.iter().map(Arc::as_ref).partition(|service| is_ours(service, settings));
-    ours.order_by_key(|service| &service.metadata.creation_timestamp);
+    ours.sort_by_key(|service| &service.metadata.creation_timestamp);
     let mut assignments = if settings.pools().all(Pool::is_empty) {
         from_nodes(&ours, cluster, has_endpoint)
     } else {
         let nodes = cluster.nodes.iter().flat_map(|node| node_addresses(node));
         let used = nodes.chain(others.iter().flat_map(|service| assigned(service)));
-        from_pool(&ours, settings, used.collect_by_insert())
+        from_pool(&ours, settings, used.collect())
     };
     for (service, assignment) in ours.iter().zip(&mut assignments) {
         // Clients take the first address, so the primary family leads.
         let primary = families(service).next();
-        assignment.addresses.order_by_key(|ip| (Some(ip.is_ipv4()) != primary, *ip));
+        assignment.addresses.sort_by_key(|ip| (Some(ip.is_ipv4()) != primary, *ip));
     }
     let released = others.into_iter().filter(|service| condition(service).is_some());
     let released = released.map(|service| (service, None));

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use skiff_api::load_balancer::{accepts, assigned, frontends, is_local, requested};
-use skiff_sort::Order;
 
 use super::nodes::holds;
 use super::plan::{Assignment, families};
@@ -67,7 +66,7 @@ fn assign(
     let mut users = Users { foreign, services: BTreeMap::new() };
     let mut holders = Vec::from_iter(services.iter().zip(&mut all).enumerate());
     // On a shared address, the Service whose ports have changed is the one that yields.
-    holders.order_by_cached_key(|(_, (one, _))| !assigned(one).iter().all(|ip| holds(one, *ip)));
+    holders.sort_by_cached_key(|(_, (one, _))| !assigned(one).iter().all(|ip| holds(one, *ip)));
     for (index, (service, one)) in holders {
         // An invalid annotation takes no working address away.
         let request = Request::of(service, settings).ok().filter(|_| !staying.contains_key(&index));

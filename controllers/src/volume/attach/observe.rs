@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use skiff_api::csi;
 use skiff_api::node::is_ready;
-use skiff_sort::{CollectByInsert, Order};
 
 use super::plan::{User, Volume, is_exclusive, is_out_of_service, used_volumes};
 use crate::framework::cache::Cache;
@@ -26,7 +25,7 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
     if csi::requires_attach(caches.csi_drivers.get(&Key::new("", volume.driver())).as_deref()) {
         volume.users = sources.iter().filter_map(|one| users(caches, one)).flatten().collect();
     }
-    volume.users.order_by_key(|User { pod, .. }| {
+    volume.users.sort_by_key(|User { pod, .. }| {
         (!has_running_container(pod), pod.metadata.creation_timestamp.clone())
     });
 
@@ -38,17 +37,15 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
         Some(listed) => listed.into_iter().filter(belongs).map(Arc::new).collect(),
         None => caches.attachments.indexed_each(&terms),
     };
-    volume.attachments.order_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+    volume.attachments.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     volume.attachments.dedup_by(|a, b| a.metadata.name == b.metadata.name);
 
     let holders = volume.attachments.iter().map(|one| one.spec.node_name.as_str());
     let names = volume.users.iter().map(|user| pods::node_name(&user.pod)).chain(holders);
     let mut nodes = caches.nodes.indexed(name);
     nodes.extend(names.filter_map(|node| caches.nodes.get(&Key::new("", node))));
-    volume.nodes = nodes
-        .into_iter()
-        .map(|one| (meta::name(&one.metadata).to_owned(), one))
-        .collect_by_insert();
+    volume.nodes =
+        nodes.into_iter().map(|one| (meta::name(&one.metadata).to_owned(), one)).collect();
     volume
 }
 
@@ -143,7 +140,5 @@ fn entries(node: Option<&Arc<Node>>) -> BTreeSet<(&'static str, String)> {
     let Some(node) = node else { return BTreeSet::new() };
     let used = used_volumes(node).iter().map(|name| ("in use", name.clone()));
     let attached = attached_volumes(node).into_iter().map(|name| ("attached", name));
-    used.chain(attached)
-        .filter(|(_, name)| csi::split_unique_name(name).is_some())
-        .collect_by_insert()
+    used.chain(attached).filter(|(_, name)| csi::split_unique_name(name).is_some()).collect()
 }

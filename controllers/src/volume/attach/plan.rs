@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use skiff_api::csi;
 use skiff_api::node::{is_hollow, is_ready, taints};
-use skiff_sort::Order;
 
 use crate::framework::indexes::attached_volumes;
 use crate::framework::{meta, pods};
@@ -126,7 +125,7 @@ pub(super) fn plan<'a>(volume: &'a Volume, overdue: &[String]) -> Vec<Step<'a>> 
 
     // Detach. Of two attachments of an exclusive volume, the first in this order stays.
     let mut holders = volume.holders();
-    holders.order_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
+    holders.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
     for (place, node) in holders.into_iter().enumerate() {
         let evidence = match is_wanted(node) {
             false if overdue.iter().any(|one| one == node) => Evidence::Lost,

@@ -7,7 +7,6 @@ use serde_json::json;
 use skiff_api::node::{is_hollow, is_quarantined, is_ready};
 use skiff_api::shared_volume::NasDirectory;
 use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
-use skiff_sort::Order;
 
 use crate::framework::context::Context;
 use crate::framework::error::Error;
@@ -77,7 +76,7 @@ async fn ensure(
 ) -> Result<String, Error> {
     let mut nodes = context.caches.nodes.all();
     nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
-    nodes.order_by_key(|node| node.metadata.name.as_deref() != preferred);
+    nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
     // The node of the first pod has to reach the NAS anyway.
     nodes.truncate(if exists && preferred.is_some() { 1 } else { ATTEMPTS });
     let desired = NasDirectory { volume: volume.clone(), exists };

@@ -10,7 +10,6 @@ use skiff_api::node::is_ready;
 use skiff_api::restore::Holders;
 use skiff_api::shared_volume::{Access, Assignment, Client, Held, Report, Used};
 use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
-use skiff_sort::CollectByInsert;
 
 use crate::framework::indexes::claim_key;
 use crate::framework::meta;
@@ -48,7 +47,7 @@ pub(super) fn plan(
         }
         if home == own && !users.is_empty() {
             let entry = |user: &String| Some((user.clone(), client(node, named(user)?, answers)?));
-            let clients = users.iter().filter_map(entry).collect_by_insert();
+            let clients = users.iter().filter_map(entry).collect();
             desired.held.insert(name.to_owned(), Held { volume: (**volume).clone(), clients });
         }
         if !users.contains(own) {

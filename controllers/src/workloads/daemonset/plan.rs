@@ -7,7 +7,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use skiff_sort::Order;
 
 use super::hash_of;
 use super::placement::{Wanted, target, wanted};
@@ -79,7 +78,7 @@ pub(super) fn plan(
 fn by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
     let mut sorted: Vec<_> = observed.iter().collect();
     sorted.retain(|pod| !(meta::is_deleting(&pod.metadata) && pods::is_terminal(pod)));
-    sorted.order_by_key(|pod| {
+    sorted.sort_by_key(|pod| {
         (pods::node_name(pod).is_empty(), pod.metadata.creation_timestamp.clone())
     });
     let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();

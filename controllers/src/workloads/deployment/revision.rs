@@ -16,7 +16,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
 use skiff_api::pod::same_spec;
 use skiff_api::shape::{Struct, canonicalize};
-use skiff_sort::{CollectByInsert, Order};
 
 use super::spec::{self, max_surge, replicas};
 use crate::framework::error::Error;
@@ -60,7 +59,7 @@ impl Sets {
     /// with the highest revision is the new one, then the oldest, so that all passes
     /// agree.
     pub(crate) fn of(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Self {
-        owned.order_by(|one, two| age(one).cmp(&age(two)));
+        owned.sort_by(|one, two| age(one).cmp(&age(two)));
         let template = spec::template(deployment);
         let same = |set: &ReplicaSet| template.is_some_and(|template| has_template(set, template));
         let new = owned
@@ -226,7 +225,7 @@ fn copied_annotations(deployment: &Deployment) -> BTreeMap<String, String> {
     annotations
         .filter(|(name, _)| !NOT_COPIED.contains(&name.as_str()))
         .map(|(name, value)| (name.clone(), value.clone()))
-        .collect_by_insert()
+        .collect()
 }
 
 /// The annotations that record the Deployment's size when a set was sized.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use skiff_sort::Order;
 
 use crate::framework::meta;
 use crate::framework::pods;
@@ -41,7 +40,7 @@ pub(crate) fn plan_victims(
             (Rank::of(&pod, on_node.get(pods::node_name(&pod)).copied().unwrap_or(0), now), pod)
         })
         .collect();
-    ranked.order_by(|(one, _), (two, _)| one.cmp(two));
+    ranked.sort_by(|(one, _), (two, _)| one.cmp(two));
     ranked.into_iter().take(count).map(|(_, pod)| pod).collect()
 }
 

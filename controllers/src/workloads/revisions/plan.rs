@@ -13,7 +13,6 @@ use skiff_api::field::or_default;
 use skiff_api::pod::same_spec;
 use skiff_api::shape::equal;
 use skiff_api::untyped::Place as _;
-use skiff_sort::Order;
 
 use super::Versioned;
 use crate::framework::error::Error;
@@ -52,7 +51,7 @@ pub(super) fn plan_change<O: Versioned>(
     // The newest one usually matches, and reading them takes time.
     let mut newest_first: Vec<&Arc<ControllerRevision>> =
         observed.iter().filter(|revision| is_usable::<O>(revision)).collect();
-    newest_first.order_by_key(|revision| Reverse(revision.revision));
+    newest_first.sort_by_key(|revision| Reverse(revision.revision));
     let known = newest_first.iter().find(same).copied();
     Ok(match known {
         Some(known) if known.revision == newest => Change::None(Arc::clone(known)),
@@ -94,7 +93,7 @@ pub(super) fn plan_cleanup(
     is_used: impl Fn(&ControllerRevision) -> bool,
 ) -> Vec<Arc<ControllerRevision>> {
     let mut unused: Vec<_> = observed.iter().filter(|revision| !is_used(revision)).collect();
-    unused.order_by_key(|revision| revision.revision);
+    unused.sort_by_key(|revision| revision.revision);
     // A negative limit keeps all.
     let kept = usize::try_from(limit.unwrap_or(10)).unwrap_or(usize::MAX);
     let surplus = unused.len().saturating_sub(kept);

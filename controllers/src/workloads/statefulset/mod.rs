@@ -32,7 +32,6 @@ use kube::api::{Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::shape::equal;
-use skiff_sort::CollectByInsert;
 use tokio::time::Instant;
 
 use self::identity::{
@@ -175,7 +174,7 @@ impl Controller for StatefulSets {
             return Ok(Next::OnChange);
         }
         let owned: BTreeMap<i32, Arc<Pod>> =
-            owned.into_iter().filter_map(|pod| Some((ordinal(&pod)?, pod))).collect_by_insert();
+            owned.into_iter().filter_map(|pod| Some((ordinal(&pod)?, pod))).collect();
         let history = self.revisions.claim(key, &set, &selector).await?;
         let update = match self.revisions.ensure_newest(key, &set, &history).await? {
             Newest::Current(revision) => revision,
@@ -348,8 +347,7 @@ impl Apply<'_> {
     /// Gives a pod its identity labels back.
     async fn label(&self, ordinal: i32, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
-        let labels: BTreeMap<String, String> =
-            identity_labels(name, ordinal).into_iter().collect_by_insert();
+        let labels: BTreeMap<String, String> = identity_labels(name, ordinal).into_iter().collect();
         let patch = json!({ "metadata": { "uid": pod.metadata.uid, "labels": labels } });
         let api = self.controller.context.api_in::<Pod>(&self.key.namespace);
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;

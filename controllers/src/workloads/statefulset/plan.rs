@@ -21,7 +21,6 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use skiff_sort::Order;
 
 use super::identity::{claim_name, claim_templates, has_identity, pod_name};
 use super::retention::{is_stale, plan_owners};
@@ -286,7 +285,7 @@ impl Plan {
         // highest ordinals go first: the update may never have touched the lower ones.
         if view.current != view.update {
             let is_untouched = |pod: &Arc<Pod>| view.is_outdated(pod) && pods::is_active(pod);
-            unavailable.order_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_untouched));
+            unavailable.sort_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_untouched));
         }
         // A pod that is ready serves, even before `minReadySeconds` have passed.
         let idle = (unavailable.iter().take(bound).filter_map(outdated))

@@ -7,7 +7,6 @@ use std::collections::HashSet;
 
 use http::StatusCode;
 use skiff_gateway::table::{Filter, Route};
-use skiff_sort::CollectByInsert;
 
 use super::advice::USE_DEFAULTS;
 use super::cluster::{Cluster, Translation, paths};
@@ -28,8 +27,7 @@ pub(super) fn compare(mut cluster: Cluster<'_>, actual: &Translation, report: &m
         Kind::Ingress => Key::new(key.kind, MERGED, &format!("{}/{}", key.namespace, key.name)),
         _ => key,
     };
-    cluster.objects =
-        cluster.objects.into_iter().map(|(key, it)| (merge(key), it)).collect_by_insert();
+    cluster.objects = cluster.objects.into_iter().map(|(key, it)| (merge(key), it)).collect();
     let original = cluster.translate();
 
     let (head, mut reported) = (http::Request::new(()).into_parts().0, HashSet::new());

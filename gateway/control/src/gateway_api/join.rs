@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
-use skiff_sort::Order;
 
 use super::gateway::Gateway;
 use super::listener::{Family, Listener};
@@ -36,7 +35,7 @@ pub(super) fn ports(
     let (mut protocols, mut open) = (BTreeMap::new(), HashSet::new());
     let mut all = Vec::from_iter(gateway.listeners.iter().zip(routes));
     // Of listeners with the same host name the first counts.
-    all.order_by_key(|(listener, _)| listener.problem().is_some());
+    all.sort_by_key(|(listener, _)| listener.problem().is_some());
     for (listener, routes) in all {
         let Some(family) = listener.family.or_else(|| likely_family(gateway, listener.port)) else {
             continue;

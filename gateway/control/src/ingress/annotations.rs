@@ -13,7 +13,6 @@ use skiff_gateway::table::snippet::{Compiler, Text};
 use skiff_gateway::table::{
     ConfigError, ConfigResult, Policy, Route, Template, Within as _, invalid,
 };
-use skiff_sort::CollectByInsert;
 
 use super::defaults::Defaults;
 use crate::foreign::{self, OwnGuards};
@@ -61,8 +60,7 @@ impl<'a> Annotations<'a> {
     pub(super) fn of(scope: Scope<'a>, ingress: &'a Value, dialect: Dialect) -> Self {
         let all = ingress["metadata"]["annotations"].entries();
         let meant = all.filter(|(name, _)| foreign::is_for_controller(name));
-        let unread =
-            meant.map(|(name, value)| (name.as_str(), value.text().trim())).collect_by_insert();
+        let unread = meant.map(|(name, value)| (name.as_str(), value.text().trim())).collect();
         let has = |name| peek(&unread, name).is_some();
         let is = |name, value| peek(&unread, name).and_then(flag) == Some(value);
         let defaults = Defaults {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_gateway::table::{Certificate, ConfigResult, ServerTls, Within as _, invalid};
-use skiff_sort::{CollectByInsert, Order};
 
 use super::sites::{Conflicts, Site, Sites, is_wide, warn, wildcard_of};
 use super::translate::Plan;
@@ -176,7 +175,7 @@ fn choose<'a>(
     let is_guest = |name: &str, key: &Key| {
         !name.is_empty() && site_of(name).is_some_and(|site| !site.is_owned_by(key))
     };
-    offers.order_by_cached_key(|&(name, key, own, _)| {
+    offers.sort_by_cached_key(|&(name, key, own, _)| {
         (!name.starts_with('*'), is_guest(name, key), !own.covers(name))
     });
     let mut chosen = Chosen::new();
@@ -218,8 +217,7 @@ fn prefer_default<'a>(default: &'a Arc<Loaded>, sites: &Sites<'a>, chosen: &mut 
 /// wildcard several labels above, or of an Ingress without a host.
 fn uncovered<'a>(hosts: impl Iterator<Item = &'a str>, chosen: &Chosen<'_>) -> Vec<String> {
     let wide = chosen.iter().filter(|(name, _)| is_wide(name));
-    let wide: Chosen<'_> =
-        wide.map(|(&name, &own)| (name.trim_start_matches('*'), own)).collect_by_insert();
+    let wide: Chosen<'_> = wide.map(|(&name, &own)| (name.trim_start_matches('*'), own)).collect();
     if wide.is_empty() {
         return Vec::new();
     }

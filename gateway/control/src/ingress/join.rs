@@ -10,7 +10,6 @@ use std::sync::Arc;
 use skiff_gateway::table::{
     Filter, Listener, PathMatch, Policy, Route, Routes, Serves, StreamRoute,
 };
-use skiff_sort::Order;
 
 use super::paths::{Path, Role, by_path, describe};
 use super::sites::{Conflicts, Member, Site, Sites, is_wide, warn};
@@ -136,7 +135,7 @@ fn choose<'a>(host: &str, site: &Site<'a>, conflicts: &mut Conflicts) -> Vec<Ser
     );
     paths.retain(|(_, path)| is_shared || path.role != Role::Broken);
     let is_guest = |key: &Key| !host.is_empty() && !site.is_owned_by(key);
-    paths.order_by_key(|(one, path)| (path.role == Role::Implied, is_guest(one.key), one.rank));
+    paths.sort_by_key(|(one, path)| (path.role == Role::Implied, is_guest(one.key), one.rank));
 
     let mut taken: HashMap<&str, Vec<(&Key, &Path)>> = HashMap::new();
     let mut served = Vec::with_capacity(paths.len());
@@ -213,7 +212,7 @@ fn spread_regex(host: &str, site: &Site<'_>, served: &mut [Served<'_>], conflict
     }
     if !users.is_empty() && site.members.iter().all(is_nginx) {
         // Its order for expressions of the same length.
-        served.order_by_key(|&Served { path, .. }| (path.role == Role::Exact, Reverse(&path.text)));
+        served.sort_by_key(|&Served { path, .. }| (path.role == Role::Exact, Reverse(&path.text)));
     }
 }
 

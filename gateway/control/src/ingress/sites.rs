@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use skiff_gateway::table::{ConfigResult, invalid};
-use skiff_sort::Order;
 
 use super::translate::{Host, Plan};
 use crate::kind::Key;
@@ -116,7 +115,7 @@ pub(super) fn group<'a>(
     }
     for (_, site) in &mut sites.all {
         let has_guests = site.has_guests();
-        site.members.order_by_cached_key(|Member { key, plan, host, .. }| {
+        site.members.sort_by_cached_key(|Member { key, plan, host, .. }| {
             let rank = has_guests.then(|| holders.rank_namespace(&host.name, &key.namespace));
             (plan.canary.is_some(), !host.has_rule, rank)
         });

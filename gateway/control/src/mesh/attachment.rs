@@ -6,7 +6,6 @@ use std::sync::Arc;
 use serde_json::Value;
 use skiff_gateway::table::{Policy, Route, StreamRoute};
 use skiff_mesh_identity::directory::Workload;
-use skiff_sort::CollectByInsert;
 
 use crate::json::Json as _;
 use crate::kind::Key;
@@ -49,7 +48,7 @@ impl Attachment {
 
 pub(crate) fn selector(labels: &Value) -> Selector {
     let all = labels.entries();
-    all.map(|(name, value)| (name.clone(), value.text().to_owned())).collect_by_insert()
+    all.map(|(name, value)| (name.clone(), value.text().to_owned())).collect()
 }
 
 pub(crate) fn selects(selector: &Selector, pod: &Workload) -> bool {

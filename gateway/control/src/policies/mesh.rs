@@ -9,7 +9,6 @@ use std::sync::{Arc, LazyLock};
 use serde_json::{Map, Value};
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Balance, MutualTls};
-use skiff_sort::Order;
 
 use super::{Policies, Target};
 use crate::json::Json as _;
@@ -109,7 +108,7 @@ impl Policies {
             }
         }
         for guards in all.values_mut() {
-            guards.order_by_key(|it| (it.pods.selector.is_empty(), it.pods.port.is_none()));
+            guards.sort_by_key(|it| (it.pods.selector.is_empty(), it.pods.port.is_none()));
         }
         MeshGuards(Arc::new(all))
     }
@@ -143,7 +142,7 @@ impl Policies {
     ) -> Vec<Arc<Policy>> {
         let mut all = self.traffic.read_all(reader, Kind::TrafficPolicy, &target.namespace);
         all.retain(|(_, plan)| super::covers(&plan.targets, target, port));
-        all.order_by_key(|(_, plan)| super::covers(&plan.targets, target, ""));
+        all.sort_by_key(|(_, plan)| super::covers(&plan.targets, target, ""));
         all.iter().filter_map(|(_, plan)| plan.mesh.as_ref()?.at_client.clone()).collect()
     }
 }

@@ -11,7 +11,6 @@ use skiff_gateway::table::traffic::translate_with_error;
 use skiff_gateway::table::{
     AltName, Certificate, ClientTls, ConfigError, ConfigResult, Policy, Trust, invalid,
 };
-use skiff_sort::Order;
 
 pub(crate) use self::mesh::MeshGuards;
 use crate::isolation::Isolation;
@@ -98,7 +97,7 @@ impl Policies {
     ) -> Vec<(&Key, &BackendTls)> {
         let mut all = self.backend_tls.read_all(reader, Kind::BackendTlsPolicy, &service.namespace);
         all.retain(|(_, plan)| covers(&plan.targets, service, port));
-        all.order_by_key(|(_, plan)| {
+        all.sort_by_key(|(_, plan)| {
             !plan.targets.iter().any(|(key, section)| key == service && section == port)
         });
         all

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use skiff_gateway::table::{Listener, Serves, Share, Source, host_patterns};
-use skiff_sort::Order;
 
 use super::{Holders, Member};
 use crate::gateway_api::GatewayApi;
@@ -50,7 +49,7 @@ impl<'a> Hosts<'a> {
             let frontends = BTreeSet::from_iter(claims.iter().map(|claim| claim.frontend));
             let route = claims.iter().filter(|claim| claim.is_route());
             let route = route.min_by_key(|it| created(&it.object)).map(|it| it.object.clone());
-            claims.order_by_cached_key(|claim| {
+            claims.sort_by_cached_key(|claim| {
                 let Claim { frontend, object, .. } = claim;
                 let yields = |to: &Key| !gateways.reserves(frontend, pattern, &to.namespace);
                 let gateway = created(frontend).filter(|_| frontend.kind == Kind::Gateway);

@@ -13,7 +13,6 @@ use skiff_api::gateway::{MANAGED_BY, NAME, NAMESPACE, SLICE_MANAGED_BY, short_ha
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_gateway::table::Port;
-use skiff_sort::CollectByInsert;
 
 use super::{Pod, View, Write};
 use crate::json::{Json as _, contains};
@@ -251,7 +250,7 @@ impl View<'_> {
         });
         let held = self.leads().then(|| self.model.node_ports.holders.record(frontend));
         let annotations: BTreeMap<String, String> =
-            reasons.chain([(HOLDS.to_owned(), held.unwrap_or_default())]).collect_by_insert();
+            reasons.chain([(HOLDS.to_owned(), held.unwrap_or_default())]).collect();
         json!({
             "metadata": {
                 "labels": {SERVICE_LABEL: meta::name(service), SLICE_MANAGED_BY: NAME},

@@ -17,7 +17,6 @@ use skiff_api::gateway::{HOST_PORTS, NAME, short_hash};
 use skiff_api::meta;
 use skiff_client::Event;
 use skiff_client::Severity::Warning;
-use skiff_sort::Order;
 
 use self::address::{Bound, Reach};
 use self::conditions::Subject;
@@ -57,7 +56,7 @@ pub(super) struct Pod {
 /// The ready pods, oldest first.
 pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
     let mut all = Vec::from_iter(objects.list(Kind::Pod, ""));
-    all.order_by_key(|(_, object)| object.created);
+    all.sort_by_key(|(_, object)| object.created);
     let pods = all.into_iter().filter_map(|(key, object)| {
         let (pod, status) = (object.value(), object.status());
         let is_ready = skiff_api::conditions::is_true(status["conditions"].list(), "Ready");

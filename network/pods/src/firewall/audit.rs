@@ -8,7 +8,6 @@ use std::io;
 use serde_json::Value;
 use skiff_hostnet::nft::objects;
 use skiff_ip::{Cidrs, Family};
-use skiff_sort::Order;
 use tokio::process::Command;
 
 use super::walk::Chains;
@@ -124,7 +123,7 @@ impl ForeignTable {
             |(chain, rule)| switches.get(chain).filter(|_| may_leave(rule)).map_or(0, |at| at + 1);
         let accepts = accepts.map(|rule| (place(rule), rule));
         let mut rules = Vec::from_iter(accepts.chain(self.rules().into_iter().enumerate()));
-        rules.order_by_key(|rule| rule.0);
+        rules.sort_by_key(|rule| rule.0);
         let chains = Chains::new(&self.listing, rules.into_iter().map(|rule| rule.1));
         let bases = objects(&self.listing).map(|object| &object["chain"]);
         let table = identity(&self.listing);

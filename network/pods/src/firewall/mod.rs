@@ -60,7 +60,6 @@ use skiff_hostnet::local;
 use skiff_hostnet::nft::expr::{SERVICE_MARK, ip, jump, matches, meta, prefix, verdict};
 use skiff_hostnet::nft::{self, NftError, Table, objects};
 use skiff_ip::{Cidrs, Family};
-use skiff_sort::CollectByInsert;
 use tokio::process::Command;
 use tokio::sync::Notify;
 
@@ -231,7 +230,7 @@ fn kill_switches(table: &Value) -> BTreeMap<&str, usize> {
         let rules = rules_of(table).enumerate();
         rules.filter(|(_, rule)| rule["chain"] == *name && is_switch(rule)).last()
     };
-    chains.filter_map(|it| Some((it["name"].as_str()?, last(&it["name"])?.0))).collect_by_insert()
+    chains.filter_map(|it| Some((it["name"].as_str()?, last(&it["name"])?.0))).collect()
 }
 
 /// Whether one of our forwarding rules accepts packets that are not for pods.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use skiff_sort::CollectByInsert;
 
 use super::{Answers, MAX_SERVICES, Scope, Stage, State, Step, all, gateway, requests};
 use crate::kind::Kind;
@@ -95,10 +94,8 @@ fn backends<'a>(
     route: &'a Object,
     answers: &'a Answers,
 ) -> impl Iterator<Item = (&'a str, Step)> {
-    let distinct: BTreeMap<_, _> = route
-        .backends()
-        .map(|(name, port)| (format!("{name}:{port}"), (name, port)))
-        .collect_by_insert();
+    let distinct: BTreeMap<_, _> =
+        route.backends().map(|(name, port)| (format!("{name}:{port}"), (name, port))).collect();
     let steps = distinct.into_iter().map(move |(id, (name, port))| {
         let step = Step::new(Stage::Route, route, &id);
         if let Some(service) = scope.cluster.find(Kind::Service, &route.metadata.namespace, name) {

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use skiff_sort::CollectByInsert;
-
 use super::{Answers, Scope, Stage, Step, all, home, is_live, listed};
 use crate::kind::Kind;
 use crate::names::nearest;
@@ -58,7 +56,7 @@ fn explain(scope: &Scope<'_>, service: &Object, answers: &Answers) -> (String, S
     let namespace = &service.metadata.namespace;
     let advice = format!("Set spec.selector to the labels of pods in namespace {namespace}.");
     let wanted: Strings =
-        service.selector().map(|(key, it)| (key.clone(), it.to_owned())).collect_by_insert();
+        service.selector().map(|(key, it)| (key.clone(), it.to_owned())).collect();
     let score = |pod: &Object| {
         similarity(&wanted, pod) + usize::from(scope.cluster.top(pod).name() == service.name())
     };

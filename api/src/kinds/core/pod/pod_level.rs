@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skiff_sort::CollectByInsert as _;
 
 use super::resources::{ResourceList, compare, is_huge_page};
 use crate::field::{Errors, Path, list, or_default, text};
@@ -88,5 +87,5 @@ fn total(spec: &PodSpec, pick: fn(&ResourceRequirements) -> &Option<ResourceList
     amounts
         .into_iter()
         .map(|(name, (_, most))| (name.clone(), Quantity(most.to_string())))
-        .collect_by_insert()
+        .collect()
 }

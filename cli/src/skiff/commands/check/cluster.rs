@@ -11,7 +11,6 @@ use skiff_api::conditions;
 use skiff_api::node::{is_hollow, is_ready};
 use skiff_apiserver::members::Group;
 use skiff_pod_network::internal_ips;
-use skiff_sort::Order;
 
 use super::finding::{Finding, Level};
 use crate::skiff::certificates::{Certificate, span};
@@ -85,7 +84,7 @@ fn summary(kind: &str, state: &str, count: usize, mut problems: Vec<Finding>) ->
     }
     let more = problems.len().saturating_sub(LISTED);
     if more > 0 {
-        problems.order_by_key(|problem| std::cmp::Reverse(problem.level));
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
         problems.truncate(LISTED);
         let fix = format!("skiffctl get {kind} --all-namespaces");
         problems.push(Finding::warning(kind, format!("{more} more have problems"), fix));

@@ -32,7 +32,6 @@ use skiff_hostnet::survey::Used;
 use skiff_ip::{Cidrs, Family, Ips};
 use skiff_lifecycle::ranges::Ranges;
 use skiff_pod_network::{features, internal_ips};
-use skiff_sort::CollectByInsert;
 use tokio::time::timeout;
 
 use super::{agent, member};
@@ -325,7 +324,7 @@ async fn state(args: &CheckArgs, group: Group) -> anyhow::Result<Cluster> {
     });
     let silent_agents: BTreeMap<_, _> = (join_all(agents).await.into_iter())
         .filter_map(|(error, name)| Some((name, error?)))
-        .collect_by_insert();
+        .collect();
     Ok(Cluster {
         now: Timestamp::now(),
         group: Some(group),

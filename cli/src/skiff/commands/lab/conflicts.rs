@@ -4,7 +4,6 @@ use serde_json::Value;
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_gateway_control::check::{Input, Name, check};
-use skiff_sort::Order;
 
 /// The reason of the gateway's warning.
 pub(super) const REASON: &str = "PathConflict";
@@ -15,7 +14,7 @@ pub(super) const REASON: &str = "PathConflict";
 /// Events alone would not do: they expire after an hour, and outlive their cause.
 pub(super) fn find(mut objects: Vec<Value>, events: &[Value]) -> Vec<(Name, String)> {
     // The gateway remembers who had a host first, which whole seconds of age do not always tell.
-    objects.order_by_cached_key(|object| {
+    objects.sort_by_cached_key(|object| {
         let has_lost = events.iter().any(|it| it["involvedObject"]["uid"] == meta::uid(object));
         (has_lost, meta::text(object, "creationTimestamp").to_owned())
     });

@@ -18,7 +18,6 @@ use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 use skiff_client::Api;
 use skiff_lab::{Lab, Role};
-use skiff_sort::CollectByInsert;
 
 use crate::skiff::access;
 
@@ -141,11 +140,7 @@ fn machines(lab: &Lab, nodes: &[Node]) -> Value {
     let labels = |name: &str| -> BTreeMap<&String, &String> {
         let node = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name));
         let labels = node.and_then(|node| node.metadata.labels.as_ref());
-        labels
-            .into_iter()
-            .flatten()
-            .filter(|(key, _)| is_chosen_node_label(key))
-            .collect_by_insert()
+        labels.into_iter().flatten().filter(|(key, _)| is_chosen_node_label(key)).collect()
     };
     // Hollow nodes are no machines.
     let machines = lab.plan.machines.iter().filter(|machine| machine.role != Role::Hollow);
@@ -236,7 +231,7 @@ fn portable(mut object: Value) -> Option<Value> {
         let pairs: Map<_, _> = (meta[field].as_object().into_iter().flatten())
             .filter(|(key, _)| !is_own(key))
             .map(|(key, value)| (key.clone(), value.clone()))
-            .collect_by_insert();
+            .collect();
         if !pairs.is_empty() {
             kept.insert(field.to_owned(), pairs.into());
         }

@@ -2,8 +2,6 @@
 //!
 //! It reads the lines that the server sends: a sign, a space and a line of YAML.
 
-use skiff_sort::Order;
-
 /// The summary of a new object: a label, the path of a mapping, and its keys. `*` shows all
 /// entries as `key=value`, and the items of a list have an empty key.
 const CREATED: [(&str, &str, &str); 21] = [
@@ -78,7 +76,7 @@ pub(super) fn as_report(diff: &[String]) -> Option<String> {
             facts.push((rank, format!("no {name}")));
         }
     }
-    facts.order_by_key(|(rank, _)| *rank);
+    facts.sort_by_key(|(rank, _)| *rank);
     if facts.len() > 1 {
         facts.retain(|(rank, _)| *rank < usize::MAX);
     }
@@ -96,7 +94,7 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     if short.is_empty() {
         // In a change, annotations and the generation would hide the decision.
         let is_change = lines.iter().all(|line| line.section != "kind");
-        lines.order_by_key(|line| is_change && line.section == "metadata");
+        lines.sort_by_key(|line| is_change && line.section == "metadata");
         short = lines.iter().map(|line| line.text.to_owned()).collect();
     }
     short.truncate(room.saturating_sub(1));

@@ -16,7 +16,6 @@ use kube::Client;
 use serde_json::{Map, Value};
 use skiff_api::quantity::Quantity;
 use skiff_api::validation::names::dns1123_label;
-use skiff_sort::CollectByInsert;
 
 use super::kubeconfig;
 use crate::skiff::{access, cluster_dir};
@@ -142,7 +141,7 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     let hard: Map<_, _> = (objects::AMOUNTS.into_iter().zip(amounts))
         .chain([(objects::DISK, args.ephemeral_storage)])
         .filter_map(|(resource, amount)| Some((resource.to_owned(), Value::from(amount?))))
-        .collect_by_insert();
+        .collect();
     let (changes, days) = (&Changes { hard, pods: args.pods, revoke: args.revoke }, args.days);
 
     account::ensure_shared(client).await?;

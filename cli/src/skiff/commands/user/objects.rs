@@ -3,7 +3,6 @@
 use serde_json::{Map, Value, json};
 use skiff_api::quota;
 use skiff_api::untyped::Place as _;
-use skiff_sort::CollectByInsert;
 
 /// Namespace of all accounts. In their own, users could keep theirs alive with a finalizer.
 pub(super) const ACCOUNTS: &str = "skiff-users";
@@ -134,10 +133,7 @@ pub(super) fn plan_growth(observed: &Value, pods: u32) -> Map<String, Value> {
     let (observed, mut desired) = (quota::parse(observed), quota::parse(&room_for(pods).into()));
     desired
         .retain(|name, amount| pods > PODS && observed.get(name).is_some_and(|it| *it < *amount));
-    desired
-        .into_iter()
-        .map(|(name, amount)| (name, Value::from(amount.to_string())))
-        .collect_by_insert()
+    desired.into_iter().map(|(name, amount)| (name, Value::from(amount.to_string()))).collect()
 }
 
 /// The limits on objects and disk space that suit a number of pods.

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use anyhow::Context;
 use regex::Regex;
-use skiff_sort::Order;
 
 /// Name of the Dockerfile in the context. It may come from elsewhere.
 pub(super) const DOCKERFILE: &str = ".skiffctl.Dockerfile";
@@ -50,7 +49,7 @@ fn add(
     rules: &Rules,
 ) -> std::io::Result<()> {
     let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
-    entries.order_by_key(std::fs::DirEntry::file_name);
+    entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
         let name = format!("{below}{}", entry.file_name().to_string_lossy());
         let kind = entry.file_type()?;

@@ -11,7 +11,6 @@ use std::process::{Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde_json::{Value, json};
-use skiff_sort::CollectByInsert;
 
 /// The value of the header `X-Registry-Config`; `None` without a configuration.
 pub(super) fn header() -> Option<String> {
@@ -59,7 +58,7 @@ fn logins(config: &Value, ask: impl Fn(&str, &str) -> Option<Value>) -> Value {
         });
         Some((server.clone(), login))
     };
-    Value::Object(servers.into_iter().filter_map(login).collect_by_insert())
+    Value::Object(servers.into_iter().filter_map(login).collect())
 }
 
 fn ask_helper(helper: &str, server: &str) -> anyhow::Result<Value> {

@@ -24,7 +24,6 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
-use skiff_sort::Order;
 
 pub(crate) use self::generators::append_hash;
 use self::resource::{Resource, check_unique, group_and_version};
@@ -77,7 +76,7 @@ pub(crate) fn build_with_origins(directory: &Path) -> anyhow::Result<Vec<(Value,
     }
     references::follow(&mut resources)?;
     let mut objects: Vec<_> = resources.into_iter().filter_map(Resource::into_output).collect();
-    objects.order_by_key(|(object, _)| order(object));
+    objects.sort_by_key(|(object, _)| order(object));
     Ok(objects)
 }
 

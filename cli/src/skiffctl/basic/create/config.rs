@@ -6,7 +6,6 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::{CollectByInsert, Order};
 
 use super::{Generator, Named, make};
 use crate::skiffctl::advanced::kustomize::append_hash;
@@ -53,7 +52,7 @@ impl Sources {
             };
             if path.is_dir() && key.is_none() {
                 let mut files = std::fs::read_dir(&path)?.collect::<Result<Vec<_>, _>>()?;
-                files.order_by_key(std::fs::DirEntry::file_name);
+                files.sort_by_key(std::fs::DirEntry::file_name);
                 for file in files.iter().map(std::fs::DirEntry::path).filter(|path| path.is_file())
                 {
                     if file.is_symlink() {
@@ -137,7 +136,7 @@ pub(crate) fn config_map(values: Vec<(String, Vec<u8>)>) -> Value {
 /// A Secret with encoded values.
 pub(crate) fn secret(kind: &str, values: Vec<(String, Vec<u8>)>) -> Value {
     let data: Map<String, Value> =
-        values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect_by_insert();
+        values.into_iter().map(|(key, value)| (key, to_base64(&value).into())).collect();
     let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "type": kind});
     if !data.is_empty() {
         secret.put(&["data"], data);

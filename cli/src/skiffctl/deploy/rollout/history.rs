@@ -6,7 +6,6 @@
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_sort::{CollectByInsert, Order};
 
 use super::Workload;
 use crate::skiffctl::advanced::apply::LAST_APPLIED;
@@ -59,7 +58,7 @@ async fn revisions(session: &Session, found: &Found) -> anyhow::Result<Vec<Revis
         .filter(owned)
         .filter_map(|object| Some((number(&object)?, object)))
         .collect();
-    revisions.order_by_key(|(revision, _)| *revision);
+    revisions.sort_by_key(|(revision, _)| *revision);
     Ok(revisions)
 }
 
@@ -170,7 +169,7 @@ fn annotations(deployment: &Value, replica_set: &Value) -> Value {
         let all = object["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
         all.into_iter().filter(move |(key, _)| MAINTAINED.contains(&key.as_str()) == maintained)
     };
-    Value::Object(of(deployment, true).chain(of(replica_set, false)).collect_by_insert())
+    Value::Object(of(deployment, true).chain(of(replica_set, false)).collect())
 }
 
 /// Finds `to_revision`, or for 0 the one before the current.

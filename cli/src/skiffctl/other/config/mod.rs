@@ -14,7 +14,6 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skiff_api::kubeconfig::{self, CLUSTERS, CONTEXTS, List, USERS};
 use skiff_api::untyped::{Place as _, text};
-use skiff_sort::Order;
 
 use crate::skiffctl::args::GlobalArgs;
 use crate::skiffctl::shared::connect::Session;
@@ -160,7 +159,7 @@ impl Files {
                 }
             }
         }
-        found.order_by_key(|entry| entry["name"].as_str());
+        found.sort_by_key(|entry| entry["name"].as_str());
         found
     }
 

@@ -5,7 +5,6 @@ use std::cmp::Ordering;
 
 use anyhow::{Context, bail};
 use serde_json::{Number, Value};
-use skiff_sort::Order;
 
 pub(super) fn call(name: &str, arguments: &[Value]) -> anyhow::Result<Value> {
     let text = || -> String { arguments.iter().map(|value| show(value, false)).collect() };
@@ -202,7 +201,7 @@ pub(super) fn show(value: &Value, alone: bool) -> Cow<'_, str> {
         }
         Value::Object(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
-            fields.order_by_key(|(key, _)| *key);
+            fields.sort_by_key(|(key, _)| *key);
             let fields: Vec<_> =
                 fields.iter().map(|(key, value)| format!("{key}:{}", show(value, false))).collect();
             format!("map[{}]", fields.join(" ")).into()

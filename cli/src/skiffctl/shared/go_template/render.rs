@@ -2,7 +2,6 @@
 
 use anyhow::{Context, bail};
 use serde_json::Value;
-use skiff_sort::Order;
 
 use super::functions::{call, show, truth};
 use super::{Expression, Node, Pipeline};
@@ -90,7 +89,7 @@ impl Scope {
             Value::Object(fields) => {
                 let mut fields: Vec<_> =
                     fields.into_iter().map(|(key, value)| (Value::from(key), value)).collect();
-                fields.order_by(|one, other| one.0.as_str().cmp(&other.0.as_str()));
+                fields.sort_by(|one, other| one.0.as_str().cmp(&other.0.as_str()));
                 fields
             }
             Value::Null => Vec::new(),

@@ -9,7 +9,6 @@ use serde_json::Value;
 use skiff_api::managed::LAST_APPLIED;
 use skiff_api::table::human_duration;
 use skiff_api::untyped::items;
-use skiff_sort::Order;
 
 use crate::skiffctl::shared::output;
 use crate::skiffctl::shared::tabs;
@@ -234,7 +233,7 @@ pub(super) fn join_or_none(texts: &[String], separator: &str) -> String {
 /// Sorted fields of a mapping.
 pub(super) fn fields(value: &Value) -> Vec<(&String, &Value)> {
     let mut fields: Vec<_> = value.as_object().into_iter().flatten().collect();
-    fields.order_by_key(|(key, _)| *key);
+    fields.sort_by_key(|(key, _)| *key);
     fields
 }
 

@@ -3,7 +3,6 @@
 
 use serde_json::Value;
 use skiff_api::untyped::items;
-use skiff_sort::Order;
 
 use super::page::{Page, fields, join, put, text, text_or, time, truth};
 
@@ -235,7 +234,7 @@ fn pod_field(pod: &Value, path: &str) -> String {
 fn mounts(page: &mut Page, container: &Value) {
     let mut mounts: Vec<&Value> = items(&container["volumeMounts"]).iter().collect();
     put!(page, 2, "Mounts:{}", if mounts.is_empty() { "\t<none>" } else { "" });
-    mounts.order_by_key(|mount| mount["mountPath"].as_str());
+    mounts.sort_by_key(|mount| mount["mountPath"].as_str());
     for mount in mounts {
         let mut flags = vec![if mount["readOnly"] == true { "ro" } else { "rw" }.to_owned()];
         if let Some(path) = mount["subPath"].as_str() {
@@ -405,7 +404,7 @@ pub(super) fn spread(page: &mut Page, indent: &str, spec: &Value) {
 /// Tolerations, one a line.
 pub(super) fn tolerations(page: &mut Page, indent: &str, spec: &Value) {
     let mut tolerations: Vec<&Value> = items(&spec["tolerations"]).iter().collect();
-    tolerations.order_by_key(|toleration| toleration["key"].as_str());
+    tolerations.sort_by_key(|toleration| toleration["key"].as_str());
     let lines: Vec<String> = tolerations.into_iter().map(toleration).collect();
     page.lines_or_none(indent, "Tolerations", &lines);
 }

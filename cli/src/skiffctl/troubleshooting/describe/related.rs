@@ -2,7 +2,6 @@
 //! without them, so failures leave them out.
 
 use serde_json::Value;
-use skiff_sort::Order;
 
 use super::super::events::last_seen;
 use crate::skiffctl::shared::connect::Session;
@@ -47,7 +46,7 @@ impl Related<'_> {
             let about = event["involvedObject"]["uid"].as_str().unwrap_or_default();
             about.is_empty() || about == uid || (self.found.kind.kind == "Node" && about == name)
         });
-        events.order_by_key(last_seen);
+        events.sort_by_key(last_seen);
         Some(events)
     }
 }

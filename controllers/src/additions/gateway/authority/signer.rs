@@ -16,7 +16,6 @@ use rcgen::{
 use skiff_api::gateway::authority::{CHAIN_ENTRY, KEY_ENTRY, NAME, entry_of};
 use skiff_api::gateway::short_hash;
 use skiff_clock::{EARLIEST_PLAUSIBLE, earlier, later, left};
-use skiff_sort::CollectByInsert;
 use uuid::Uuid;
 
 use crate::framework::meta;
@@ -204,7 +203,7 @@ fn secret(name: &str, kind: &str, data: BTreeMap<String, ByteString>) -> Secret 
 
 fn entries(texts: [(&str, String); 2]) -> BTreeMap<String, ByteString> {
     let entry = |(name, text): (&str, String)| (name.to_owned(), ByteString(text.into_bytes()));
-    texts.into_iter().map(entry).collect_by_insert()
+    texts.into_iter().map(entry).collect()
 }
 
 fn entry<'a>(secret: &'a Secret, name: &str) -> Option<&'a str> {

@@ -9,7 +9,6 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skiff_api::job;
 use skiff_api::validation::cron::{Schedule, Times, time_zone};
-use skiff_sort::Order;
 
 use crate::framework::events::Notice;
 use crate::framework::events::Severity::{Normal, Warning};
@@ -207,7 +206,7 @@ fn beyond_history(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
         let Some(limit) = limit else { continue };
         let ended = |job: &&Arc<Job>| job::end_of(job).is_some_and(|known| known.type_ == end);
         let mut finished: Vec<&Arc<Job>> = jobs.iter().filter(ended).collect();
-        finished.order_by_key(|job| {
+        finished.sort_by_key(|job| {
             let start = job.status.as_ref().and_then(|status| status.start_time.as_ref());
             (start.is_none(), start.map(|time| time.0), meta::name(&job.metadata))
         });

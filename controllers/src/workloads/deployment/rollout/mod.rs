@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use skiff_sort::Order;
 
 use super::revision::{self, Sets};
 use super::spec::{
@@ -178,7 +177,7 @@ fn scale_in_proportion(deployment: &Deployment, mut active: Vec<&Arc<ReplicaSet>
     let allowed = if desired > 0 { most } else { 0 };
     let to_add = allowed.saturating_sub(total);
     // Largest first. Among equals the newer one grows and the older shrinks.
-    active.order_by(|one, two| {
+    active.sort_by(|one, two| {
         let by_age = one.metadata.creation_timestamp.cmp(&two.metadata.creation_timestamp);
         size(two).cmp(&size(one)).then(if to_add > 0 { by_age.reverse() } else { by_age })
     });
@@ -236,7 +235,7 @@ pub(crate) fn plan_cleanup(deployment: &Deployment, sets: &Sets) -> Vec<Arc<Repl
         return Vec::new();
     };
     let mut old: Vec<_> = sets.old.iter().filter(|set| !meta::is_deleting(&set.metadata)).collect();
-    old.order_by_key(|set| revision::revision_of(&set.metadata));
+    old.sort_by_key(|set| revision::revision_of(&set.metadata));
     let surplus = old.len().saturating_sub(limit);
     old.into_iter().take(surplus).filter(|set| is_empty(set)).cloned().collect()
 }

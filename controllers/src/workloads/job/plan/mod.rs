@@ -8,7 +8,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::job;
-use skiff_sort::Order;
 
 use super::accounting::{self, Tally, has_result, index_of, is_in_range, is_tracked};
 use super::conditions::{self, Ending};
@@ -272,7 +271,7 @@ impl Pods<'_> {
     /// another pod, then those that have made the least progress.
     fn surplus(&self, active: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
         let mut sorted = active.to_vec();
-        sorted.order_by_key(|pod| {
+        sorted.sort_by_key(|pod| {
             let is_bound = !pods::node_name(pod).is_empty();
             // An earlier pass may have released a pod and failed to delete it.
             let state =

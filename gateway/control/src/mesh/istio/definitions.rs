@@ -6,7 +6,6 @@
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
-use skiff_sort::CollectByInsert;
 
 use super::fields::ROOT_NAMESPACE;
 use crate::json::Json as _;
@@ -124,7 +123,7 @@ fn schema(shape: &Value) -> Value {
         Some(values) => json!({"type": "string", "enum": Value::from_iter(values.split('|'))}),
         None => {
             let fields: Map<_, _> =
-                shape.entries().map(|(name, it)| (name.clone(), schema(it))).collect_by_insert();
+                shape.entries().map(|(name, it)| (name.clone(), schema(it))).collect();
             json!({"type": "object", "properties": fields, "x-kubernetes-preserve-unknown-fields": true})
         }
     }

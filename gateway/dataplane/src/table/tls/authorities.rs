@@ -9,7 +9,6 @@ use rustls::{CertificateError, DistinguishedName, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use skiff_http::KnownClient;
 use skiff_http::x509::{parse, read_blocks};
-use skiff_sort::Order;
 use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::{PROVIDER, certificates, roots};
@@ -103,7 +102,7 @@ impl Authorities {
     ) -> Vec<X509Certificate<'a>> {
         let is_root = |one: &X509Certificate<'a>| one.subject() == one.issuer();
         let mut known = Vec::from_iter(self.bundle.iter().filter_map(|der| parse(der).ok()));
-        known.order_by_key(|one| !is_root(one));
+        known.sort_by_key(|one| !is_root(one));
         known.extend(sent.iter().filter_map(|der| parse(der).ok()));
         let mut path: Vec<X509Certificate<'a>> = Vec::new();
         while let Some(at) =

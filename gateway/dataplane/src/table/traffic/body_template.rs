@@ -6,7 +6,6 @@
 use std::cell::Cell;
 
 use serde_json::Value;
-use skiff_sort::CollectByInsert;
 
 use crate::message::{Malformed, json_field, json_text, xml};
 use crate::table::template::Name;
@@ -188,7 +187,7 @@ impl Node {
             Self::List(items) => items.iter().map(|item| item.fill(values)).collect(),
             Self::Object(fields) => {
                 let filled = fields.iter().map(|(name, node)| (name.clone(), node.fill(values)));
-                Value::Object(filled.collect_by_insert())
+                Value::Object(filled.collect())
             }
         }
     }

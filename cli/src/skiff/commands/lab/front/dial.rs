@@ -22,7 +22,6 @@ use skiff_api::node::{HOLLOW, is_ready};
 use skiff_api::untyped::items;
 use skiff_client::Api;
 use skiff_lab::{Lab, Machine, Role, netns};
-use skiff_sort::Order;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
@@ -71,7 +70,7 @@ impl Dialler {
     pub(super) async fn connect(&self, target: &Target) -> anyhow::Result<TcpStream> {
         let (found, lab) = (&self.find(target).await?, self.lab()?);
         let mut nodes = Vec::from_iter(lab.nodes());
-        nodes.order_by_cached_key(|it| {
+        nodes.sort_by_cached_key(|it| {
             (lab.pid(it).is_none(), !found.ready_nodes.contains(&it.name), it.role == Role::Master)
         });
         let mut attempts = FuturesUnordered::new();
