@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jiff::SignedDuration;
 use skiff_api::quantity::Quantity;
 
 /// Shortest grace period of an evicted pod, and that of a hard threshold; as in the
@@ -155,9 +154,7 @@ pub fn read_duration(text: &str) -> Result<Duration, String> {
 }
 
 fn duration(text: &str) -> Result<Duration, FlagError> {
-    let read: Option<SignedDuration> = text.parse().ok();
-    read.and_then(|duration| Duration::try_from(duration).ok())
-        .ok_or_else(|| FlagError::Duration(text.to_owned()))
+    skiff_duration::parse_lenient(text).ok_or_else(|| FlagError::Duration(text.to_owned()))
 }
 
 fn read<T>(

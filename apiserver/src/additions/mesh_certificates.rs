@@ -23,7 +23,7 @@ use crate::stored::Objects;
 /// Key in the mesh's ConfigMap.
 const LIFETIME_KEY: &str = "certificate-lifetime";
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-const LIFETIME_SECONDS: RangeInclusive<i64> = 10..=720 * 3600;
+const LIFETIME_SECONDS: RangeInclusive<u64> = 10..=720 * 3600;
 
 pub(crate) fn serves(info: &RequestInfo) -> bool {
     (&*info.subresource, &*info.resource, &*info.api_group, info.verb)
@@ -80,9 +80,9 @@ pub(crate) async fn answer(
 
 /// A mistake in the setting must not stop renewals.
 fn lifetime(setting: Option<&str>) -> Duration {
-    match setting.map(str::parse::<jiff::SignedDuration>) {
+    match setting.map(skiff_duration::parse_lenient) {
         None => DEFAULT_LIFETIME,
-        Some(Ok(time)) if LIFETIME_SECONDS.contains(&time.as_secs()) => time.unsigned_abs(),
+        Some(Some(time)) if LIFETIME_SECONDS.contains(&time.as_secs()) => time,
         Some(_) => {
             let of = format!("ConfigMap {}/{}", mesh::NAMESPACE, mesh::NAME);
             tracing::warn!(setting, "{LIFETIME_KEY} in {of} must be 10s to 720h; using 24h");

@@ -12,7 +12,7 @@ const POLICY: &str = include_str!("../definitions/policy.yaml");
 /// Returns the definitions, and then the classes and APIServices, as JSON.
 pub fn bundled() -> Vec<Vec<String>> {
     let lines = BufReader::new(GzDecoder::new(GATEWAY_API)).lines();
-    let policy = skiff_yaml::read(POLICY).map(|policy| policy.to_string());
+    let policy = serde_yaml::from_str::<Value>(POLICY).map(|policy| policy.to_string());
     let class = |group: &str, kind: &str, spec: Value| {
         let version = format!("{group}/v1");
         json!({"apiVersion": version, "kind": kind, "metadata": {"name": CLASS}, "spec": spec})
@@ -46,6 +46,15 @@ fn api_service(group: &str, version: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `serde_yaml` follows YAML 1.2, and these files must mean the same to `kubectl apply`.
+    #[test]
+    fn embedded_yaml_reads_as_in_kubernetes() {
+        for text in [POLICY, include_str!("../definitions/istio.yaml")] {
+            let read: Value = serde_yaml::from_str(text).unwrap();
+            assert_eq!(read, skiff_yaml::read(text).unwrap());
+        }
+    }
 
     /// The API server installs them unchecked.
     #[test]

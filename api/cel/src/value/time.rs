@@ -4,44 +4,9 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
-/// Units by their nanoseconds. `ms` comes before `m`.
-const UNITS: [(&str, f64); 8] = [
-    ("ns", 1.0),
-    ("us", 1e3),
-    ("µs", 1e3),
-    ("μs", 1e3),
-    ("ms", 1e6),
-    ("s", 1e9),
-    ("m", 60e9),
-    ("h", 3600e9),
-];
-
 /// Parses `1h2m3.5s`, `-1ms` or `0` into nanoseconds.
 pub(crate) fn parse_duration(text: &str) -> Option<i64> {
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if unsigned == "0" {
-        return Some(0);
-    }
-    let mut rest = unsigned;
-    let mut total: i128 = 0;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, after) = rest.split_at(end);
-        let (unit, nanoseconds) = UNITS.iter().find(|(unit, _)| after.starts_with(unit))?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
-            return None;
-        }
-        let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        let fraction = format!("0.{fraction}0").parse::<f64>().ok()? * nanoseconds;
-        total = total.checked_add(whole.checked_mul(*nanoseconds as i128)?)?;
-        total = total.checked_add(fraction as i128)?;
-        rest = &after[unit.len()..];
-    }
-    if unsigned.is_empty() {
-        return None;
-    }
-    i64::try_from(if text.starts_with('-') { -total } else { total }).ok()
+    skiff_duration::go_nanos(text)?.try_into().ok()
 }
 
 /// Writes nanoseconds as seconds: `3723.004s`.
@@ -97,7 +62,10 @@ mod tests {
             ("-", None),
             ("1x", None),
             (".s", None),
+            ("1d", None),
             ("300000000h", None),
+            ("9223372036854775808ns", None),
+            ("-9223372036854775808ns", Some("-9223372036.854775808s")),
         ];
         for (text, expected) in cases {
             assert_eq!(parse_duration(text).map(format_duration).as_deref(), expected, "{text}");

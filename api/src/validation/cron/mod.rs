@@ -248,31 +248,9 @@ fn integer(text: &str) -> Result<u32, ScheduleError> {
 
 /// Reads a period such as `1h30m10s`, as Go writes it. Parts of a second are dropped.
 pub fn duration_seconds(text: &str) -> Option<i64> {
-    let mut rest = text;
-    let mut total = 0.0;
-    while !rest.is_empty() {
-        let digits =
-            rest.find(|character: char| !character.is_ascii_digit() && character != '.')?;
-        let (number, tail) = rest.split_at(digits);
-        let number: f64 = number.parse().ok()?;
-        let unit = tail
-            .find(|character: char| character.is_ascii_digit() || character == '.')
-            .unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit);
-        total += number
-            * match unit {
-                "h" => 3600.0,
-                "m" => 60.0,
-                "s" => 1.0,
-                "ms" => 1e-3,
-                "us" | "µs" => 1e-6,
-                "ns" => 1e-9,
-                _ => return None,
-            };
-        rest = tail;
-    }
-    // An empty text is no period; the float is far below 2^63.
-    (!text.is_empty() && total < 1e15).then_some(total as i64)
+    let seconds = skiff_duration::go_nanos(text)? / skiff_duration::SECOND;
+    // Stored schedules may have periods beyond Go's 292 years.
+    (seconds.abs() < 1_000_000_000_000_000).then_some(seconds as i64)
 }
 
 #[cfg(test)]
@@ -287,6 +265,17 @@ mod tests {
             assert_eq!(offset(included_time_zone(name)), offset(time_zone(name)), "{name}");
         }
         assert!(time_zone("Mars/Olympus").is_none());
+    }
+
+    #[test]
+    fn periods_have_the_grammar_of_go() {
+        let cases =
+            [("0", 1), ("-1h", 1), ("+1h30m", 5400), ("1.9s", 1), ("3000000h", 10_800_000_000)];
+        for (period, expected) in cases {
+            let schedule = Schedule::parse(&format!("@every {period}"));
+            assert!(matches!(schedule, Ok(Schedule::Every(it)) if it == expected), "{period}");
+        }
+        assert!(Schedule::parse("@every 1d").is_err());
     }
 
     #[test]

@@ -621,19 +621,11 @@ fn peer(text: &str) -> anyhow::Result<(u64, String)> {
     Ok((id, address.to_owned()))
 }
 
-/// Reads `90s`, `30m`, `24h` or `7d`.
+/// Reads `90s`, `1h30m` or `7d`. Only whole seconds: a `--ttl` that rounds to 0 would never end.
 pub(super) fn duration(text: &str) -> anyhow::Result<std::time::Duration> {
-    let wrong = || anyhow!("{text:?} is not a duration such as 30m, 24h or 7d");
-    let unit = text.chars().last().ok_or_else(wrong)?;
-    let seconds = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 60 * 60,
-        'd' => 24 * 60 * 60,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
-    number.checked_mul(seconds).map(std::time::Duration::from_secs).ok_or_else(wrong)
+    skiff_duration::parse(text).filter(|time| time.subsec_nanos() == 0).ok_or_else(|| {
+        anyhow!("{text:?} is not a duration such as 30m, 24h or 7d, in whole seconds")
+    })
 }
 
 fn http_url(text: &str) -> anyhow::Result<http::Uri> {
@@ -657,6 +649,8 @@ mod tests {
             ("90s", Some(90)),
             ("30m", Some(1800)),
             ("7d", Some(604_800)),
+            ("1h30m", Some(5400)),
+            ("500ms", None),
             ("5", None),
             ("", None),
             ("-1h", None),

@@ -1,41 +1,22 @@
-//! Durations as `kubectl` takes them: `90s`, `5m`, `1h30m`, `1.5s`.
+//! Durations as `kubectl` takes them: `90s`, `5m`, `1h30m`, `1.5s`; and days: `7d`.
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 
 /// Limit for waiting without one: a week, as in `kubectl`.
 pub(crate) const FOREVER: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Parses a duration. A bare `0` is allowed.
 pub(crate) fn parse(text: &str) -> anyhow::Result<Duration> {
-    let wrong = || format!("{text:?} is not a duration such as 30s, 5m or 1h30m");
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    if text.is_empty() {
-        bail!(wrong());
-    }
-    let mut seconds = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').with_context(wrong)?;
-        let number: f64 = rest[..digits].parse().with_context(wrong)?;
-        rest = &rest[digits..];
-        let units =
-            [("ms", 0.001), ("us", 1e-6), ("ns", 1e-9), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-        let (unit, factor) =
-            units.into_iter().find(|(unit, _)| rest.starts_with(unit)).with_context(wrong)?;
-        seconds += number * factor;
-        rest = &rest[unit.len()..];
-    }
-    Duration::try_from_secs_f64(seconds).with_context(wrong)
+    skiff_duration::parse(text)
+        .with_context(|| format!("{text:?} is not a duration such as 30s, 5m or 1h30m"))
 }
 
 /// The same, rounded up to whole seconds.
 pub(crate) fn seconds(text: &str) -> anyhow::Result<u64> {
     let duration = parse(text)?;
-    Ok(duration.as_secs() + u64::from(duration.subsec_nanos() > 0))
+    Ok(duration.as_secs().saturating_add(u64::from(duration.subsec_nanos() > 0)))
 }
 
 /// The time-out of a command that waits: 0 looks once, a negative one waits for a
@@ -58,11 +39,12 @@ mod tests {
             ("0s", 0),
             ("1.5s", 2),
             ("0", 0),
+            ("7d", 604_800),
         ];
         for (text, expected) in cases {
             assert_eq!(seconds(text).unwrap(), expected, "{text}");
         }
-        for text in ["", "5", "m", "-1s", "1d", "99999999999999999999999h"] {
+        for text in ["", "5", "m", "-1s", "1w", "99999999999999999999999h"] {
             assert!(seconds(text).is_err(), "{text}");
         }
         assert_eq!(timeout("-1s").unwrap(), FOREVER);

@@ -187,16 +187,6 @@ fn affinity(spec: &Value, rule: &str) -> ConfigResult<Affinity> {
 
 /// Parses a duration such as `1m30s`, whose units may come in any order. Zero means no limit.
 fn duration(value: &Value) -> Option<Duration> {
-    let text = value.as_str()?;
-    let numbers = text.split(char::is_alphabetic).filter_map(|digits| digits.parse::<u32>().ok());
-    let units = text.split(char::is_numeric).filter_map(|unit| match unit {
-        "h" => Some(3_600_000),
-        "m" => Some(60_000),
-        "s" => Some(1000),
-        "ms" => Some(1),
-        _ => None,
-    });
-    let millis: u64 =
-        numbers.zip(units).take(4).map(|(number, unit)| u64::from(number) * unit).sum();
-    (millis > 0).then(|| Duration::from_millis(millis))
+    let nanos = i64::try_from(skiff_duration::go_nanos(value.as_str()?)?).ok()?;
+    (nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs()))
 }

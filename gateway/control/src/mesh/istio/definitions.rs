@@ -19,7 +19,7 @@ pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
 const SIGNATURE: &str = "Skiff obeys the fields listed here, and names others in an Event.";
 
 static SHAPES: LazyLock<Value> = LazyLock::new(|| {
-    skiff_yaml::read(include_str!("../../../definitions/istio.yaml")).unwrap_or_default()
+    serde_yaml::from_str(include_str!("../../../definitions/istio.yaml")).unwrap_or_default()
 });
 
 /// Returns the CustomResourceDefinitions.

@@ -144,14 +144,9 @@ pub(super) fn positive(value: &Value) -> Option<u32> {
 
 /// Parses a duration such as `0.5s` or `1m30s`. Zero means none.
 pub(super) fn duration(value: &Value) -> Option<Duration> {
-    let text = value.as_str()?;
-    let numbers = text.split(char::is_alphabetic).filter_map(|it| it.parse::<f64>().ok());
-    let units = text.split(|c: char| !c.is_alphabetic()).filter_map(|unit| {
-        let all = [("h", 3600.), ("m", 60.), ("s", 1.), ("ms", 1e-3), ("us", 1e-6), ("ns", 1e-9)];
-        Some(all.iter().find(|(name, _)| *name == unit)?.1)
-    });
-    let seconds: f64 = numbers.zip(units).map(|(number, unit)| number * unit).sum();
-    (seconds > 0.).then(|| Duration::from_secs_f64(seconds.clamp(1e-3, MAX_DURATION.as_secs_f64())))
+    let nanos = skiff_duration::go_nanos(value.as_str()?).filter(|nanos| *nanos > 0)?;
+    let time = u64::try_from(nanos).map_or(MAX_DURATION, Duration::from_nanos);
+    Some(time.clamp(Duration::from_millis(1), MAX_DURATION))
 }
 
 /// A duration as a TrafficPolicy writes it.

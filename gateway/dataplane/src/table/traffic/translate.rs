@@ -286,12 +286,8 @@ fn ranges(list: &Value) -> ConfigResult<Vec<IpNet>> {
 }
 
 pub(super) fn duration(value: &Value) -> ConfigResult<Duration> {
-    let parsed = text(value)
-        .parse::<jiff::SignedDuration>()
-        .ok()
-        .filter(|d| d.is_positive() && d.as_hours() <= 8784);
-    parsed
-        .map(|d| d.unsigned_abs())
+    skiff_duration::parse_lenient(text(value))
+        .filter(|time| !time.is_zero() && time.as_secs() / 3600 <= 8784)
         .ok_or_else(|| invalid!("{value} is not a duration between 1ms and a year, such as 30s"))
 }
 

@@ -1,0 +1,133 @@
+//! Parses durations such as `1h30m` or `1.5s`.
+//!
+//! The grammar is that of Go's `time.ParseDuration`: an optional sign, and then `0`, or decimal
+//! numbers that each have a unit. Kubernetes' fields follow it exactly ([`go_nanos`]). Skiff's own
+//! flags and settings also have the unit `d` ([`parse`]).
+
+use std::time::Duration;
+
+/// Nanoseconds in a second.
+pub const SECOND: i128 = 1_000_000_000;
+
+/// Parses a duration in Go's grammar into nanoseconds. The result saturates; Go itself refuses
+/// one that does not fit `i64`.
+pub fn go_nanos(text: &str) -> Option<i128> {
+    nanos(text, go_unit)
+}
+
+/// Parses a duration that is not negative. It may have days of 24 hours, as in `7d` or `1d12h`.
+pub fn parse(text: &str) -> Option<Duration> {
+    let unit = |name: &str| if name == "d" { Some(86_400 * SECOND) } else { go_unit(name) };
+    let nanos = nanos(text, unit).filter(|nanos| *nanos >= 0)?;
+    Some(Duration::new(u64::try_from(nanos / SECOND).ok()?, (nanos % SECOND) as u32))
+}
+
+/// Like [`parse`], for the settings that also take words (`5 min`) and ISO 8601 (`PT5M`).
+pub fn parse_lenient(text: &str) -> Option<Duration> {
+    parse(text).or_else(|| text.parse::<jiff::SignedDuration>().ok()?.try_into().ok())
+}
+
+fn go_unit(name: &str) -> Option<i128> {
+    Some(match name {
+        "ns" => 1,
+        // The micro sign, and the Greek letter mu.
+        "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
+        "ms" => 1_000_000,
+        "s" => SECOND,
+        "m" => 60 * SECOND,
+        "h" => 3600 * SECOND,
+        _ => return None,
+    })
+}
+
+fn nanos(text: &str, unit: fn(&str) -> Option<i128>) -> Option<i128> {
+    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if rest == "0" {
+        return Some(0);
+    }
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let mut total: i128 = 0;
+    loop {
+        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (name, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
+        total = total.saturating_add(multiply(number, unit(name)?)?);
+        if after.is_empty() {
+            return Some(if text.starts_with('-') { -total } else { total });
+        }
+        rest = after;
+    }
+}
+
+/// Multiplies `unit` by a number such as `5`, `5.`, `.5` or `5.5`, and rounds as Go does.
+fn multiply(number: &str, unit: i128) -> Option<i128> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+        return None;
+    }
+    let append =
+        |sum: i128, digit: u8| sum.saturating_mul(10).saturating_add((digit - b'0').into());
+    // Digits of the fraction count while they fit 63 bits.
+    let (mut numerator, mut denominator) = (0, 1.0);
+    for digit in fraction.bytes() {
+        if append(numerator, digit) > 1 << 63 {
+            break;
+        }
+        (numerator, denominator) = (append(numerator, digit), denominator * 10.0);
+    }
+    let part = (numerator as f64 * (unit as f64 / denominator)) as i128;
+    Some(whole.bytes().fold(0, append).saturating_mul(unit).saturating_add(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The values are those of Go's `time.ParseDuration`.
+    #[test]
+    fn the_grammar_is_that_of_go() {
+        let cases = [
+            ("0", 0),
+            ("-0", 0),
+            ("+5s", 5 * SECOND),
+            ("5.s", 5 * SECOND),
+            (".5s", SECOND / 2),
+            ("1.004s", 1_004_000_000),
+            ("1us1\u{b5}s1\u{3bc}s", 3000),
+            ("10.5s4m", 250_500_000_000),
+            ("-2m3.4s", -123_400_000_000),
+            ("1h2m3s4ms5us6ns", 3_723_004_005_006),
+            ("0.3333333333333333333h", 1200 * SECOND),
+            ("0.100000000000000000000h", 360 * SECOND),
+            ("0.830103483285477580700h", 2_988_372_539_827),
+            ("9007199254740993ns", (1 << 53) + 1),
+            ("9223372036854775.807us", i64::MAX.into()),
+            ("-2562047h47m16.854775808s", i64::MIN.into()),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(go_nanos(text), Some(expected), "{text}");
+        }
+        for text in "|3|00|-|s|.|.s|+.s|--1s|1s-1s|1s2|1.2.3s|1e3s|1d|1S|1 s| 1s|1hm".split('|') {
+            assert_eq!(go_nanos(text), None, "{text}");
+        }
+        assert_eq!(go_nanos(&format!("{}h1s", "9".repeat(50))), Some(i128::MAX));
+    }
+
+    #[test]
+    fn settings_have_days_and_are_not_negative() {
+        let cases = [
+            ("7d", Some(604_800)),
+            ("1.5d1h30m", Some(135_000)),
+            ("18446744073709551615s", Some(u64::MAX)),
+            ("18446744073709551616s", None),
+            ("-1ns", None),
+            ("-5 min", None),
+        ];
+        for (text, seconds) in cases {
+            assert_eq!(parse(text), seconds.map(Duration::from_secs), "{text}");
+            assert_eq!(parse_lenient(text), parse(text), "{text}");
+        }
+        for text in ["5 min", "PT5M"] {
+            assert_eq!((parse(text), parse_lenient(text)), (None, Some(Duration::from_secs(300))));
+        }
+    }
+}
