@@ -15,6 +15,11 @@ const HOMES: &[(&str, &str)] = &[
     ("TextEncoder", "lib/metrics/"),
     ("unsafe_libyaml", "lib/yaml/"),
     ("serde_saphyr", "lib/yaml/"),
+    ("serde_yaml::to_", "lib/yaml/src/config.rs"),
+    // Users' files go through the bounded reader; this crate embeds YAML.
+    ("serde_yaml::from_", "gateway/control/src/"),
+    ("\"ms\"", "lib/duration/"),
+    ("parse::<jiff::SignedDuration>", "lib/duration/"),
     (r#"{"match":"#, "network/host/src/nft/"),
     ("ClockWatch", "lib/clock/"),
     ("apply_script", "network/"),
@@ -25,6 +30,10 @@ const HOMES: &[(&str, &str)] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[
     // The released `render` writes a whole new document.
     ("\"contexts\"", "apiserver/src/pki/kubeconfig.rs"),
+    // nginx's times have a grammar of their own, with months and bare numbers.
+    ("\"ms\"", "gateway/control/src/ingress/external_auth.rs"),
+    // OpenAPI's format `duration` has units in words, and is checked without a value.
+    ("\"ms\"", "api/src/custom/format.rs"),
     // Erases the type of each event's object, and passes all events on to the client's reflector.
     ("InitDone", "controllers/src/framework/cache/mod.rs"),
     // Only the gateway links the library for P-521, and wraps the verifiers of `lib/http/` with it.

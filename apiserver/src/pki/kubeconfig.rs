@@ -117,7 +117,7 @@ pub fn render(
         "current-context": context,
         "preferences": {},
     });
-    Ok(skiff_yaml::write(&config).map_err(serde_yaml::Error::custom)?)
+    Ok(skiff_yaml::write_config(&config).map_err(serde_yaml::Error::custom)?)
 }
 
 #[cfg(test)]

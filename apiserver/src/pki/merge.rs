@@ -59,7 +59,7 @@ impl Entries<'_> {
         if desired == observed {
             return Ok(desired);
         }
-        let text = skiff_yaml::write(&desired).map_err(io::Error::other)?;
+        let text = skiff_yaml::write_config(&desired).map_err(io::Error::other)?;
         if self.is_renewal() && path.exists() {
             if USERS.get(&observed, &self.names(&observed).user).is_none() {
                 // The file's readers must not gain the administrator's key.

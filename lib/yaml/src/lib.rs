@@ -14,6 +14,7 @@ mod node;
 mod scalar;
 mod tree;
 
+mod config;
 mod encoding;
 mod error;
 mod write;
@@ -25,6 +26,7 @@ mod tests;
 
 use serde_json::Value;
 
+pub use config::write_config;
 pub use encoding::decode;
 pub use error::Error;
 pub use node::{Content, Node};

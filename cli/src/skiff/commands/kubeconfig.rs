@@ -70,7 +70,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     match &args.user {
         Some(name) => give(name, &entries)?,
         None => {
-            let text = skiff_yaml::write(&entries.merge(&Value::Null)?)?;
+            let text = skiff_yaml::write_config(&entries.merge(&Value::Null)?)?;
             std::io::stdout().write_all(text.as_bytes())?;
         }
     }

@@ -1,0 +1,71 @@
+//! Writes Skiff's configuration files, such as kubeconfigs, with `serde_yaml`.
+//!
+//! `serde_yaml` quotes by the rules of YAML 1.2. kubectl and PyYAML follow YAML 1.1, in which a
+//! bare `no`, `1_000` or `12:30` is no string. The library has no option to quote, but it must
+//! use double quotes for a string with a NUL. So every string in doubt gets a NUL at its end,
+//! whose escape is then cut from the output.
+
+use serde::de::Error as _;
+use serde_json::Value;
+
+use crate::{Error, Scalar};
+
+/// Writes a value as one document. Its strings and keys are strings in YAML 1.1 and 1.2.
+pub fn write_config(value: &Value) -> Result<String, Error> {
+    let text = serde_yaml::to_string(&marked(value)).map_err(Error::custom)?;
+    // This matches only the ends of marked strings: a quote inside one follows a backslash,
+    // and other strings have none.
+    Ok(text.replace(r#"\0""#, "\""))
+}
+
+fn marked(value: &Value) -> Value {
+    let mark = |text: &str| if is_plain(text) { text.to_owned() } else { format!("{text}\0") };
+    match value {
+        Value::String(text) => mark(text).into(),
+        Value::Array(items) => items.iter().map(marked).collect(),
+        Value::Object(map) => map.iter().map(|(key, it)| (mark(key), marked(it))).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Whether the text is a name, a path, a URL or base64 that no reader takes for another type.
+fn is_plain(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+=[]".contains(c))
+        && Scalar::of(&text.to_ascii_lowercase()) == Scalar::Text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn strings_that_look_like_other_types_are_quoted() {
+        let texts = "no|y|on|Off|nO|null|1e3|0123|0o17|1_000|12:30|.inf|2001-01-01|~|=|<<|";
+        for text in texts.split('|') {
+            let written = write_config(&json!({text: text})).unwrap();
+            assert_eq!(written, format!("\"{text}\": \"{text}\"\n"));
+        }
+    }
+
+    #[test]
+    fn a_kubeconfig_has_the_layout_of_kubectl() {
+        let file = json!({"a": [{"name": "admin@skiff", "server": "https://[::1]:6443"}], "b": {}});
+        let expected = "a:\n- name: admin@skiff\n  server: https://[::1]:6443\nb: {}\n";
+        assert_eq!(write_config(&file).unwrap(), expected);
+    }
+
+    #[test]
+    fn nothing_is_lost() {
+        let parts =
+            ["", "a", "0", "\0", "\\", "\\0", "\"", "'", " ", "\n", "\t", ":", "#", "\u{85}", "é"];
+        let pairs = parts.iter().flat_map(|one| parts.map(|two| format!("{one}{two}")));
+        let texts = pairs.flat_map(|pair| parts.map(|third| format!("{pair}{third}")));
+        for text in texts.chain(["long words ".repeat(200)]) {
+            let file = json!({&text: [&text, null, true, -1, 1.5, u64::MAX, [], {}]});
+            assert_eq!(crate::read(&write_config(&file).unwrap()).unwrap(), file);
+        }
+    }
+}
