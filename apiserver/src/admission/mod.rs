@@ -13,7 +13,8 @@
 //! 2. Add its `mod` line there, and the struct to `PLUGINS`.
 //!
 //! Plug-ins have no state. [`Attributes`] gives them the request, the stored
-//! objects, RBAC, and a way to warn the client.
+//! objects, RBAC, and a way to warn the client. A plug-in that decides access reads
+//! typed objects; see `typed`.
 //!
 //! ResourceQuota is not in the list, because it is part of the commit; see
 //! `plugins::resource_quota`.
@@ -27,6 +28,7 @@ pub(crate) mod plugins;
 mod recorder;
 mod reinvocation;
 pub(crate) mod review;
+mod typed;
 pub(crate) mod webhook;
 
 use std::sync::{Arc, OnceLock};

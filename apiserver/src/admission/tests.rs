@@ -226,6 +226,10 @@ async fn nodes_write_only_their_own_objects() {
     let plain = json!({ "metadata": { "name": "n1" }, "spec": {} });
     let labelled =
         |key: &str| json!({ "metadata": { "name": "n1", "labels": { key: "x" } }, "spec": {} });
+    let broken = json!({ "metadata": { "name": "n1" }, "spec": { "taints": "none" } });
+    let managed = json!({ "metadata": { "name": "n1", "managedFields": [{ "manager": "m" }] } });
+    let mut relabelled = bound.clone();
+    relabelled["metadata"]["labels"] = json!({ "app": "other" });
     let tainted = json!({ "metadata": { "name": "n1" }, "spec": { "taints": [{ "key": "k", "effect": "NoSchedule" }] } });
     #[rustfmt::skip]
     let cases = [
@@ -239,6 +243,9 @@ async fn nodes_write_only_their_own_objects() {
         ("a topology label", "n1", &own_node, Some(&plain), labelled("topology.kubernetes.io/zone"), true),
         ("a role", "n1", &own_node, Some(&plain), labelled("node-role.kubernetes.io/control-plane"), false),
         ("a restricted label", "n1", &own_node, Some(&plain), labelled("node-restriction.kubernetes.io/x"), false),
+        ("a node that cannot be decoded", "n1", &own_node, Some(&broken), broken.clone(), false),
+        ("its managed fields", "n1", &own_node, Some(&plain), managed, true),
+        ("its pod's labels", "n1", &status, Some(&bound), relabelled, false),
         ("its taints", "n1", &own_node, Some(&plain), tainted, false),
         ("an ordinary pod", "n1", &create_pod("a"), None, pod(), false),
         ("a token for its pod", "n1", &token, None, request.clone(), true),

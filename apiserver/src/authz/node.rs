@@ -25,6 +25,11 @@ pub fn node_name(user: &UserInfo) -> Option<&str> {
     (!name.is_empty() && user.in_group(NODES)).then_some(name)
 }
 
+/// The node that a pod is bound to. Every status update asks, so the pod is not decoded.
+pub(crate) fn node_of(pod: &Value) -> Option<&str> {
+    pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty())
+}
+
 /// One object by resource, namespace and name.
 type Object = (&'static str, String, String);
 
@@ -98,7 +103,7 @@ impl NodeGraph {
             }
         }
         let Some(pod) = pod else { return };
-        let Some(node) = pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) else {
+        let Some(node) = node_of(pod) else {
             return;
         };
         // Nodes create mirror pods themselves, so their references grant nothing.
@@ -295,7 +300,7 @@ fn pod_refs(pod: &Value, namespace: &str) -> HashSet<Object> {
 }
 
 /// The name of the claim behind a pod's volume.
-pub(crate) fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
+fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
     if volume["ephemeral"].is_object() {
         return Some(format!("{}-{}", pod["metadata"]["name"].as_str()?, volume["name"].as_str()?));
     }

@@ -4,6 +4,7 @@
 //! the catalogue of kinds cannot read.
 
 use jiff::Timestamp;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::{Value, json};
 use skiff_api::conditions;
 use skiff_api::untyped::Place as _;
@@ -50,25 +51,30 @@ impl Plugin for CertificateRequester {
         if !request.creates(GROUP, RESOURCE) {
             return Ok(());
         }
-        let pem = &object["spec"]["request"];
-        let subject = match SigningRequest::from_pem(&bytes(pem)) {
+        let CertificateSigningRequest { spec, .. } = request.decode(object)?;
+        let subject = match SigningRequest::from_pem(&spec.request.0) {
             Ok(parsed) => parsed.subject,
             // Our signers refuse it; another one may not.
             Err(RequestError::Unsupported) => return Ok(()),
             Err(error) => {
-                return Err(invalid(request, "spec.request", pem.clone(), error.to_string()));
+                return Err(invalid(
+                    request,
+                    "spec.request",
+                    json!(spec.request),
+                    error.to_string(),
+                ));
             }
         };
         // An administrator who approves for a node sees the requester, not the subject.
         let user = &request.user.name;
         if node_name(request.user).is_some()
-            && NODE_SIGNERS.iter().any(|signer| object["spec"]["signerName"] == *signer)
+            && NODE_SIGNERS.contains(&spec.signer_name.as_str())
             && subject.common_name() != user
         {
             return Err(request.forbidden(format!("a node can only request CN={user}")));
         }
         // The signer would refuse it too, but only after the client has its 201.
-        if object["spec"]["signerName"] == USER_CLIENT
+        if spec.signer_name == USER_CLIENT
             && subject.organizations().iter().any(|group| group == MASTERS)
         {
             return Err(request.forbidden(format!(
@@ -77,10 +83,6 @@ impl Plugin for CertificateRequester {
         }
         Ok(())
     }
-}
-
-fn bytes(field: &Value) -> Vec<u8> {
-    skiff_json::bytes(field).unwrap_or_default()
 }
 
 fn invalid(request: &Attributes<'_>, field: &str, value: Value, detail: String) -> ApiError {
@@ -128,22 +130,25 @@ impl Plugin for CertificateApproval {
     }
 
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if request.operation != Operation::Update || request.info.resource != RESOURCE {
+        let is_ours = request.info.api_group == GROUP && request.info.resource == RESOURCE;
+        if request.operation != Operation::Update || !is_ours {
             return Ok(());
         }
-        let old = request.old.unwrap_or(&Value::Null);
-        let changes = |field: &str| object["status"][field] != old["status"][field];
-        if changes("certificate") {
-            check_issued(&bytes(&object["status"]["certificate"])).map_err(|why| {
+        let CertificateSigningRequest { spec, status, .. } =
+            request.decode(request.old_or_null())?;
+        let old = status.unwrap_or_default();
+        let new = request.decode::<CertificateSigningRequest>(object)?.status.unwrap_or_default();
+        if let Some(pem) = new.certificate.as_ref().filter(|_| new.certificate != old.certificate) {
+            check_issued(&pem.0).map_err(|why| {
                 invalid(request, "status.certificate", json!("<certificate data>"), why.to_string())
             })?;
         }
         let verb = match request.info.subresource.as_str() {
             "approval" => "approve",
-            "status" if changes("certificate") || changes("conditions") => "sign",
+            "status" if new != old => "sign",
             _ => return Ok(()),
         };
-        let signer = old["spec"]["signerName"].as_str().unwrap_or_default();
+        let signer = spec.signer_name.as_str();
         let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
         let may = |name: &str| request.may(verb, GROUP, "signers", "", name);
         if may(signer) || may(&domain) {

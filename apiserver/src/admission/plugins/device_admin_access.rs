@@ -1,9 +1,9 @@
 //! Admin access to devices, which only claims in labelled namespaces may have.
 
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use serde_json::Value;
 use skiff_api::field::{Errors, Path};
 use skiff_api::meta;
-use skiff_api::untyped::items;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
@@ -19,14 +19,13 @@ impl Plugin for DeviceAdminAccess {
             return Ok(());
         }
         let mut errors = Errors::new();
-        for (list, shown) in [
-            ("/spec/devices/requests", "spec.devices.requests"),
-            ("/spec/spec/devices/requests", "spec.devices.requests"),
-            ("/status/allocation/devices/results", "status.allocation.devices.results"),
+        let (new, old) =
+            (first_admin(request, object)?, first_admin(request, request.old_or_null())?);
+        for (shown, new, old) in [
+            ("spec.devices.requests", new.request, old.request),
+            ("status.allocation.devices.results", new.result, old.result),
         ] {
-            let is_admin = |it: &Value| it.get("exactly").unwrap_or(it)["adminAccess"] == true;
-            let first = |claim: &Value| items(claim.pointer(list)?).iter().position(is_admin);
-            if let (Some(index), None) = (first(object), request.old.and_then(first)) {
+            if let (Some(index), None) = (new, old) {
                 let detail = format!(
                     "admin access to devices requires the `{LABEL}: true` label on the containing namespace"
                 );
@@ -41,4 +40,29 @@ impl Plugin for DeviceAdminAccess {
         }
         Err(request.invalid(errors.into_vec()))
     }
+}
+
+/// The positions of the first request and the first allocated device with admin access.
+struct FirstAdmin {
+    request: Option<usize>,
+    result: Option<usize>,
+}
+
+fn first_admin(request: &Attributes<'_>, object: &Value) -> Result<FirstAdmin, ApiError> {
+    let claim = match request.info.resource.as_str() {
+        "resourceclaims" => request.decode(object)?,
+        "resourceclaimtemplates" => {
+            let spec = request.decode::<ResourceClaimTemplate>(object)?.spec.spec;
+            ResourceClaim { spec, ..Default::default() }
+        }
+        _ => ResourceClaim::default(),
+    };
+    let requests = claim.spec.devices.and_then(|it| it.requests).unwrap_or_default();
+    let results = claim.status.and_then(|it| it.allocation?.devices?.results).unwrap_or_default();
+    Ok(FirstAdmin {
+        request: requests
+            .iter()
+            .position(|it| it.exactly.as_ref().is_some_and(|it| it.admin_access == Some(true))),
+        result: results.iter().position(|it| it.admin_access == Some(true)),
+    })
 }

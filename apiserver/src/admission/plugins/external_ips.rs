@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
-use skiff_api::untyped::items;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
@@ -18,8 +18,8 @@ impl Plugin for DenyServiceExternalIps {
         if !request.is_write() || !request.is("", "services") {
             return Ok(());
         }
-        let old: BTreeSet<_> = request.old.into_iter().flat_map(external_ips).collect();
-        match external_ips(object).find(|ip| !old.contains(ip)) {
+        let old: BTreeSet<_> = external_ips(request, request.old_or_null())?.into_iter().collect();
+        match external_ips(request, object)?.into_iter().find(|ip| !old.contains(ip)) {
             Some(ip) => Err(request.forbidden(format!(
                 "this cluster denies new external IPs such as {ip}; use the type NodePort, or an Ingress"
             ))),
@@ -28,6 +28,6 @@ impl Plugin for DenyServiceExternalIps {
     }
 }
 
-fn external_ips(service: &Value) -> impl Iterator<Item = &str> {
-    items(&service["spec"]["externalIPs"]).iter().filter_map(Value::as_str)
+fn external_ips(request: &Attributes<'_>, service: &Value) -> Result<Vec<String>, ApiError> {
+    Ok(request.decode::<Service>(service)?.spec.and_then(|it| it.external_ips).unwrap_or_default())
 }

@@ -2,15 +2,21 @@
 //!
 //! The Node authorizer decides by kind; this plug-in checks the contents.
 
+use k8s_openapi::api::authentication::v1::TokenRequestSpec;
+use k8s_openapi::api::core::v1::{NodeSpec, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::storage::v1::CSIDriver;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skiff_api::node::HOLLOW;
 use skiff_api::pod::{CONFIG_MIRROR, PREFERRED_POD_CIDRS};
-use skiff_api::untyped::{Place as _, items, text};
+use skiff_api::untyped::Place as _;
+use skiff_api::volume::claim_name;
 use skiff_api::{gateway, mesh, meta};
 
 use super::pod_cidrs::cidrs;
+use crate::admission::typed::label;
 use crate::admission::{Attributes, Operation, Plugin};
-use crate::authz::node::{claim_name, node_name, refers_to_objects};
+use crate::authz::node::{node_name, node_of, refers_to_objects};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
 
@@ -23,7 +29,7 @@ pub(crate) struct NodeRestriction;
 impl Plugin for NodeRestriction {
     fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<(), ApiError> {
         match node_name(request.user) {
-            Some(node) if request.creates("", "pods") => own_mirror_pod(request, node, object),
+            Some(node) if request.creates("", "pods") => own_mirror_pod(request, node, object)?,
             Some(_) if request.creates("", "nodes") => prefer_pod_cidrs(request, object),
             _ => {}
         }
@@ -55,7 +61,7 @@ impl Plugin for NodeRestriction {
 /// a patch and of validation quote the stored object.
 pub(crate) fn check_target(user: &UserInfo, name: &str, pod: &Value) -> Result<(), ApiError> {
     let Some(node) = node_name(user) else { return Ok(()) };
-    if pod["spec"]["nodeName"] == node {
+    if node_of(pod) == Some(node) {
         return Ok(());
     }
     Err(ApiError::forbidden("", "pods", name, &foreign_status(node)))
@@ -67,8 +73,8 @@ fn foreign_status(node: &str) -> String {
 
 /// Gives a mirror pod its Node as the owner. A ReplicaSet would adopt one without an owner,
 /// and the node could so displace real pods until one of them is scheduled to it.
-fn own_mirror_pod(request: &Attributes<'_>, name: &str, pod: &mut Value) {
-    if items(&pod["metadata"]["ownerReferences"]).is_empty()
+fn own_mirror_pod(request: &Attributes<'_>, name: &str, pod: &mut Value) -> Result<(), ApiError> {
+    if request.metadata(pod)?.owner_references.unwrap_or_default().is_empty()
         && let Some(node) = request.objects.get("", "nodes", "", name)
     {
         let owners = json!([{
@@ -77,6 +83,7 @@ fn own_mirror_pod(request: &Attributes<'_>, name: &str, pod: &mut Value) {
         }]);
         pod.put(&["metadata", "ownerReferences"], owners);
     }
+    Ok(())
 }
 
 /// Turns the ranges that a registering node names into a preference, because all nodes route
@@ -95,7 +102,7 @@ fn prefer_pod_cidrs(request: &Attributes<'_>, node: &mut Value) {
 }
 
 fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
-    let own_pod = |pod: &Value| pod["spec"]["nodeName"] == node;
+    let own_pod = |pod: &Value| node_of(pod) == Some(node);
     match (request.operation, request.info.subresource.as_str()) {
         (Operation::Create, "") => check_mirror_pod(request, object, node),
         (Operation::Create, "eviction") => {
@@ -106,11 +113,12 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
             })
         }
         (Operation::Update, "status") => {
-            let old = request.old.unwrap_or(&Value::Null);
+            let old = request.old_or_null();
             request.ensure(own_pod(old), || foreign_status(node))?;
-            request.ensure(old["metadata"]["labels"] == object["metadata"]["labels"], || {
-                format!("node {node:?} cannot update labels through pod status")
-            })
+            request
+                .ensure(request.metadata(old)?.labels == request.metadata(object)?.labels, || {
+                    format!("node {node:?} cannot update labels through pod status")
+                })
         }
         (Operation::Delete, "") => request.ensure(own_pod(object), || {
             format!("node {node:?} can only delete pods with spec.nodeName set to itself")
@@ -122,44 +130,49 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
     }
 }
 
-fn check_mirror_pod(request: &Attributes<'_>, pod: &Value, node: &str) -> Result<(), ApiError> {
-    request.ensure(pod["metadata"]["annotations"][CONFIG_MIRROR].is_string(), || {
+fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Result<(), ApiError> {
+    let Pod { metadata, spec, .. } = request.decode(object)?;
+    let spec = spec.unwrap_or_default();
+    let is_mirror =
+        metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CONFIG_MIRROR));
+    request.ensure(is_mirror, || {
         format!(
             "pod does not have {CONFIG_MIRROR:?} annotation, node {node:?} can only create mirror pods"
         )
     })?;
-    request.ensure(pod["spec"]["nodeName"] == node, || {
+    request.ensure(spec.node_name.as_deref() == Some(node), || {
         format!("node {node:?} can only create pods with spec.nodeName set to itself")
     })?;
     // Controllers know their pods by the uid alone.
     let own = request.objects.get("", "nodes", "", node);
-    for owner in items(&pod["metadata"]["ownerReferences"]) {
-        let is_itself = owner["apiVersion"] == "v1"
-            && owner["kind"] == "Node"
-            && owner["name"] == node
-            && own.as_ref().is_some_and(|own| owner["uid"] == meta::uid(own));
+    let owners = metadata.owner_references.as_deref().unwrap_or_default();
+    for owner in owners {
+        let is_itself = owner.api_version == "v1"
+            && owner.kind == "Node"
+            && owner.name == node
+            && own.as_ref().is_some_and(|own| owner.uid == meta::uid(own));
         request.ensure(
-            is_itself && owner["controller"] == true && owner["blockOwnerDeletion"] != true,
+            is_itself && owner.controller == Some(true) && owner.block_owner_deletion != Some(true),
             || format!("node {node:?} can only create pods with an owner reference set to itself"),
         )?;
     }
+    let poses_as = |namespace, name| {
+        metadata.namespace.as_deref() == Some(namespace)
+            && label(&metadata, gateway::POD_LABEL) == Some(name)
+    };
     // The gateway's pods send their admin token to each other.
-    let is_gateway = meta::namespace(pod) == gateway::NAMESPACE
-        && meta::label(pod, gateway::POD_LABEL) == Some(gateway::NAME);
-    request.ensure(!is_gateway, || {
+    request.ensure(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
         format!("node {node:?} can not create pods with the gateway's label")
     })?;
     // The oldest of the mesh's pods writes the statuses, and they share rate limits.
-    let is_mesh = meta::namespace(pod) == mesh::NAMESPACE
-        && meta::label(pod, gateway::POD_LABEL) == Some(mesh::NAME);
-    request
-        .ensure(!is_mesh, || format!("node {node:?} can not create pods with the mesh's label"))?;
-    let projects =
-        items(&pod["spec"]["volumes"]).iter().any(|volume| volume["projected"].is_object());
-    request.ensure(!projects && !refers_to_objects(pod), || {
+    request.ensure(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
+        format!("node {node:?} can not create pods with the mesh's label")
+    })?;
+    let projects = spec.volumes.iter().flatten().any(|volume| volume.projected.is_some());
+    request.ensure(!projects && !refers_to_objects(object), || {
         format!("node {node:?} can not create pods that reference API objects")
     })?;
-    request.ensure(!items(&pod["metadata"]["ownerReferences"]).is_empty(), || {
+    request.ensure(!owners.is_empty(), || {
         format!("node {node:?} must register before it creates mirror pods, which its Node owns")
     })
 }
@@ -168,36 +181,37 @@ fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<()
     let name = &request.info.name;
     request
         .ensure(name == node, || format!("node {node:?} is not allowed to modify node {name:?}"))?;
-    let old = request.old.unwrap_or(&Value::Null);
+    let (old, new) = (request.metadata(request.old_or_null())?, request.metadata(object)?);
     match request.operation {
         Operation::Create => {}
         Operation::Update => {
-            request.ensure(
-                items(&old["spec"]["taints"]) == items(&object["spec"]["taints"]),
-                || format!("node {node:?} is not allowed to modify taints"),
-            )?;
-            // Validation keeps a range that is set.
-            let has_range = |node: &Value| !text(&node["spec"]["podCIDR"]).is_empty();
-            request.ensure(has_range(old) || !has_range(object), || {
-                format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
+            check_node_spec(request, node, object)?;
+            request.ensure(old.owner_references == new.owner_references, || {
+                format!("node {node:?} is not allowed to modify ownerReferences")
             })?;
-            let is_cordoned = |node: &Value| node["spec"]["unschedulable"] == true;
-            request.ensure(is_cordoned(object) || !is_cordoned(old), || {
-                format!("node {node:?} is not allowed to uncordon itself")
-            })?;
-            request.ensure(
-                old["metadata"]["ownerReferences"] == object["metadata"]["ownerReferences"],
-                || format!("node {node:?} is not allowed to modify ownerReferences"),
-            )?;
         }
         operation => return Err(request.forbidden(format!("unexpected operation {operation:?}"))),
     }
-    let mut forbidden = changed_labels(old, object);
-    forbidden.retain(|label| {
-        !may_label_itself(label) || attracts_pods(request, label, meta::label(object, label))
-    });
+    let mut forbidden = changed_labels(&old, &new);
+    forbidden.retain(|key| !may_label_itself(key) || attracts_pods(request, key, label(&new, key)));
     request.ensure(forbidden.is_empty(), || {
         format!("is not allowed to modify labels: {}", forbidden.join(", "))
+    })
+}
+
+fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
+    let old: NodeSpec = request.spec(request.old_or_null())?;
+    let new: NodeSpec = request.spec(object)?;
+    request.ensure(old.taints.iter().flatten().eq(new.taints.iter().flatten()), || {
+        format!("node {node:?} is not allowed to modify taints")
+    })?;
+    // Validation keeps a range that is set.
+    let has_range = |spec: &NodeSpec| spec.pod_cidr.as_ref().is_some_and(|it| !it.is_empty());
+    request.ensure(has_range(&old) || !has_range(&new), || {
+        format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
+    })?;
+    request.ensure(new.unschedulable == Some(true) || old.unschedulable != Some(true), || {
+        format!("node {node:?} is not allowed to uncordon itself")
     })
 }
 
@@ -217,10 +231,9 @@ fn attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> 
     }
 }
 
-fn changed_labels(old: &Value, new: &Value) -> Vec<String> {
-    let (old, new) = (&old["metadata"]["labels"], &new["metadata"]["labels"]);
-    let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|labels| labels.keys());
-    let mut changed = Vec::from_iter(keys.filter(|key| old[*key] != new[*key]).cloned());
+fn changed_labels<'a>(old: &'a ObjectMeta, new: &'a ObjectMeta) -> Vec<&'a str> {
+    let keys = old.labels.iter().chain(&new.labels).flatten().map(|(key, _)| key.as_str());
+    let mut changed: Vec<_> = keys.filter(|key| label(old, key) != label(new, key)).collect();
     changed.sort();
     changed.dedup();
     changed
@@ -255,53 +268,51 @@ fn may_label_itself(label: &str) -> bool {
 
 /// Allows a node only to report the expansion of a claim's volume.
 fn check_claim(request: &Attributes<'_>, node: &str, claim: &Value) -> Result<(), ApiError> {
-    const OPEN: [&str; 4] =
-        ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
-    let rest = |claim: &Value| {
-        let mut rest = json!({"metadata": claim["metadata"], "status": claim["status"]});
-        for field in OPEN {
-            rest.put(&["status", field], Value::Null);
-        }
-        for field in ["resourceVersion", "managedFields"] {
-            rest.put(&["metadata", field], Value::Null);
-        }
-        rest
+    // The parts that must stay. The status subresource keeps the spec.
+    let rest = |claim: &Value| -> Result<_, ApiError> {
+        let PersistentVolumeClaim { mut metadata, status, .. } = request.decode(claim)?;
+        (metadata.resource_version, metadata.managed_fields) = (None, None);
+        let mut status = status.unwrap_or_default();
+        (status.capacity, status.conditions) = (None, None);
+        (status.allocated_resources, status.allocated_resource_statuses) = (None, None);
+        Ok((metadata, status))
     };
-    let is_status = request.info.subresource == "status";
-    request.ensure(is_status && request.old.is_some_and(|old| rest(old) == rest(claim)), || {
+    let is_status = request.info.subresource == "status" && request.old.is_some();
+    request.ensure(is_status && rest(request.old_or_null())? == rest(claim)?, || {
         format!(
-            "node {node:?} can only update these fields of a claim's status: {}",
-            OPEN.join(", ")
+            "node {node:?} can only update these fields of a claim's status: \
+             capacity, conditions, allocatedResources, allocatedResourceStatuses"
         )
     })
 }
 
 /// Allows a node only tokens for its own pods' ServiceAccounts, bound to the pod.
 fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(), ApiError> {
-    let bound = &review["spec"]["boundObjectRef"];
-    let uid = text(&bound["uid"]);
-    request
-        .ensure(bound["kind"] == "Pod" && bound["apiVersion"] == "v1" && !uid.is_empty(), || {
-            format!("node {node:?} can only request tokens bound to a pod, by its uid")
-        })?;
-    let name = text(&bound["name"]);
-    let pod = request.objects.get("", "pods", &request.info.namespace, name);
-    let fits = pod.as_ref().is_some_and(|pod| {
-        pod["metadata"]["uid"] == uid
-            && pod["spec"]["nodeName"] == node
-            && pod["spec"]["serviceAccountName"] == request.info.name.as_str()
-    });
+    let TokenRequestSpec { audiences, bound_object_ref, .. } = request.spec(review)?;
+    let bound = bound_object_ref.unwrap_or_default();
+    let is_bound = bound.kind.as_deref() == Some("Pod")
+        && bound.api_version.as_deref() == Some("v1")
+        && bound.uid.as_ref().is_some_and(|uid| !uid.is_empty());
+    request.ensure(is_bound, || {
+        format!("node {node:?} can only request tokens bound to a pod, by its uid")
+    })?;
+    let (namespace, account) = (&request.info.namespace, &request.info.name);
+    let name = bound.name.unwrap_or_default();
+    let pod: Pod = request.stored("", "pods", namespace, &name)?.unwrap_or_default();
+    let spec = pod.spec.unwrap_or_default();
+    let fits = pod.metadata.uid == bound.uid
+        && spec.node_name.as_deref() == Some(node)
+        && spec.service_account_name.as_ref() == Some(account);
     request.ensure(fits, || {
         format!("node {node:?} requested token bound to a pod that is not its own")
     })?;
-    let asked: Vec<&str> = items(&review["spec"]["audiences"]).iter().map(text).collect();
+    let volumes = spec.volumes.unwrap_or_default();
     // Without an audience the token is for the API server.
-    for audience in if asked.is_empty() { vec![""] } else { asked } {
-        let (namespace, account) = (&request.info.namespace, &request.info.name);
+    for audience in if audiences.is_empty() { vec![String::new()] } else { audiences } {
         let verb = "request-serviceaccounts-token-audience";
-        let granted = || request.may(verb, "", audience, namespace, account);
         request.ensure(
-            pod.as_ref().is_some_and(|pod| names_audience(request, pod, audience)) || granted(),
+            names_audience(request, &name, &volumes, &audience)?
+                || request.may(verb, "", &audience, namespace, account),
             || format!("audience {audience:?} not found in pod spec volume"),
         )?;
     }
@@ -309,24 +320,40 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
 }
 
 /// Whether a volume of the pod projects a token for this audience, or its driver asks for one.
-fn names_audience(request: &Attributes<'_>, pod: &Value, audience: &str) -> bool {
-    let names = |token: &Value| token.is_object() && text(&token["audience"]) == audience;
-    items(&pod["spec"]["volumes"]).iter().any(|volume| {
-        items(&volume["projected"]["sources"]).iter().any(|one| names(&one["serviceAccountToken"]))
-            || csi_driver(request, pod, volume)
-                .is_some_and(|driver| items(&driver["spec"]["tokenRequests"]).iter().any(names))
-    })
+fn names_audience(
+    request: &Attributes<'_>,
+    pod: &str,
+    volumes: &[Volume],
+    audience: &str,
+) -> Result<bool, ApiError> {
+    for volume in volumes {
+        let sources = volume.projected.iter().flat_map(|it| it.sources.iter().flatten());
+        let mut tokens = sources.filter_map(|source| source.service_account_token.as_ref());
+        if tokens.any(|token| token.audience.as_deref().unwrap_or_default() == audience) {
+            return Ok(true);
+        }
+        let Some(name) = csi_driver(request, pod, volume)? else { continue };
+        let driver: CSIDriver =
+            request.stored("storage.k8s.io", "csidrivers", "", &name)?.unwrap_or_default();
+        if driver.spec.token_requests.iter().flatten().any(|token| token.audience == audience) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
-/// The CSIDriver of a pod's volume, inline or behind a claim.
-fn csi_driver(request: &Attributes<'_>, pod: &Value, volume: &Value) -> Option<Value> {
-    let objects = request.objects;
-    let driver = |source: &Value| {
-        objects.get("storage.k8s.io", "csidrivers", "", source["csi"]["driver"].as_str()?)
+/// The name of the CSI driver of a pod's volume, inline or behind a claim.
+fn csi_driver(
+    request: &Attributes<'_>,
+    pod: &str,
+    volume: &Volume,
+) -> Result<Option<String>, ApiError> {
+    let Some(claim) = claim_name(pod, volume) else {
+        return Ok(volume.csi.as_ref().map(|csi| csi.driver.clone()));
     };
-    let Some(claim) = claim_name(pod, volume) else { return driver(volume) };
-    let claim = objects.get("", "persistentvolumeclaims", meta::namespace(pod), &claim)?;
-    driver(
-        &objects.get("", "persistentvolumes", "", claim["spec"]["volumeName"].as_str()?)?["spec"],
-    )
+    let claim: Option<PersistentVolumeClaim> =
+        request.stored("", "persistentvolumeclaims", &request.info.namespace, &claim)?;
+    let Some(name) = claim.and_then(|claim| claim.spec?.volume_name) else { return Ok(None) };
+    let volume: Option<PersistentVolume> = request.stored("", "persistentvolumes", "", &name)?;
+    Ok(volume.and_then(|volume| Some(volume.spec?.csi?.driver)))
 }

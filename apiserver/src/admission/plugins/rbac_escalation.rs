@@ -1,6 +1,7 @@
 //! RBAC privilege escalation: refuses roles and bindings that grant permissions
 //! which their author does not hold.
 
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding};
 use serde_json::Value;
 
 use crate::admission::{Attributes, Plugin};
@@ -18,7 +19,7 @@ impl Plugin for RbacEscalation {
             return Ok(());
         }
         // The garbage collector holds few permissions, and must release any role or binding.
-        let old = request.old.unwrap_or(&Value::Null);
+        let old = request.old_or_null();
         if without_bookkeeping(old) == without_bookkeeping(object) {
             return Ok(());
         }
@@ -30,7 +31,10 @@ impl Plugin for RbacEscalation {
                     return Ok(());
                 }
                 // An aggregation rule can select any role.
-                if object["aggregationRule"].is_object() || old["aggregationRule"].is_object() {
+                let aggregates = |role| {
+                    request.decode(role).map(|it: ClusterRole| it.aggregation_rule.is_some())
+                };
+                if resource == "clusterroles" && (aggregates(object)? || aggregates(old)?) {
                     let all = request.policy_cache.policy(|policy| policy.rules_for(user, ""));
                     if !uncovered(&all, &everything()).is_empty() {
                         return Err(request.forbidden(
@@ -41,10 +45,15 @@ impl Plugin for RbacEscalation {
                 check(request, &read_rules(object))
             }
             "rolebindings" | "clusterrolebindings" => {
-                let Some(role) = RoleRef::read(&object["roleRef"]) else { return Ok(()) };
-                let (kind, name) = match &role {
-                    RoleRef::Cluster(name) => ("clusterroles", name),
-                    RoleRef::Namespaced(name) => ("roles", name),
+                let reference = match resource {
+                    "rolebindings" => request.decode::<RoleBinding>(object)?.role_ref,
+                    _ => request.decode::<ClusterRoleBinding>(object)?.role_ref,
+                };
+                let name = &reference.name;
+                // Validation has refused all other kinds.
+                let (kind, role) = match reference.kind.as_str() {
+                    "Role" => ("roles", RoleRef::Namespaced(name.clone())),
+                    _ => ("clusterroles", RoleRef::Cluster(name.clone())),
                 };
                 if request.may("bind", GROUP, kind, &info.namespace, name) {
                     return Ok(());

@@ -7,14 +7,17 @@
 
 use std::net::IpAddr;
 
+use k8s_openapi::api::autoscaling::v1::ScaleSpec;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Deserialize;
 use serde_json::Value;
 use skiff_api::gateway::{
     CLASS, CONTROLLER, GROUP, INGRESS_SERVICE, MANAGED_BY, NAME, NAMESPACE, POLICY_GROUP,
     SLICE_MANAGED_BY, service_name, service_type,
 };
-use skiff_api::meta;
-use skiff_api::untyped::items;
 
+use crate::admission::typed::label;
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 
@@ -25,29 +28,31 @@ impl Plugin for GatewayRestriction {
         if !request.user.is_built_in_proxy() {
             return Ok(());
         }
-        let (info, old) = (request.info, request.old.unwrap_or(&Value::Null));
-        let is_marked = |label| {
-            [object].into_iter().chain(request.old).all(|it| meta::label(it, label) == Some(NAME))
+        let info = request.info;
+        let (old, new) = (request.metadata(request.old_or_null())?, request.metadata(object)?);
+        let is_marked = |key| {
+            label(&new, key) == Some(NAME)
+                && (request.old.is_none() || label(&old, key) == Some(NAME))
         };
         let deletes = !request.is_write();
         let (is_allowed, rule) = match (&*info.api_group, &*info.resource, &*info.subresource) {
             // The annotations of an Ingress name Secrets and its class.
             (_, _, "status") => (
-                ["annotations", "labels", "finalizers"]
-                    .iter()
-                    .all(|field| old["metadata"][field] == object["metadata"][field]),
+                old.annotations == new.annotations
+                    && old.labels == new.labels
+                    && old.finalizers == new.finalizers,
                 "write a status without changing metadata",
             ),
             ("", "services", _) => (
-                is_marked(MANAGED_BY) && (deletes || fits_frontend(request, old, object)),
+                is_marked(MANAGED_BY) && (deletes || fits_frontend(request, object)?),
                 "write its own Services, as their Gateway or IngressClass describes them",
             ),
             ("discovery.k8s.io", "endpointslices", _) => (
-                is_marked(SLICE_MANAGED_BY) && (deletes || has_own_service(request, object)),
+                is_marked(SLICE_MANAGED_BY) && (deletes || has_own_service(request, &new)?),
                 "write its own EndpointSlices of its own Services",
             ),
             (_, _, "scale") => (
-                object["spec"]["replicas"].as_u64() <= Some(1) && scales_to_zero(request),
+                request.spec::<ScaleSpec>(object)?.replicas <= Some(1) && scales_to_zero(request),
                 "scale a Deployment that a TrafficPolicy names in scaleToZero, to 0 or 1",
             ),
             _ => return Ok(()),
@@ -57,46 +62,95 @@ impl Plugin for GatewayRestriction {
     }
 }
 
-/// Whether a Service gets no other addresses and targets than its frontend asks for. Values
-/// that users have set may stay.
-fn fits_frontend(request: &Attributes<'_>, old: &Value, service: &Value) -> bool {
-    let Some(frontend) = frontend(request, service) else { return false };
-    let (old, spec) = (&old["spec"], &service["spec"]);
-    let ip = |text: &Value| text.as_str()?.parse::<IpAddr>().ok();
-    let asked = items(&frontend["spec"]["addresses"]).iter().map(|address| &address["value"]);
-    let allowed = Vec::from_iter(asked.chain(items(&old["externalIPs"])).filter_map(ip));
-    spec["type"] == service_type(&frontend)
-        && items(&spec["externalIPs"])
-            .iter()
-            .all(|it| ip(it).is_some_and(|it| allowed.contains(&it)))
-        && ["selector", "externalName", "loadBalancerIP"].iter().all(|of| spec[of] == old[of])
+// The parts of custom kinds that grant something. A field that is missing grants nothing.
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GatewaySpec {
+    gateway_class_name: Option<String>,
+    addresses: Option<Vec<Address>>,
 }
 
-/// The Gateway or IngressClass whose Service has this name.
-fn frontend(request: &Attributes<'_>, service: &Value) -> Option<Value> {
+#[derive(Deserialize)]
+struct Address {
+    value: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GatewayClassSpec {
+    controller_name: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TrafficPolicySpec {
+    scale_to_zero: Option<ScaleToZero>,
+}
+
+#[derive(Deserialize)]
+struct ScaleToZero {
+    deployment: Option<String>,
+}
+
+/// The settings that a Gateway or IngressClass asks of its Service.
+struct Frontend {
+    service_type: String,
+    addresses: Vec<String>,
+}
+
+/// Whether a Service gets no other addresses and targets than its frontend asks for. Values
+/// that users have set may stay.
+fn fits_frontend(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiError> {
+    let Service { metadata, spec, .. } = request.decode(service)?;
+    let Some(frontend) = frontend(request, &metadata)? else { return Ok(false) };
+    let old = request.decode::<Service>(request.old_or_null())?.spec.unwrap_or_default();
+    let new = spec.unwrap_or_default();
+    let ip = |text: &String| text.parse::<IpAddr>().ok();
+    let allowed: Vec<_> =
+        frontend.addresses.iter().chain(old.external_ips.iter().flatten()).filter_map(ip).collect();
+    let is_allowed = |text: &String| ip(text).is_some_and(|it| allowed.contains(&it));
+    Ok(new.type_ == Some(frontend.service_type)
+        && new.external_ips.iter().flatten().all(is_allowed)
+        && new.selector == old.selector
+        && new.external_name == old.external_name
+        && new.load_balancer_ip == old.load_balancer_ip)
+}
+
+/// Finds the Gateway or IngressClass whose Service has this name.
+fn frontend(request: &Attributes<'_>, service: &ObjectMeta) -> Result<Option<Frontend>, ApiError> {
     let (objects, namespace, name) = (request.objects, &request.info.namespace, &request.info.name);
     if namespace == NAMESPACE && name == INGRESS_SERVICE {
         // Ingresses are served without the class, too.
         let class = objects.get("networking.k8s.io", "ingressclasses", "", CLASS);
-        return Some(class.unwrap_or_default());
+        let service_type = service_type(&class.unwrap_or_default()).to_owned();
+        return Ok(Some(Frontend { service_type, addresses: Vec::new() }));
     }
-    let owners = items(&service["metadata"]["ownerReferences"]);
     let owner =
-        owners.iter().filter_map(|it| it["name"].as_str()).find(|it| service_name(it) == *name)?;
-    let gateway = objects.get(GROUP, "gateways", namespace, owner)?;
-    let class = gateway["spec"]["gatewayClassName"].as_str()?;
-    let class = objects.get(GROUP, "gatewayclasses", "", class)?;
-    (class["spec"]["controllerName"] == CONTROLLER).then_some(gateway)
+        service.owner_references.iter().flatten().find(|it| service_name(&it.name) == *name);
+    let Some(gateway) = owner.and_then(|it| objects.get(GROUP, "gateways", namespace, &it.name))
+    else {
+        return Ok(None);
+    };
+    let spec: GatewaySpec = request.spec(&gateway)?;
+    let class =
+        spec.gateway_class_name.and_then(|it| objects.get(GROUP, "gatewayclasses", "", &it));
+    let class: GatewayClassSpec = request.spec(&class.unwrap_or_default())?;
+    Ok((class.controller_name.as_deref() == Some(CONTROLLER)).then(|| Frontend {
+        service_type: service_type(&gateway).to_owned(),
+        addresses: spec.addresses.into_iter().flatten().filter_map(|it| it.value).collect(),
+    }))
 }
 
-fn has_own_service(request: &Attributes<'_>, slice: &Value) -> bool {
-    let name = meta::label(slice, "kubernetes.io/service-name").unwrap_or_default();
+fn has_own_service(request: &Attributes<'_>, slice: &ObjectMeta) -> Result<bool, ApiError> {
+    let name = label(slice, "kubernetes.io/service-name").unwrap_or_default();
     let service = request.objects.get("", "services", &request.info.namespace, name);
-    request.info.name.starts_with(name)
-        && service.is_some_and(|service| meta::label(&service, MANAGED_BY) == Some(NAME))
+    let service = request.metadata(&service.unwrap_or_default())?;
+    Ok(request.info.name.starts_with(name) && label(&service, MANAGED_BY) == Some(NAME))
 }
 
 fn scales_to_zero(request: &Attributes<'_>) -> bool {
     let policies = request.objects.list(POLICY_GROUP, "trafficpolicies", &request.info.namespace);
-    policies.iter().any(|policy| policy["spec"]["scaleToZero"]["deployment"] == request.info.name)
+    let specs = policies.iter().filter_map(|it| request.spec::<TrafficPolicySpec>(it).ok());
+    specs.filter_map(|spec| spec.scale_to_zero?.deployment).any(|name| name == request.info.name)
 }

@@ -1,0 +1,42 @@
+//! Objects are types: the number of places that index JSON by a field's name may only fall.
+
+/// Patches, Kustomize and custom kinds have no types, so it will never be zero.
+const UNTYPED: usize = 4394;
+
+/// The admission plug-ins that decide access, with the places that each may have.
+const DECIDE_ACCESS: &[(&str, usize)] = &[
+    ("node_restriction.rs", 0),
+    ("gateway/restriction.rs", 0),
+    ("rbac_escalation.rs", 0),
+    ("device_admin_access.rs", 0),
+    ("external_ips.rs", 0),
+    // These fill in the times of conditions.
+    ("certificates.rs", 3),
+];
+
+#[test]
+fn plugins_that_decide_access_read_typed_objects() {
+    let plugins = crate::repository().join("apiserver/src/admission/plugins");
+    for (file, allowed) in DECIDE_ACCESS {
+        let found = untyped(&crate::code(&plugins.join(file)));
+        assert_eq!(found, *allowed, "{file}: use apiserver/src/admission/typed.rs");
+    }
+}
+
+#[test]
+fn untyped_indexing_does_not_grow() {
+    let found: usize = crate::product_files().iter().map(|(_, code)| untyped(code)).sum();
+    assert!(found <= UNTYPED, "{found} times `value[\"field\"]`; decode a type in the new places");
+    assert!(found + 20 > UNTYPED, "lower UNTYPED to {found} to keep the gain");
+}
+
+#[test]
+fn only_indexing_counts() {
+    assert_eq!(untyped(r#"pod["spec"]["nodeName"] get()?["a"] of(pod)["b"]"#), 4);
+    assert_eq!(untyped(r#"put(&["spec"], vec!["a"]); for it in ["a"] {}"#), 0);
+}
+
+fn untyped(code: &str) -> usize {
+    let ends_a_value = |c: char| c.is_alphanumeric() || "_])?".contains(c);
+    code.match_indices("[\"").filter(|(at, _)| code[..*at].ends_with(ends_a_value)).count()
+}
