@@ -12,6 +12,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{FieldError, FieldReason};
+use skiff_api::messages::{IS_INVALID, NOT_FOUND};
 use skiff_api::untyped::Place as _;
 use skiff_store::StoreError;
 
@@ -141,7 +142,7 @@ impl ApiError {
 
     /// 404: `pods "x" not found`.
     pub fn not_found(group: &str, resource: &str, name: &str) -> Self {
-        let message = format!("{} {name:?} not found", qualified(resource, group));
+        let message = format!("{} {name:?} {NOT_FOUND}", qualified(resource, group));
         Self::new(StatusCode::NOT_FOUND, "NotFound", message).about(group, resource, name)
     }
 
@@ -198,7 +199,7 @@ impl ApiError {
             [one] => one.clone(),
             many => format!("[{}]", many.join(", ")),
         };
-        let message = format!("{} {name:?} is invalid: {text}", qualified(kind, group));
+        let message = format!("{} {name:?} {IS_INVALID}: {text}", qualified(kind, group));
         let mut error = Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
             .about(group, kind, name);
         error.causes = causes;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use skiff_api::messages::SCHEDULER_NAME_FIELD;
 use skiff_api::pod;
 use skiff_api::quantity::Quantity;
 use skiff_api::scheduling::{
@@ -137,7 +138,7 @@ fn pending(object: &Pod, decisions: &Decisions) -> Result<PodInfo, Box<Explanati
     let scheduler = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME);
     if scheduler != SCHEDULER_NAME {
         return ignored(format!(
-            "The pod waits for the scheduler {scheduler} (spec.schedulerName)."
+            "The pod waits for the scheduler {scheduler} (spec.{SCHEDULER_NAME_FIELD})."
         ));
     }
     let gates = object.spec.iter().flat_map(|spec| spec.scheduling_gates.iter().flatten());

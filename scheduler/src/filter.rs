@@ -14,6 +14,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use k8s_openapi::api::core::v1::Taint;
+use skiff_api::messages::INSUFFICIENT;
 use skiff_api::placement::{HostPorts, built_in_daemon, is_tolerated, untolerated};
 
 use crate::node_info::NodeInfo;
@@ -89,7 +90,7 @@ impl fmt::Display for Refusal {
             Self::HostPort => "node(s) didn't have free ports for the requested pod ports",
             Self::TooManyPods => "Too many pods",
             Self::Insufficient(resource) | Self::TooSmall(resource) => {
-                return write!(f, "Insufficient {resource}");
+                return write!(f, "{INSUFFICIENT} {resource}");
             }
             Self::Spread => "node(s) didn't match pod topology spread constraints",
             Self::SpreadLabel => {

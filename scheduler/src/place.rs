@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use skiff_api::messages::PREEMPTION;
+
 use crate::assessment::Assessment;
 use crate::cluster::{Cluster, PodInfo};
 use crate::filter::Refusal;
@@ -43,7 +45,7 @@ impl Unschedulable {
             None => counted(self.nodes, &self.refusals),
         };
         match &self.preemption {
-            Some(preemption) => format!("{reasons}{note} preemption: {preemption}"),
+            Some(preemption) => format!("{reasons}{note}{PREEMPTION} {preemption}"),
             None => format!("{reasons}{note}"),
         }
     }

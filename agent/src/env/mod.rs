@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
     ResourceFieldSelector, Secret, Service,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE};
 use skiff_api::pod::{parse_quantity, spec};
 use skiff_api::quantity::Quantity as Amount;
 
@@ -116,7 +117,7 @@ fn add_all(from: &EnvFromSource, sources: &Sources, env: &mut Env) -> Result<(),
                 }
             }
             None if reference.optional == Some(true) => {}
-            None => return Err(EnvError(format!("configmap \"{}\" not found", reference.name))),
+            None => return Err(EnvError(messages::not_found("configmap", &reference.name))),
         }
     }
     if let Some(reference) = &from.secret_ref {
@@ -128,7 +129,7 @@ fn add_all(from: &EnvFromSource, sources: &Sources, env: &mut Env) -> Result<(),
                 }
             }
             None if reference.optional == Some(true) => {}
-            None => return Err(EnvError(format!("secret \"{}\" not found", reference.name))),
+            None => return Err(EnvError(messages::not_found("secret", &reference.name))),
         }
     }
     Ok(())
@@ -187,9 +188,9 @@ fn referenced(
         Some(Some(value)) => Ok(Some(value)),
         _ if optional == Some(true) => Ok(None),
         Some(None) => {
-            Err(EnvError(format!("couldn't find key {key} in {kind} {namespace}/{name}")))
+            Err(EnvError(format!("{NO_KEY_FOR_VARIABLE} {key} in {kind} {namespace}/{name}")))
         }
-        None => Err(EnvError(format!("{lower} \"{name}\" not found"))),
+        None => Err(EnvError(messages::not_found(lower, name))),
     }
 }
 

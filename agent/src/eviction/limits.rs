@@ -6,6 +6,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skiff_api::messages::{EMPTY_DIR, EXCEEDED_ITS, EXCEEDS_THE};
 
 use super::rank::PodUse;
 use crate::pod::disk_limits::{container_limit, limit_bytes, limited_volumes, pod_limit};
@@ -16,7 +17,7 @@ pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
         if beyond(used.volumes.get(&volume.name).copied(), limit) {
             let name = &volume.name;
             return Some(format!(
-                "Usage of EmptyDir volume {name:?} exceeds the limit {:?}. ",
+                "Usage of {EMPTY_DIR} volume {name:?} {EXCEEDS_THE} limit {:?}. ",
                 limit.0
             ));
         }
@@ -26,7 +27,7 @@ pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     {
         let limit = super::rank::bytes(limit);
         return Some(format!(
-            "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
+            "Pod ephemeral local storage usage {EXCEEDS_THE} total limit of containers {limit}. "
         ));
     }
     skiff_api::pod::spec(pod).containers.iter().find_map(|container| {
@@ -34,7 +35,7 @@ pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
         let used = used.containers.get(&container.name).copied();
         beyond(used, limit).then(|| {
             let name = &container.name;
-            format!("Container {name} exceeded its local ephemeral storage limit {:?}. ", limit.0)
+            format!("Container {name} {EXCEEDED_ITS} local ephemeral storage limit {:?}. ", limit.0)
         })
     })
 }

@@ -23,6 +23,8 @@ use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 use parking_lot::{Mutex, MutexGuard};
+use skiff_api::messages::IF_NOT_PRESENT;
+use skiff_api::reasons;
 use skiff_panics::{Work, subtask};
 use tokio::sync::{Mutex as AsyncMutex, Notify, watch};
 use tokio::task::AbortHandle;
@@ -75,9 +77,9 @@ impl ImageError {
     /// The reason that the container's status shows.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::InvalidName(_) => "InvalidImageName",
-            Self::Never(_) | Self::Withheld(_) => "ErrImageNeverPull",
-            Self::Pull { .. } => "ErrImagePull",
+            Self::InvalidName(_) => reasons::INVALID_IMAGE_NAME,
+            Self::Never(_) | Self::Withheld(_) => reasons::ERR_IMAGE_NEVER_PULL,
+            Self::Pull { .. } => reasons::ERR_IMAGE_PULL,
         }
     }
 }
@@ -362,9 +364,7 @@ impl Images {
         }
         if known.is_some_and(|image| self.access(image).permits(&pod)) {
             // Common with images that were built on this machine.
-            why.push(format!(
-                "an image {name} is on this node; to use it, set imagePullPolicy: IfNotPresent"
-            ));
+            why.push(format!("an image {name} is on this node; to use it, set {IF_NOT_PRESENT}"));
         }
         Err(ImageError::Pull { message: why.join("; ") })
     }

@@ -18,6 +18,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::TokioIo;
 use prost::Message;
+use skiff_api::messages::RPC_ERROR;
 use skiff_http::grpc::{Client, Error};
 use skiff_http::{Executor, Stream};
 use skiff_panics::{Work, subtask};
@@ -74,7 +75,7 @@ pub(crate) async fn stream<Q: Message, A: Message + Default + 'static>(
 
 /// An error in the words of Go's gRPC, which users search for.
 pub(crate) fn describe(status: &Status) -> String {
-    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+    format!("{RPC_ERROR}: code = {:?} desc = {}", status.code(), status.message())
 }
 
 /// Listens at `socket`, in place of an earlier socket there.

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use skiff_api::conditions;
 use skiff_api::placement::NodeView;
 use skiff_api::untyped::Place as _;
+use skiff_api::{messages, reasons};
 
 use super::apply::find_image;
 use super::context::Context;
@@ -184,7 +185,7 @@ impl Lookup for ApiLookup<'_> {
         let claims: Api<PersistentVolumeClaim> =
             Api::namespaced(self.ctx.client.clone(), fields::namespace(self.pod));
         let found = claims.get_opt(claim).await.map_err(|error| chain(&error))?;
-        let found = found.ok_or_else(|| format!("persistentvolumeclaim \"{claim}\" not found"))?;
+        let found = found.ok_or_else(|| messages::not_found("persistentvolumeclaim", claim))?;
         if let Some(why) = persistent::refused_claim(&found, self.pod, owned) {
             return Err(why);
         }
@@ -227,7 +228,10 @@ impl Lookup for ApiLookup<'_> {
         let image =
             image.map_err(|failed| NoImage { reason: failed.reason, message: failed.message })?;
         let saved = self.ctx.runtime.save(&image.id).await;
-        saved.map_err(|error| NoImage { reason: "ErrImagePull", message: error.to_string() })
+        saved.map_err(|error| NoImage {
+            reason: reasons::ERR_IMAGE_PULL,
+            message: error.to_string(),
+        })
     }
 }
 

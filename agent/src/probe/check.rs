@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
+use skiff_api::messages::{self, COMMAND_TIMED_OUT, TIMEOUT};
 use skiff_api::pod::port_number;
 use tokio::time::{sleep, timeout};
 
@@ -145,7 +146,8 @@ impl Check {
             None => {
                 end(runtime, &id).await;
                 let command = command.join(" ");
-                let message = format!("command timed out: {command:?} timed out after {in_time:?}");
+                let message =
+                    format!("{COMMAND_TIMED_OUT}: {command:?} timed out after {in_time:?}");
                 Outcome::Failure(message)
             }
         }
@@ -159,7 +161,7 @@ impl Check {
                 Outcome::Success(Some(format!("Probe terminated redirects, Response body: {body}")))
             }
             Ok(http::Answer { status, .. }) => {
-                Outcome::Failure(format!("HTTP probe failed with statuscode: {status}"))
+                Outcome::Failure(messages::http_probe_failed(status))
             }
             Err(error) => Outcome::Failure(error.to_string()),
         }
@@ -170,7 +172,7 @@ impl Check {
         match timeout(self.timeout, crate::mesh::connect_to_host(host, port, self.pod)).await {
             Ok(Ok(_)) => Outcome::Success(None),
             Ok(Err(error)) => Outcome::Failure(http::dial_error(&to, &error)),
-            Err(_) => Outcome::Failure(format!("dial tcp {to}: i/o timeout")),
+            Err(_) => Outcome::Failure(format!("dial tcp {to}: i/o {TIMEOUT}")),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use prost::Message;
+use skiff_api::messages::TIMEOUT;
 use skiff_http::grpc::{Client, Code, Error, MetadataValue, Request};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -53,7 +54,7 @@ pub(super) async fn health(
         }
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
-        Err(format!("timeout: health rpc did not complete within {timeout:?}").into())
+        Err(format!("{TIMEOUT}: health rpc did not complete within {timeout:?}").into())
     })
 }
 

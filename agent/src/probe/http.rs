@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
+use skiff_api::messages::DEADLINE;
 use skiff_api::pod::port_number;
 use skiff_http::{HandshakeFailure, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
@@ -76,7 +77,7 @@ pub(crate) enum Cause {
     PlainAnswer,
     #[error("stopped after {MAX_REDIRECTS} redirects")]
     Redirects,
-    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    #[error("context {DEADLINE} exceeded (Client.Timeout exceeded while awaiting headers)")]
     Timeout,
     #[error("{0}")]
     Other(String),

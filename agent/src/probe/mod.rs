@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
 use rand::Rng;
+use skiff_api::{messages, reasons};
 use skiff_clock::after;
 use skiff_panics::{Work, catch, guard};
 use tokio::sync::mpsc;
@@ -57,9 +58,9 @@ enum Kind {
 impl Kind {
     fn word(self) -> &'static str {
         match self {
-            Self::Startup => "Startup",
-            Self::Readiness => "Readiness",
-            Self::Liveness => "Liveness",
+            Self::Startup => messages::STARTUP,
+            Self::Readiness => messages::READINESS,
+            Self::Liveness => messages::LIVENESS,
         }
     }
 }
@@ -299,9 +300,8 @@ impl Task {
             }
             (Some(Change::Unhealthy), Kind::Startup | Kind::Liveness) => {
                 more = false;
-                let word = kind.word().to_lowercase();
                 entry.health.kill_request = Some(KillRequest {
-                    message: format!("Container {name} failed {word} probe")
+                    message: messages::stopped_for_probe(&name, kind.word())
                         + KillRequest::WILL_RESTART,
                     grace_seconds: probe_of(&entry.target.container, kind)
                         .and_then(|probe| probe.termination_grace_period_seconds),
@@ -335,10 +335,12 @@ impl Task {
 fn event(kind: Kind, outcome: &Outcome) -> Option<(&'static str, String)> {
     let word = kind.word();
     match outcome {
-        Outcome::Failure(message) => Some(("Unhealthy", format!("{word} probe failed: {message}"))),
+        Outcome::Failure(message) => {
+            Some((reasons::UNHEALTHY, format!("{word} probe failed: {message}")))
+        }
         Outcome::Unknown(message) => {
             let text = format!("{word} probe errored and resulted in unknown state: {message}");
-            Some(("Unhealthy", text))
+            Some((reasons::UNHEALTHY, text))
         }
         Outcome::Success(Some(warning)) => {
             Some(("ProbeWarning", format!("{word} probe warning: {warning}")))

@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Node;
 use skiff_api::pod::uid;
+use skiff_api::reasons;
 use skiff_clock::{later, signed};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -47,7 +48,7 @@ const MARGIN: Duration = Duration::from_secs(2);
 const RELOAD_LOOKS: u32 = 20;
 const RELOAD_WAIT: Duration = Duration::from_millis(100);
 /// Reason of the shutdown event; as in the kubelet.
-const EVENT: &str = "NodeShutdown";
+const EVENT: &str = reasons::NODE_SHUTDOWN;
 
 /// Ends the pods of one node when its machine shuts down.
 pub struct Shutdown {

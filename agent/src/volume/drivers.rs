@@ -14,6 +14,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use parking_lot::Mutex;
+use skiff_api::messages::DRIVER;
 use skiff_api::pod::{spec, uid};
 use skiff_api::volume::claim_name;
 
@@ -276,7 +277,7 @@ async fn verify(ready: &Ready, before: Option<&Ready>) -> Result<(), StepError> 
         return Err(format!("{path} is not mounted any more; mount it, or delete the pod").into());
     }
     if ready.is_block && !is_block_device(&ready.path).await.unwrap_or(false) {
-        return Err(format!("the driver has put no block device at {path}; see its log").into());
+        return Err(format!("the {DRIVER} has put no block device at {path}; see its log").into());
     }
     Ok(())
 }
@@ -353,7 +354,9 @@ fn unsupported(source: Source<'_>) -> String {
     let kind = kind.map_or("such", |(key, _)| key.as_str());
     let advice = match kind {
         "gitRepo" => "clone into an emptyDir with an init container",
-        _ => "install the CSI driver of that storage, and use a csi volume or a claim of its class",
+        _ => &format!(
+            "install the CSI {DRIVER} of that storage, and use a csi volume or a claim of its class"
+        ),
     };
     format!("{kind} volumes are not supported; {advice}")
 }

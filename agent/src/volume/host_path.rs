@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use skiff_api::messages::HOST_PATH;
 use skiff_api::pod::spec;
 
 use super::mounts::{ANSWER, may_hang};
@@ -74,7 +75,10 @@ pub(super) fn ensure(path: &Path, kind: Option<&str>) -> io::Result<()> {
     if fits {
         return Ok(());
     }
-    Err(io::Error::other(format!("hostPath type check failed: {} is not {noun}", path.display())))
+    Err(io::Error::other(format!(
+        "{HOST_PATH} type check failed: {} is not {noun}",
+        path.display()
+    )))
 }
 
 #[cfg(test)]

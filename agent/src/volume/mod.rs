@@ -58,7 +58,9 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use drivers::Wanted;
 use marks::{is_set_up, mark, mark_of};
+use skiff_api::messages::{self, UNSUPPORTED_VOLUME};
 use skiff_api::pod::{all_containers, spec};
+use skiff_api::reasons;
 
 use crate::env::Sources;
 use crate::error::StepError;
@@ -77,7 +79,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
     /// An object or path is missing or invalid.
-    #[error("MountVolume.SetUp failed for volume \"{volume}\" : {message}")]
+    #[error("{}", messages::volume_failed("MountVolume.SetUp", .volume, .message))]
     Mount {
         /// The volume's name.
         volume: String,
@@ -103,7 +105,7 @@ impl VolumeError {
     /// Reason for the event and for the pod's waiting state.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Mount { .. } => "FailedMount",
+            Self::Mount { .. } => reasons::FAILED_MOUNT,
             Self::Image(error) => error.reason,
         }
     }
@@ -334,7 +336,7 @@ async fn prepare_files(
     let limit = if atomic::is_written(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
     let gathered = tokio::time::timeout(limit, payload::gather(pod, volume, sources, lookup)).await;
     let found = gathered.map_err(|_| "the API does not answer")??;
-    let found = found.ok_or("this kind of volume is not supported on this node")?;
+    let found = found.ok_or_else(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
     if let Some(at) = found.renew_at {
         volumes.renew_by(at);
     }

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume, VolumeProjection,
 };
+use skiff_api::messages::{self, NO_KEY_FOR_VOLUME};
 use skiff_api::pod::spec;
 
 use super::Lookup;
@@ -155,11 +156,7 @@ fn pick(
     let is_optional = optional == Some(true);
     let Named { kind, pod, name } = what;
     let Some(data) = data else {
-        return if is_optional {
-            Ok(())
-        } else {
-            Err(format!("{kind} \"{name}\" not found").into())
-        };
+        return if is_optional { Ok(()) } else { Err(messages::not_found(kind, name).into()) };
     };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
         let mode = mode_of(None, default_mode);
@@ -175,7 +172,7 @@ fn pick(
         } else if !is_optional {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             return Err(
-                format!("references non-existent {kind} key: {key} in {namespace}/{name}").into()
+                format!("{NO_KEY_FOR_VOLUME} {kind} key: {key} in {namespace}/{name}").into()
             );
         }
     }

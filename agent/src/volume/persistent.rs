@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skiff_api::messages::{DOES_NOT_EXIST, UNSUPPORTED_VOLUME};
 use skiff_api::placement::NodeView;
 use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, size_limit};
 
@@ -83,7 +84,7 @@ pub(crate) fn refused_node(volume: &PersistentVolume, node: NodeView<'_>) -> Opt
 pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<Source, StepError> {
     let spec = volume.spec.as_ref().ok_or("the volume has no spec")?;
     if spec.volume_mode.as_deref() == Some("Block") {
-        return Err("block devices are not supported on this node".into());
+        return Err(format!("block devices are {UNSUPPORTED_VOLUME}").into());
     }
     let maker = volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
     if let Some(host) = &spec.host_path {
@@ -112,7 +113,7 @@ pub(super) async fn ensure(source: Source) -> io::Result<PathBuf> {
                 Err(io::Error::other(format!("path \"{}\" is not a directory", path.display())))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(io::Error::other(format!("path \"{}\" does not exist", path.display())))
+                Err(io::Error::other(format!("path \"{}\" {DOES_NOT_EXIST}", path.display())))
             }
             Err(error) => Err(error),
         },

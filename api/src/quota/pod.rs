@@ -7,6 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use super::{Usage, parse};
+use crate::messages::MUST_SPECIFY;
 use crate::pod::is_terminal_phase;
 use crate::quantity::Quantity;
 use crate::untyped::items;
@@ -155,7 +156,7 @@ pub fn unspecified(hard: &Usage, pod: &Value) -> Option<String> {
             format!("{name} for: {}", containers.into_iter().collect::<Vec<_>>().join(","))
         })
         .collect();
-    Some(format!("must specify {}", texts.join("; ")))
+    Some(format!("{MUST_SPECIFY} {}", texts.join("; ")))
 }
 
 /// Whether neither the pod nor any container requests or limits CPU or memory.

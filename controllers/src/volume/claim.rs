@@ -7,6 +7,7 @@ use skiff_api::volume::{
     BIND_COMPLETED, Place, SELECTED_NODE, WAIT_FOR_CONSUMER, best_match, class_of_claim,
     is_bound_to, is_built_in, mismatch,
 };
+use skiff_api::{messages, reasons};
 
 use super::{local, volume_name};
 use crate::framework::events::Notice;
@@ -91,7 +92,7 @@ fn plan_named(claim: &PersistentVolumeClaim, name: &str, volume: &PersistentVolu
     if is_bound_to(volume, claim) {
         return Plan::Bind(name.to_owned());
     }
-    wait("FailedBinding", format!("volume \"{name}\" already bound to a different claim."))
+    wait(reasons::FAILED_BINDING, format!("volume \"{name}\" already bound to a different claim."))
 }
 
 fn plan_unbound(
@@ -129,19 +130,19 @@ fn plan_unbound(
     }
     if delayed {
         let message = "waiting for first consumer to be created before binding";
-        return Plan::Wait(Notice::new(Normal, "WaitForFirstConsumer", message.into()));
+        return Plan::Wait(Notice::new(Normal, reasons::WAIT_FOR_FIRST_CONSUMER, message.into()));
     }
     let name = class_of_claim(claim).unwrap_or_default();
     match class {
         _ if name.is_empty() => Plan::Wait(Notice::new(
             Normal,
-            "FailedBinding",
+            reasons::FAILED_BINDING,
             "no persistent volumes available for this claim and no storage class is set".into(),
         )),
         None => Plan::Wait(Notice::new(
             Warning,
             "ProvisioningFailed",
-            format!("storageclass.storage.k8s.io \"{name}\" not found"),
+            messages::not_found("storageclass.storage.k8s.io", name),
         )),
         // A class for volumes that users create.
         Some(class) if class.provisioner == "kubernetes.io/no-provisioner" => {

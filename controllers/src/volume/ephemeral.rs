@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use kube::api::{ObjectMeta, PostParams};
+use skiff_api::reasons;
 use skiff_api::volume::claim_name;
 
 use crate::framework::context::Context;
@@ -115,7 +116,7 @@ impl EphemeralVolumes {
 
     fn warn(&self, pod: &Pod, volume: &Volume, why: &str) {
         let message = format!("ephemeral volume {}: {why}", volume.name);
-        self.context.record(COMPONENT, pod, Severity::Warning, "FailedBinding", message);
+        self.context.record(COMPONENT, pod, Severity::Warning, reasons::FAILED_BINDING, message);
     }
 }
 

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::Resource;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use parking_lot::Mutex;
+use skiff_api::reasons;
 use skiff_client::Api;
 use tokio::time::Instant;
 
@@ -243,8 +244,8 @@ impl OwnedPods<'_> {
     /// Records an event for an action on the pod `name`, and its error if it failed.
     pub(crate) fn record(&self, action: Action, name: &str, error: Option<&str>) {
         let reason = match (action, error) {
-            (Action::Create, None) => "SuccessfulCreate",
-            (Action::Create, Some(_)) => "FailedCreate",
+            (Action::Create, None) => reasons::SUCCESSFUL_CREATE,
+            (Action::Create, Some(_)) => reasons::FAILED_CREATE,
             (Action::Update, None) => "SuccessfulUpdate",
             (Action::Update, Some(_)) => "FailedUpdate",
             (Action::Delete, None) => "SuccessfulDelete",

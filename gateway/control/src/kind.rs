@@ -9,6 +9,7 @@ use serde_json::Value;
 use skiff_api::gateway::{
     GROUP, NAME, NAMESPACE, POD_LABEL, POLICY_GROUP, SECRET_SELECTOR, references, versions,
 };
+use skiff_api::messages;
 use skiff_client::Api;
 use skiff_gateway::table::Source;
 
@@ -165,6 +166,6 @@ impl Key {
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}/{}", self.kind.name(), self.namespace, self.name)
+        f.write_str(&messages::object(self.kind.name(), &self.namespace, &self.name))
     }
 }

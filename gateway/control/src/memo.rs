@@ -11,6 +11,7 @@ use std::marker::PhantomData;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
+use skiff_api::messages::{DOES_NOT_EXIST, HAS_NO_KEY};
 use skiff_gateway::table::{ConfigResult, invalid};
 
 use crate::issued::HostCertificates;
@@ -57,7 +58,7 @@ impl<'a> Reader<'a> {
     /// As [`Self::get`], for an object that has to exist.
     pub(crate) fn require(&self, key: &Key) -> ConfigResult<Value> {
         self.get(key).ok_or_else(|| {
-            let mut error = invalid!("{key} does not exist");
+            let mut error = invalid!("{key} {DOES_NOT_EXIST}");
             error.missing = Some(Box::new(key.source()));
             error
         })
@@ -96,7 +97,7 @@ impl<'a> Reader<'a> {
 
     /// One entry of a Secret or ConfigMap.
     pub(crate) fn entry(&self, key: &Key, name: &str) -> ConfigResult<Vec<u8>> {
-        self.data(key)?.remove(name).ok_or_else(|| invalid!("{key} has no key {name}"))
+        self.data(key)?.remove(name).ok_or_else(|| invalid!("{key} {HAS_NO_KEY} {name}"))
     }
 
     fn record(&self, kind: Kind, namespace: &str, name: &str) {

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use skiff_api::gateway::references::permits;
+use skiff_api::reasons;
 use skiff_gateway::table::{Certificate, ConfigResult, Within as _, invalid};
 
 use crate::json::Json as _;
@@ -44,7 +45,7 @@ pub(crate) fn permitted(
         return Ok(to);
     }
     Err(Problem::new(
-        "RefNotPermitted",
+        reasons::REF_NOT_PERMITTED,
         format!("{from} may not use {to}; create a ReferenceGrant in namespace {}", to.namespace),
     ))
 }

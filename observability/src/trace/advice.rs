@@ -2,9 +2,12 @@
 //!
 //! A remedy follows from facts or from the exact error. An unknown error gets none.
 
+use skiff_api::messages::{self, INSUFFICIENT};
+use skiff_api::reasons;
 use skiff_api::scheduling::{Explanation, SOLVE_THIS};
 
 use super::Step;
+use super::foreign::system;
 use super::references::Lookup;
 use crate::cluster::Cluster;
 use crate::kind::Kind;
@@ -30,10 +33,10 @@ impl Finding {
     }
 }
 
-/// Whether a text contains one of `parts`, which are in lower case, in any case.
+/// Whether a text contains one of `parts`, in any case.
 pub(super) fn has_any(text: &str, parts: &[&str]) -> bool {
     let text = text.to_lowercase();
-    parts.iter().any(|part| text.contains(part))
+    parts.iter().any(|part| text.contains(&part.to_lowercase()))
 }
 
 pub(super) fn listed(items: impl IntoIterator<Item: ToString>, separator: &str) -> String {
@@ -70,31 +73,31 @@ pub(super) fn restart(cluster: &Cluster, pod: &Object) -> String {
 pub(super) fn refused_pod(message: &str, lookup: Lookup<'_>) -> String {
     let namespace = &lookup.user.metadata.namespace;
     let has = |part| message.contains(part);
-    if has("must specify") {
+    if has(messages::MUST_SPECIFY) {
         "Set these requests and limits in each container; the namespace's ResourceQuota needs them."
             .into()
-    } else if has("exceeded quota") {
+    } else if has(messages::EXCEEDED_QUOTA) {
         format!(
             "Run fewer pods or request less, or raise the ResourceQuota: skiffctl describe quota -n {namespace}"
         )
-    } else if has("PodSecurity") {
+    } else if has(messages::POD_SECURITY) {
         format!(
             "Change these fields of the pod, or the label pod-security.kubernetes.io/enforce of namespace {namespace}."
         )
-    } else if has("PriorityClass") {
+    } else if has(messages::PRIORITY_CLASS) {
         "Create the PriorityClass, or correct priorityClassName.".into()
-    } else if has("RuntimeClass") {
+    } else if has(messages::RUNTIME_CLASS) {
         "Create the RuntimeClass, or correct runtimeClassName.".into()
-    } else if has("failed calling webhook") {
+    } else if has(messages::WEBHOOK_FAILED) {
         "Start the webhook's server, or delete its configuration: skiffctl get validatingwebhookconfigurations,mutatingwebhookconfigurations".into()
-    } else if has("denied") {
+    } else if has(messages::DENIED) {
         "Correct the pod template, or the policy that refuses it.".into()
-    } else if has("must be less than or equal to") && has("limit") {
+    } else if messages::is_above_limit(message) {
         "Set a limit beside the request: the default limit of the namespace's LimitRange is lower."
             .into()
-    } else if has("is invalid") {
+    } else if has(messages::IS_INVALID) {
         "Correct this field in the template.".into()
-    } else if has("usage per") || has("ratio per") {
+    } else if has(messages::USAGE_PER) || has(messages::RATIO_PER) {
         format!(
             "Keep the resources within the LimitRange: skiffctl describe limitrange -n {namespace}"
         )
@@ -119,7 +122,8 @@ pub(super) fn unschedulable(lookup: Lookup<'_>, why: &Explanation) -> String {
 fn unit_hint(pod: &Object, message: &str) -> Option<String> {
     let mut cores =
         pod.containers().filter_map(|one| one.resources.requests.get("cpu")?.parse::<u32>().ok());
-    let cores = cores.find(|cores| *cores >= 100 && message.contains("Insufficient cpu"))?;
+    let lacks_cpu = message.contains(&format!("{INSUFFICIENT} cpu"));
+    let cores = cores.find(|cores| *cores >= 100 && lacks_cpu)?;
     Some(format!("cpu: {cores} means whole cores; thousandths are written {cores}m. "))
 }
 
@@ -138,31 +142,32 @@ pub(super) fn lost_node(pod: &Object) -> String {
 /// For an Event about a volume that is not attached or mounted.
 pub(super) fn volume(event: &Object, lookup: Lookup<'_>) -> String {
     // The volume's name is no part of the error.
-    let error = event.message.split_once("\" : ").map_or(&*event.message, |(_, error)| error);
-    let (node, message) = (&lookup.user.spec.node_name, error.to_lowercase());
-    if message.contains("multi-attach") {
+    let error = messages::volume_cause_in(&event.message).unwrap_or(&event.message);
+    let node = &lookup.user.spec.node_name;
+    let has = |parts: &[&str]| has_any(error, parts);
+    if has(&[messages::MULTI_ATTACH]) {
         "Release the volume on its other node: skiffctl get volumeattachments. Pods on several nodes need a ReadWriteMany claim.".into()
-    } else if event.reason == "FailedAttachVolume" {
+    } else if event.reason == reasons::FAILED_ATTACH_VOLUME {
         format!(
             "Check that the driver's attacher and its pod on node {node} run, and read their logs: skiffctl get pods -A -o wide"
         )
     } else if let Some(advice) = lookup.remedy(&event.message) {
         advice
-    } else if message.contains("not supported on this node") {
+    } else if has(&[messages::UNSUPPORTED_VOLUME]) {
         "Use another kind of volume, such as a PersistentVolumeClaim with a file system.".into()
-    } else if message.contains("hostpath") {
+    } else if has(&[messages::HOST_PATH]) {
         format!(
             "Create the path on node {node}, or correct the hostPath's path or type; DirectoryOrCreate creates a directory."
         )
-    } else if message.contains("driver") || message.contains("rpc error") {
+    } else if has(&[messages::DRIVER, messages::RPC_ERROR]) {
         format!(
             "Check that the CSI driver runs on node {node}, and read its log: skiffctl describe csinode {node}"
         )
-    } else if message.contains("nfs") {
+    } else if has(system::NFS) {
         format!(
             "Check that the NFS server runs and exports the path to node {node}, and run `skiff check` on that node."
         )
-    } else if has_any(&message, &["does not exist", "no such file"]) {
+    } else if has(&[messages::DOES_NOT_EXIST]) || has(system::NO_FILE) {
         format!("Create the path on node {node}, or correct it in the volume.")
     } else {
         String::new()
@@ -172,12 +177,12 @@ pub(super) fn volume(event: &Object, lookup: Lookup<'_>) -> String {
 /// For a pod that its node rejected or ended.
 pub(super) fn ended_by_node(pod: &Object) -> String {
     match pod.status.reason.as_str() {
-        "DeadlineExceeded" => "Raise or remove activeDeadlineSeconds.".into(),
-        "Evicted" if has_any(&pod.status.message, &["emptydir"]) => "Raise the volume's sizeLimit, or write less to it.".into(),
-        "Evicted" if has_any(&pod.status.message, &["exceed"]) => "Raise resources.limits.ephemeral-storage, or write to a claim.".into(),
-        "SysctlForbidden" => "Remove the sysctl from securityContext, or start the node with --allowed-unsafe-sysctls.".into(),
-        "Terminated" | "NodeShutdown" | "Preempting" => "Create the pod again; a Deployment does so by itself.".into(),
-        "Evicted" => "Raise the pod's requests and limits to its real use, or free that resource on the node.".into(),
+        reasons::DEADLINE_EXCEEDED => "Raise or remove activeDeadlineSeconds.".into(),
+        reasons::EVICTED if has_any(&pod.status.message, &[messages::EMPTY_DIR]) => "Raise the volume's sizeLimit, or write less to it.".into(),
+        reasons::EVICTED if messages::is_over_disk_limit(&pod.status.message) => "Raise resources.limits.ephemeral-storage, or write to a claim.".into(),
+        reasons::SYSCTL_FORBIDDEN => "Remove the sysctl from securityContext, or start the node with --allowed-unsafe-sysctls.".into(),
+        reasons::TERMINATED | reasons::NODE_SHUTDOWN | reasons::PREEMPTING => "Create the pod again; a Deployment does so by itself.".into(),
+        reasons::EVICTED => "Raise the pod's requests and limits to its real use, or free that resource on the node.".into(),
         _ => format!("Create the pod again with a spec that node {} accepts, or without spec.nodeName.", pod.spec.node_name),
     }
 }

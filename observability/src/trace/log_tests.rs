@@ -139,6 +139,11 @@ fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
         let sent = scope.diagnosis(&Answers { logs, ..Answers::default() });
         let excerpt = sent.trace.steps.iter().find_map(|step| sent.logs.get(&step.id));
         assert_eq!(excerpt.map(|it| it.previous), previous, "{name}");
+        if *state != running {
+            // Released clients find the same log in the advice.
+            let advised = sent.trace.steps.iter().find_map(|step| step.log());
+            assert_eq!(advised, previous.map(|previous| ("c", previous)), "{name}");
+        }
         assert!(!format!("{:?}", sent.trace).contains("swordfish"), "{name}");
         let text = serde_json::to_string(&sent).unwrap();
         assert_eq!(serde_json::from_str::<Diagnosis>(&text).unwrap(), sent);

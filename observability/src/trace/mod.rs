@@ -19,6 +19,7 @@ mod pod;
 mod advice;
 mod blame;
 mod excerpt;
+mod foreign;
 mod logs;
 mod references;
 
@@ -26,6 +27,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use skiff_api::reasons;
 
 use crate::cluster::{Cluster, Key};
 use crate::kind::Kind;
@@ -268,7 +270,8 @@ pub(crate) fn pod_status(pod: &Object) -> (State, &str) {
     let trouble = pod.container_statuses().find_map(|one| {
         let crashed = one.state.terminated.as_ref().filter(|ended| ended.exit_code != 0);
         let reason = one.state.waiting.as_ref().or(crashed)?.reason.as_str();
-        (!matches!(reason, "ContainerCreating" | "PodInitializing")).then_some(reason)
+        (!matches!(reason, reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING))
+            .then_some(reason)
     });
     let refused = pod.condition("PodScheduled").filter(|condition| condition.status == "False");
     match (

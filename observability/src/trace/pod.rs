@@ -1,7 +1,9 @@
 //! Steps of one pod, from its creation to its readiness.
 
 use skiff_api::scheduling::{Explanation, Verdict};
+use skiff_api::{messages, reasons};
 
+use super::foreign::{kubelet, runtime};
 use super::references::Lookup;
 use super::{
     Answers, PATIENCE_SECONDS, Scope, Stage, State, Step, advice, container, progress, workload,
@@ -13,7 +15,13 @@ use crate::object::Object;
 /// Greatest number of containers of a pod that get steps.
 const MAX_CONTAINERS: usize = 32;
 /// Warnings of nodes that no state of the pod shows.
-const SILENT_WARNINGS: &[&str] = &["FailedKillPod", "FailedUnmount", "DNSConfigForming"];
+const SILENT_WARNINGS: &[&str] =
+    &[reasons::FAILED_KILL_POD, reasons::FAILED_UNMOUNT, kubelet::DNS_CONFIG_FORMING];
+/// Failures of a pod's sandbox, and of its volumes.
+const NO_SANDBOX: &[&str] =
+    &[reasons::FAILED_CREATE_POD_SANDBOX, reasons::FAILED_CREATE_POD_CONTAINER];
+const NO_VOLUME: &[&str] =
+    &[reasons::FAILED_MOUNT, kubelet::FILESYSTEM_MISMATCH, kubelet::FAILED_MAP_VOLUME];
 
 pub(super) fn steps(scope: &Scope<'_>, pod: &Object, answers: &Answers) -> Vec<Step> {
     let lookup = Lookup { cluster: scope.cluster, answers, user: pod };
@@ -115,10 +123,12 @@ fn pending(lookup: Lookup<'_>, why: Option<&Explanation>) -> Step {
     let step = Step::new(Stage::Scheduler, pod, "");
     match (why.map(|why| (why.verdict, why)), pod.condition("PodScheduled")) {
         (Some((Verdict::Unschedulable | Verdict::Gated, why)), _) => {
-            let message = why.message.split(" preemption:").next().unwrap_or_default();
+            let message = why.message.split(messages::PREEMPTION).next().unwrap_or_default();
             step.failed(message, &advice::unschedulable(lookup, why))
         }
-        (Some((Verdict::Ignored, why)), _) if why.message.contains("schedulerName") => {
+        (Some((Verdict::Ignored, why)), _)
+            if why.message.contains(messages::SCHEDULER_NAME_FIELD) =>
+        {
             step.failed(&why.message, "Run that scheduler, or remove spec.schedulerName.")
         }
         (Some((Verdict::Ignored, why)), _) if !why.changes.is_empty() => {
@@ -181,27 +191,28 @@ fn failed_preparation(lookup: Lookup<'_>, events: &[&Object]) -> Option<Step> {
     // An event about a container shows that earlier failures are over.
     let recent = || events.iter().take_while(|event| event.involved_object.field_path.is_empty());
     let is_unattached = |event: &Object| {
-        let volume = event.message.split('"').nth(1);
+        let volume = messages::volume_in(&event.message);
         let last = recent().find(|one| {
-            one.reason.ends_with("AttachVolume") && one.message.split('"').nth(1) == volume
+            matches!(
+                &*one.reason,
+                reasons::FAILED_ATTACH_VOLUME | reasons::SUCCESSFUL_ATTACH_VOLUME
+            ) && messages::volume_in(&one.message) == volume
         });
-        event.reason == "FailedAttachVolume" && last.is_some_and(|last| last.reason == event.reason)
+        event.reason == reasons::FAILED_ATTACH_VOLUME
+            && last.is_some_and(|last| last.reason == event.reason)
     };
     // A missing attachment is the cause of a failed mount.
     let failure = recent().find(|event| is_unattached(event)).or_else(|| {
-        let reasons = ["FailedMount", "FailedMapVolume", "FailedCreatePod"];
-        recent().find(|event| reasons.iter().any(|reason| event.reason.starts_with(*reason)))
+        recent().find(|event| NO_VOLUME.iter().chain(NO_SANDBOX).any(|it| event.reason == *it))
     })?;
-    let (stage, advice) = if failure.reason.starts_with("FailedCreatePod") {
+    let (stage, advice) = if NO_SANDBOX.contains(&failure.reason.as_str()) {
         let node = &pod.spec.node_name;
-        let general = if advice::has_any(
-            &failure.message,
-            &["runtimeclass", "runtime name", "handler"],
-        ) {
+        let has = |parts: &[&str]| advice::has_any(&failure.message, parts);
+        let general = if has(&[messages::RUNTIME_CLASS]) || has(runtime::NO_HANDLER) {
             format!(
                 "Install the RuntimeClass's handler in the Docker of node {node}, or remove runtimeClassName."
             )
-        } else if failure.message.contains("sysctl") {
+        } else if has(runtime::SYSCTL) {
             "Correct securityContext.sysctls.".into()
         } else {
             format!("Run `skiff check` on node {node}; the agent tries again.")
@@ -225,7 +236,7 @@ fn readiness(pod: &Object) -> Step {
             };
             step.at(pod.marks.of(&Milestone::Ready), ready.last_transition_time).done(message)
         }
-        Some(ready) if ready.reason == "ReadinessGatesNotReady" => step.failed(
+        Some(ready) if ready.reason == reasons::READINESS_GATES_NOT_READY => step.failed(
             &ready.message,
             "Run the controller that sets this condition, or remove spec.readinessGates.",
         ),

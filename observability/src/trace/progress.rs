@@ -1,5 +1,7 @@
 //! Steps of a workload as a whole: its rollout, its schedule and its deletion.
 
+use skiff_api::reasons;
+
 use super::advice::{self, listed};
 use super::{Answers, PATIENCE_SECONDS, Scope, Stage, State, Step, count, pod_status};
 use crate::kind::Kind;
@@ -58,8 +60,9 @@ fn rollout(scope: &Scope<'_>) -> Option<Step> {
     let (root, revision) = (scope.root, &scope.intermediate?.metadata.annotations.revision);
     let (step, old) = (Step::new(Stage::Controller, root, "rollout"), scope.earlier_pods());
     let ready = old.iter().filter(|pod| pod.is("Ready")).count();
-    let is_late =
-        root.condition("Progressing").is_some_and(|one| one.reason == "ProgressDeadlineExceeded");
+    let is_late = root
+        .condition("Progressing")
+        .is_some_and(|one| one.reason == reasons::PROGRESS_DEADLINE_EXCEEDED);
     let is_failing = scope.pods.iter().any(|pod| pod_status(pod).0 == State::Failed);
     if ready > 0 && (is_late || is_failing) {
         return Some(step.warning(
@@ -174,14 +177,14 @@ fn schedule(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     };
     let event = events.first().filter(is_current)?;
     let remedy = match event.reason.as_str() {
-        "JobAlreadyActive" if active > 0 => limit,
-        "MissSchedule" => "Raise or remove startingDeadlineSeconds.",
-        "InvalidSchedule" | "UnparseableSchedule" => {
+        reasons::JOB_ALREADY_ACTIVE if active > 0 => limit,
+        reasons::MISS_SCHEDULE => "Raise or remove startingDeadlineSeconds.",
+        reasons::INVALID_SCHEDULE | reasons::UNPARSEABLE_SCHEDULE => {
             "Correct spec.schedule: minute, hour, day of the month, month, day of the week."
         }
         // A Job that is created by hand from the CronJob is unexpected, and harmless.
         reason
-            if reason != "UnexpectedJob"
+            if reason != reasons::UNEXPECTED_JOB
                 && event.r#type == "Warning"
                 && answers.is_recent(event) =>
         {
@@ -195,9 +198,10 @@ fn schedule(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
 /// A pod that its node has ended lately. Its successor probably meets the same end.
 fn replaced_pod(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let pods = scope.cluster.children(scope.intermediate.unwrap_or(scope.root), Kind::Pod);
-    let evicted = pods.filter(|pod| pod.status.reason == "Evicted" && answers.is_recent(pod));
+    let evicted =
+        pods.filter(|pod| pod.status.reason == reasons::EVICTED && answers.is_recent(pod));
     let pod = evicted.max_by_key(|pod| pod.marks.created.revision)?;
-    (!scope.shown().any(|shown| shown.status.reason == "Evicted")).then(|| {
+    (!scope.shown().any(|shown| shown.status.reason == reasons::EVICTED)).then(|| {
         let message = format!("Evicted: {}", pod.status.message);
         Step::new(Stage::Node, pod, "").warning(&message, &advice::ended_by_node(pod))
     })

@@ -1,5 +1,7 @@
 //! Remedies for references to objects and keys that do not exist.
 
+use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE, NO_KEY_FOR_VOLUME};
+
 use super::Answers;
 use super::advice::listed;
 use crate::cluster::Cluster;
@@ -18,7 +20,7 @@ pub(super) struct Lookup<'a> {
 impl Lookup<'_> {
     /// For a message such as `configmap "settings" not found`.
     pub(super) fn remedy(self, message: &str) -> Option<String> {
-        if message.contains("couldn't find key") || message.contains("non-existent") {
+        if message.contains(NO_KEY_FOR_VARIABLE) || message.contains(NO_KEY_FOR_VOLUME) {
             let hint = self.absent_key(message).unwrap_or_default();
             return Some(format!(
                 "{hint}Add the key, correct its name, or mark the reference as optional."
@@ -95,7 +97,7 @@ impl Lookup<'_> {
 
 /// The object that a message misses.
 pub(super) fn not_found(message: &str) -> Option<(Kind, &str)> {
-    let (before, name) = message.split_once("\" not found")?.0.rsplit_once(" \"")?;
+    let (before, name) = messages::missing_in(message)?;
     let before = before.trim_end_matches('s').to_lowercase();
     let kind = Kind::RELATED.iter().find(|kind| before.ends_with(&kind.name().to_lowercase()))?;
     Some((*kind, name))

@@ -1,5 +1,7 @@
 //! Steps of the objects beside a workload: claims, autoscalers and disruption budgets.
 
+use skiff_api::messages::BLOCKING_CLAIM;
+use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
 
 use super::advice::{self, listed};
@@ -86,14 +88,14 @@ fn claim(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<Step> {
         ("Bound", _) => step.at_creation(claim).done(&format!("Bound to volume {}", claim.spec.volume_name)),
         ("Lost", _) => step.failed("Its volume is gone", "Create its PersistentVolume again, or replace the claim."),
         // The scheduler's step has the same cause, and knows the classes and volumes.
-        _ if scope.shown().any(|pod| answers.explanations.get(&pod.metadata.uid).is_some_and(|why| why.message.contains("Claim "))) => return None,
+        _ if scope.shown().any(|pod| answers.explanations.get(&pod.metadata.uid).is_some_and(|why| why.message.contains(BLOCKING_CLAIM))) => return None,
         (_, Some(event)) => step.failed(&event.message, again),
         _ => match last {
-            Some(event) if event.reason == "FailedBinding" => step.failed(
+            Some(event) if event.reason == reasons::FAILED_BINDING => step.failed(
                 &event.message,
                 "Create a PersistentVolume with its class, its access modes and enough capacity, or the claim again with another class.",
             ),
-            Some(event) if event.reason == "WaitForFirstConsumer" && users.is_empty() => {
+            Some(event) if event.reason == reasons::WAIT_FOR_FIRST_CONSUMER && users.is_empty() => {
                 step.waiting("It gets its volume when a pod uses it, and none does yet")
             }
             _ => step.waiting(last.map_or("Waiting for a volume", |event| &event.message)),
@@ -121,7 +123,9 @@ fn budget(scope: &Scope<'_>, budget: &Object) -> Step {
             "Its selector matches no pod",
             "Set spec.selector to the pods' labels, unless they are scaled to zero.",
         ),
-        Some(condition) if condition.reason == "SyncFailed" => step.warning(&condition.message, ""),
+        Some(condition) if condition.reason == reasons::SYNC_FAILED => {
+            step.warning(&condition.message, "")
+        }
         _ if status.expected_pods == 0 => step.waiting("The budget has counted no pods yet"),
         _ if status.desired_healthy >= status.expected_pods => step.warning(
             &format!("The budget allows no eviction, so a drain never ends: {needs}"),
@@ -163,14 +167,18 @@ fn autoscaler(scope: &Scope<'_>, answers: &Answers, scaler: &Object) -> Step {
     };
     if let Some(condition) = failing("ScalingActive") {
         let remedy = match condition.reason.as_str() {
-            reason if reason.ends_with("ResourceMetric") && scope.shown().any(is_young) => {
+            reasons::FAILED_GET_RESOURCE_METRIC | reasons::FAILED_GET_CONTAINER_RESOURCE_METRIC
+                if scope.shown().any(is_young) =>
+            {
                 return step.waiting("Waiting for the first metrics of new pods");
             }
-            "AmbiguousSelector" => {
+            reasons::AMBIGUOUS_SELECTOR => {
                 "Keep one autoscaler for these pods; it can have several metrics.".into()
             }
-            "ScalingDisabled" => "Scale its target to at least one replica.".into(),
-            "FailedGetPodsMetric" | "FailedGetObjectMetric" | "FailedGetExternalMetric" => {
+            reasons::SCALING_DISABLED => "Scale its target to at least one replica.".into(),
+            reasons::FAILED_GET_PODS_METRIC
+            | reasons::FAILED_GET_OBJECT_METRIC
+            | reasons::FAILED_GET_EXTERNAL_METRIC => {
                 "Check the metric's name, and that an adapter serves it: skiffctl get apiservices"
                     .into()
             }
@@ -179,7 +187,7 @@ fn autoscaler(scope: &Scope<'_>, answers: &Answers, scaler: &Object) -> Step {
         return step.warning(&condition.message, &remedy);
     }
     match scaler.condition("ScalingLimited") {
-        Some(limit) if limit.reason == "TooManyReplicas" => step.warning(
+        Some(limit) if limit.reason == reasons::TOO_MANY_REPLICAS => step.warning(
             "The load calls for more replicas than the autoscaler may run",
             "Raise maxReplicas.",
         ),

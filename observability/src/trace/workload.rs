@@ -1,5 +1,8 @@
 //! Steps of requests and controllers.
 
+use skiff_api::messages::EXCEEDED_QUOTA;
+use skiff_api::reasons;
+
 use super::references::Lookup;
 use super::{Answers, PATIENCE_SECONDS, Scope, Stage, State, Step, advice, count};
 use crate::cluster::Cluster;
@@ -86,7 +89,7 @@ fn unobserved(root: &Object, answers: &Answers) -> Option<Step> {
 
 fn failed_job(scope: &Scope<'_>, reason: &str) -> &'static str {
     match reason {
-        "DeadlineExceeded" => {
+        reasons::DEADLINE_EXCEEDED => {
             "Raise activeDeadlineSeconds, or make the work faster; then create the Job again."
         }
         _ if scope.pods.is_empty() => {
@@ -140,12 +143,14 @@ fn obstacle(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
         return None;
     }
     let events = scope.cluster.events(owner);
-    let last_attempt = events.iter().find(|event| event.reason.contains("Create"));
-    let refused = last_attempt.filter(|event| event.reason != "SuccessfulCreate");
+    let attempts =
+        [reasons::SUCCESSFUL_CREATE, reasons::FAILED_CREATE, reasons::REPLICA_SET_CREATE_ERROR];
+    let last_attempt = events.iter().find(|event| attempts.contains(&event.reason.as_str()));
+    let refused = last_attempt.filter(|event| event.reason != reasons::SUCCESSFUL_CREATE);
     let refusal = owner.condition("ReplicaFailure").map(|condition| &condition.message);
     let surge = "A rollout starts new pods beside the old ones. Raise the ResourceQuota, request less, or set maxSurge: 0 with maxUnavailable: 1.";
     Some(match refusal.or(refused.map(|event| &event.message)) {
-        Some(message) if message.contains("exceeded quota") && !scope.earlier_pods().is_empty() => {
+        Some(message) if message.contains(EXCEEDED_QUOTA) && !scope.earlier_pods().is_empty() => {
             step.failed(message, surge)
         }
         Some(message) => {

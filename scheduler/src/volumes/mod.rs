@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use skiff_api::messages;
 use skiff_api::volume::{
     BIND_COMPLETED, LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, Place, SELECTED_NODE, SHARED_PROVISIONER,
     WAIT_FOR_CONSUMER, best_match, claim_name, class_of_claim, is_bound_to, is_built_in,
@@ -75,7 +76,7 @@ impl Choice {
 pub(crate) enum ClaimError {
     #[error("could not find {kind} \"{key}\"")]
     NoResourceClaim { kind: &'static str, key: String },
-    #[error("persistentvolumeclaim \"{0}\" not found")]
+    #[error("{}", messages::not_found("persistentvolumeclaim", .0))]
     NotFound(String),
     #[error("waiting for ephemeral volume controller to create the persistentvolumeclaim \"{0}\"")]
     NotCreatedYet(String),

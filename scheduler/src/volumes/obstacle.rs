@@ -6,6 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim};
+use skiff_api::messages::BLOCKING_CLAIM;
 use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim, is_built_in};
 use skiff_api::volume_transfer::blocked;
 use skiff_client::Change;
@@ -92,7 +93,7 @@ impl Volumes {
                 self.unbound(claim, waited)?
             };
             Some(Obstacle {
-                cause: format!("Claim {} {}.", key.1, cause.trim_end_matches('.')),
+                cause: format!("{BLOCKING_CLAIM}{} {}.", key.1, cause.trim_end_matches('.')),
                 fix,
             })
         })

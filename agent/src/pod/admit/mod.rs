@@ -19,6 +19,7 @@ use std::borrow::Cow;
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, Pod, Toleration};
 use skiff_api::pod::{is_critical, spec};
+use skiff_api::reasons;
 
 use super::model::EVICTED;
 use super::resources::qos_class;
@@ -90,7 +91,7 @@ pub(crate) fn refusal_with(pod: &Pod, host: &Host, unsafe_sysctls: &[String]) ->
     let spec = spec(pod);
     if host.shutting_down {
         let message = "Pod was rejected as the node is shutting down.";
-        return Some(Refusal::new("NodeShutdown", message));
+        return Some(Refusal::new(reasons::NODE_SHUTDOWN, message));
     }
     let conditions = host.pressures.conditions();
     if !conditions.is_empty() && !is_critical(pod) && !endures(pod, &conditions) {
@@ -109,7 +110,7 @@ pub(crate) fn refusal_with(pod: &Pod, host: &Host, unsafe_sysctls: &[String]) ->
     }
     let context = spec.security_context.as_ref();
     if let Some(message) = sysctls::forbidden(spec, unsafe_sysctls) {
-        return Some(Refusal::new("SysctlForbidden", message));
+        return Some(Refusal::new(reasons::SYSCTL_FORBIDDEN, message));
     }
     let confines = |profile: Option<&AppArmorProfile>| {
         profile.is_some_and(|profile| profile.type_ != "Unconfined")

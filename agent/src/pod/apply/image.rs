@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use parking_lot::Mutex;
+use skiff_api::messages::{self, ALREADY_PRESENT};
 use skiff_api::pod::{spec, uid};
+use skiff_api::reasons;
 use tokio::time::Instant;
 
 use super::super::context::Context;
@@ -45,7 +47,7 @@ pub(in crate::pod) async fn find_image(
         let local = ctx.images.local(&name).await.map_err(|error| {
             let message = format!("Failed to inspect image \"{asked}\": {error}");
             report.event(Severity::Warning, "InspectFailed", message.clone());
-            Failed::new("ImageInspectError", message)
+            Failed::new(reasons::IMAGE_INSPECT_ERROR, message)
         })?;
         if let Some(image) = local {
             let access = ctx.images.access(&image);
@@ -54,13 +56,13 @@ pub(in crate::pod) async fn find_image(
             }
             if access.permits(&Access::of(secrets.iter().flat_map(|found| &found.found))) {
                 let message = format!(
-                    "Container image \"{asked}\" already present on machine and can be accessed by the pod"
+                    "Container image \"{asked}\" {ALREADY_PRESENT} on machine and can be accessed by the pod"
                 );
-                report.event(Severity::Normal, "Pulled", message);
+                report.event(Severity::Normal, reasons::PULLED, message);
                 return Ok(image);
             }
             if let Some(damage) = ctx.images.damage() {
-                report.event(Severity::Warning, "Failed", damage.to_owned());
+                report.event(Severity::Warning, reasons::FAILED, damage.to_owned());
             }
             if policy == Policy::Never {
                 return Err(report.failed(&ImageError::Withheld(asked.to_owned())));
@@ -69,7 +71,7 @@ pub(in crate::pod) async fn find_image(
             return Err(report.failed(&ImageError::Never(asked.to_owned())));
         }
     }
-    report.event(Severity::Normal, "Pulling", format!("Pulling image \"{asked}\""));
+    report.event(Severity::Normal, reasons::PULLING, format!("Pulling image \"{asked}\""));
     let secrets = match secrets {
         Some(secrets) => secrets,
         None => pull_secrets(ctx, pod, &name).await,
@@ -100,7 +102,7 @@ async fn pull(
             *last = Instant::now();
             let (came, all) = (now.came >> 20, now.all >> 20);
             let message = format!("Pulling image \"{asked}\": {came} of {all} MiB so far");
-            report.event(Severity::Normal, "Pulling", message);
+            report.event(Severity::Normal, reasons::PULLING, message);
         }
     };
     let pulled = report.ctx.images.obtain(name, policy, &secrets.found, &on_progress).await;
@@ -108,18 +110,17 @@ async fn pull(
     report.ctx.metrics.pull_seconds.observe(since.elapsed().as_secs_f64());
     let took = since.elapsed().as_millis();
     let size = pulled.image.size;
-    let mut from = String::new();
+    let mut fallback = None;
     if let Some(Fallback { error, node, is_kept }) = pulled.fallback {
-        from = if is_kept { " from this node".to_owned() } else { format!(" from node {node}") };
+        let from = if is_kept { "this node".to_owned() } else { format!("node {node}") };
         let message = format!(
-            "The registry did not provide \"{asked}\", so the image{from} runs, which may be outdated: {error}"
+            "The registry did not provide \"{asked}\", so the image from {from} runs, which may be outdated: {error}"
         );
-        report.event(Severity::Warning, "RegistryFailed", message);
+        report.event(Severity::Warning, reasons::REGISTRY_FAILED, message);
+        fallback = Some(from);
     }
-    let message = format!(
-        "Successfully pulled image \"{asked}\"{from} in {took}ms. Image size: {size} bytes."
-    );
-    report.event(Severity::Normal, "Pulled", message);
+    let message = messages::pulled(asked, fallback.as_deref(), took, size);
+    report.event(Severity::Normal, reasons::PULLED, message);
     Ok(pulled.image)
 }
 
@@ -144,14 +145,14 @@ impl Report<'_> {
         let (reason, message) = match error {
             ImageError::InvalidName(_) => ("InspectFailed", error.to_string()),
             ImageError::Never(_) | ImageError::Withheld(_) => {
-                ("ErrImageNeverPull", error.to_string())
+                (reasons::ERR_IMAGE_NEVER_PULL, error.to_string())
             }
             ImageError::Pull { message } => {
-                ("Failed", format!("Failed to pull image \"{}\": {message}", self.asked))
+                (reasons::FAILED, format!("{}: {message}", messages::pull_failed(self.asked)))
             }
         };
         self.event(Severity::Warning, reason, message);
-        self.event(Severity::Warning, "Failed", format!("Error: {}", failed.reason));
+        self.event(Severity::Warning, reasons::FAILED, format!("Error: {}", failed.reason));
         failed
     }
 }

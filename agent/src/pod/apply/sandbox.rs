@@ -5,7 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
+use skiff_api::messages::RUNTIME_CLASS;
 use skiff_api::pod::{spec, uid};
+use skiff_api::reasons;
 use skiff_client::Api;
 use skiff_pod_network::HostPort;
 
@@ -43,7 +45,7 @@ pub async fn set_up(
     // Volumes. If no container is running, the next ones get new files.
     if !old.as_ref().is_some_and(Attempt::is_running) {
         if let Some(why) = vanished::obstacle(ctx, pod) {
-            return Err(Failed::new("FailedMount", why));
+            return Err(Failed::new(reasons::FAILED_MOUNT, why));
         }
         remove_files(ctx, pod).await.map_err(no_sandbox)?;
     }
@@ -71,7 +73,8 @@ async fn new_sandbox(
     work: &Shared,
 ) -> Result<Container, Failed> {
     let parent = cgroup::parent(ctx, pod).await;
-    let parent = parent.map_err(|error| Failed::new("FailedCreatePodContainer", error))?;
+    let parent =
+        parent.map_err(|error| Failed::new(reasons::FAILED_CREATE_POD_CONTAINER, error))?;
     let netns = ctx.netns.as_deref();
     let hostname = files::sandbox_hostname(pod, &ctx.config.cluster_domain).map_err(no_sandbox)?;
     let spec = container::sandbox(&ctx.owner(pod), attempt, &ctx.sandbox_image, netns, hostname);
@@ -114,7 +117,7 @@ async fn attach(ctx: &Context, pod: &Pod, sandbox: &Container) -> Result<Vec<IpA
 }
 
 fn no_sandbox(why: impl ToString) -> Failed {
-    Failed::new("FailedCreatePodSandBox", why)
+    Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, why)
 }
 
 /// Adds the label with the pod's devices to a container.
@@ -129,7 +132,7 @@ pub(super) fn with_devices(ctx: &Context, pod: &Pod, mut spec: ContainerSpec) ->
 async fn runtime_handler(ctx: &Context, pod: &Pod) -> Result<String, Failed> {
     let Some(name) = &spec(pod).runtime_class_name else { return Ok(String::new()) };
     let classes = Api::<RuntimeClass>::all(ctx.client.clone());
-    let unread = |error| StepError::during(format!("RuntimeClass {name:?} not read"), error);
+    let unread = |error| StepError::during(format!("{RUNTIME_CLASS} {name:?} not read"), error);
     Ok(classes.get(name).await.map_err(unread).map_err(no_sandbox)?.handler)
 }
 
@@ -249,7 +252,7 @@ pub async fn prepare_volumes(
     tokens: &Tokens,
     known: &Volumes,
 ) -> Result<Volumes, Failed> {
-    let failed = |error: std::io::Error| Failed::new("FailedMount", error);
+    let failed = |error: std::io::Error| Failed::new(reasons::FAILED_MOUNT, error);
     let dir = ctx.config.pod_dir(uid(pod));
     let made = dir.clone();
     let make = move || volume::ensure_pod_dirs(&made);
@@ -273,7 +276,13 @@ pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), St
     Box::pin(ctx.pods.drivers.tear_down(&dir)).await.inspect_err(|error| {
         // Remains without containers have no name.
         if pod.metadata.name.as_ref().is_some_and(|name| !name.is_empty()) {
-            ctx.recorder.pod(pod, None, Severity::Warning, "FailedUnmount", error.to_string());
+            ctx.recorder.pod(
+                pod,
+                None,
+                Severity::Warning,
+                reasons::FAILED_UNMOUNT,
+                error.to_string(),
+            );
         }
     })
 }

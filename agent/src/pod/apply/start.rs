@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container as Spec, Pod};
 use skiff_api::pod::{container_named, is_static, uid};
+use skiff_api::reasons;
 use tokio::sync::SemaphorePermit;
 
 use super::super::container::{self, Inputs};
@@ -40,14 +41,14 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     };
     let image = image(ctx, pod, &wanted).await?;
     let spec = container_spec(ctx, pod, &wanted, start, &image).await.inspect_err(|failed| {
-        say(Severity::Warning, "Failed", format!("Error: {}", failed.message));
+        say(Severity::Warning, reasons::FAILED, format!("Error: {}", failed.message));
     })?;
     cgroup::warn_of_void_limits(ctx, pod, &start.name, &spec.limits);
     let mut permit = ctx.starts.acquire().await.ok();
     ctx.metrics.starts.inc();
     let timer = ctx.metrics.start_seconds.start_timer();
     let id = holding(&mut permit, create(ctx, &spec, &start.shared)).await.map_err(|error| {
-        say(Severity::Warning, "Failed", format!("Error: {error}"));
+        say(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
         ctx.metrics.start_errors.inc();
         Failed::new("CreateContainerError", error)
     })?;
@@ -63,13 +64,13 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     ctx.metrics.start_errors.inc_by(started.is_err().into());
     match started {
         Ok(()) => {
-            say(Severity::Normal, "Started", "Container started".to_owned());
+            say(Severity::Normal, reasons::STARTED, "Container started".to_owned());
             let found = found.map_err(|error| Failed::new("RunContainerError", error))?;
             Box::pin(declared_volumes::warn_of_hidden(ctx, pod, &found)).await;
             Ok(found)
         }
         Err(error) => {
-            say(Severity::Warning, "Failed", format!("Error: {error}"));
+            say(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
             // The container remains as a record of the failed attempt.
             Err(Failed { container: found.ok(), ..Failed::new("RunContainerError", error) })
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{LifecycleHandler, Pod};
 use skiff_api::pod::{container_named, spec, uid};
+use skiff_api::reasons;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -137,7 +138,7 @@ pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Contain
     let (name, id) = (name.as_str(), id.as_str());
     let event_message =
         if message.is_empty() { format!("Stopping container {name}") } else { message };
-    ctx.recorder.pod(pod, Some(name), Severity::Normal, "Killing", event_message);
+    ctx.recorder.pod(pod, Some(name), Severity::Normal, reasons::KILLING, event_message);
     let since = Instant::now();
     let hook = container_named(pod, name)
         .and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile, SecurityContext};
+use skiff_api::messages::{NO_COMMAND, NON_ROOT, RUN_AS_NON_ROOT};
 use skiff_api::pod::{spec, uid};
 
 use super::admit::sysctl_name;
@@ -166,7 +167,7 @@ pub fn container(
     let entrypoint = expanded(container.command.as_ref());
     let args = expanded(container.args.as_ref());
     if entrypoint.is_empty() && args.is_empty() && !inputs.image.has_command {
-        return Err(ConfigError("no command specified".into()));
+        return Err(ConfigError(NO_COMMAND.into()));
     }
     let (user, groups) =
         identity(owner.pod, container, &context, inputs.image, &inputs.image_users)?;
@@ -260,7 +261,7 @@ fn identity(
         let image_user = image.user.split(':').next().unwrap_or_default();
         match (user, image_user.parse::<i64>()) {
             (Some(0), _) => {
-                let message = format!("container's runAsUser breaks non-root policy {of_this}");
+                let message = format!("container's runAsUser breaks {NON_ROOT} policy {of_this}");
                 return Err(ConfigError(message));
             }
             (Some(_), _) => {}
@@ -268,12 +269,12 @@ fn identity(
             (None, Ok(uid)) if i32::try_from(uid).is_ok_and(|uid| uid > 0) => {}
             (None, Err(_)) if !image_user.is_empty() && image_user != "root" => {
                 return Err(ConfigError(format!(
-                    "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {of_this}"
+                    "container has {RUN_AS_NON_ROOT} and image has non-numeric user ({image_user}), cannot verify user is non-root {of_this}"
                 )));
             }
             (None, _) => {
                 return Err(ConfigError(format!(
-                    "container has runAsNonRoot and image will run as root {of_this}"
+                    "container has {RUN_AS_NON_ROOT} and image will run as root {of_this}"
                 )));
             }
         }

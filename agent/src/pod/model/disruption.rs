@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use skiff_api::{messages, reasons};
 
 use crate::config::thresholds::EVICTION_GRACE;
 
 /// Status reason of an evicted pod.
-pub const EVICTED: &str = "Evicted";
+pub const EVICTED: &str = reasons::EVICTED;
 /// Status reason of a pod that was preempted by a critical one.
-pub const PREEMPTED: &str = "Preempting";
+pub const PREEMPTED: &str = reasons::PREEMPTING;
 /// Status reason of a pod whose machine shut down.
-pub const TERMINATED: &str = "Terminated";
+pub const TERMINATED: &str = reasons::TERMINATED;
 
 /// Reason why a node ends a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +72,7 @@ impl Disruption {
     /// Whether the pod has exceeded a disk limit of its own. It then gets no condition
     /// `DisruptionTarget`: a Job that ignores disruptions would repeat it forever.
     pub(crate) fn is_own_fault(&self) -> bool {
-        [" exceeds the ", " exceeded its "].iter().any(|words| self.message().contains(words))
+        messages::is_over_disk_limit(self.message())
     }
 
     /// The message of the condition `DisruptionTarget` while the pod ends.

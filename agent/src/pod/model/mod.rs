@@ -14,6 +14,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerState, ContainerStateTerminated, ContainerStatus, Pod,
 };
+use skiff_api::reasons;
 use skiff_clock::later;
 
 use super::admit::Refusal;
@@ -25,10 +26,10 @@ use crate::runtime::{Container, State, User, labels};
 pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
 
 /// Status reason of a pod that exceeded its active deadline.
-pub const DEADLINE_EXCEEDED: &str = "DeadlineExceeded";
+pub const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
 
 /// Reason for killing a container whose postStart hook failed.
-pub(super) const FAILED_HOOK: &str = "FailedPostStartHook";
+pub(super) const FAILED_HOOK: &str = reasons::FAILED_POST_START_HOOK;
 
 /// Observed state of one pod.
 #[derive(Debug, Clone, Default)]
@@ -165,14 +166,17 @@ pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Op
 impl Failure {
     /// Whether an image is missing; events have already reported that.
     pub fn is_of_image(&self) -> bool {
-        matches!(self.reason, "ErrImagePull" | "ErrImageNeverPull" | "InvalidImageName")
+        matches!(
+            self.reason,
+            reasons::ERR_IMAGE_PULL | reasons::ERR_IMAGE_NEVER_PULL | reasons::INVALID_IMAGE_NAME
+        )
     }
 
     /// Time of the next attempt; `None` for now. Pulls back off; errors that a
     /// change in the API or on the node may resolve are retried more often.
     pub fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let wait = match self.reason {
-            "ErrImagePull" | "InvalidImageName" => back_off(self.count),
+            reasons::ERR_IMAGE_PULL | reasons::INVALID_IMAGE_NAME => back_off(self.count),
             _ => back_off(self.count).min(SignedDuration::from_secs(20)),
         };
         waits_until(self.at, wait, now)

@@ -16,6 +16,7 @@ pub(crate) use end::grace_left;
 pub use end::{SETTLE, spec_grace};
 use end::{plan_end, plan_finished, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};
+use skiff_api::reasons;
 use skiff_clock::later;
 
 use super::model::{
@@ -455,7 +456,7 @@ impl Plan {
 
 /// Whether a failure concerns a pull, not the creation or start.
 pub fn is_pull(failure: &Failure) -> bool {
-    failure.reason == "ErrImagePull"
+    failure.reason == reasons::ERR_IMAGE_PULL
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{
     ContainerUser, LinuxContainerUser, Pod, PodStatus, VolumeMount, VolumeMountStatus,
 };
 use skiff_api::pod::all_containers;
+use skiff_api::reasons;
 
 use super::super::model::{Attempt, unknown_end};
 use crate::pod::fields;
@@ -88,8 +89,8 @@ pub(super) fn terminated(attempt: &Attempt, words: usize) -> Option<ContainerSta
         return None;
     };
     let (reason, message) = match (error.is_empty(), oom_killed, exit_code) {
-        (false, _, _) => ("StartError", error.clone()),
-        (_, true, _) => ("OOMKilled", attempt.message.clone()),
+        (false, _, _) => (reasons::START_ERROR, error.clone()),
+        (_, true, _) => (reasons::OOM_KILLED, attempt.message.clone()),
         (_, _, 0) => ("Completed", attempt.message.clone()),
         _ => ("Error", attempt.message.clone()),
     };

@@ -18,6 +18,7 @@ use skiff_api::pod::{
     condition, ephemeral_as_container, is_sidecar, is_terminal, is_terminal_phase, mirrored_uid,
     spec,
 };
+use skiff_api::reasons;
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
@@ -36,8 +37,8 @@ use container::{
 };
 
 /// Reasons of containers that wait for their restart, or for another pull.
-pub(super) const CRASH_BACK_OFF: &str = "CrashLoopBackOff";
-pub(super) const PULL_BACK_OFF: &str = "ImagePullBackOff";
+pub(super) const CRASH_BACK_OFF: &str = reasons::CRASH_LOOP_BACK_OFF;
+pub(super) const PULL_BACK_OFF: &str = reasons::IMAGE_PULL_BACK_OFF;
 /// Condition of a pod whose resize does not fit.
 pub const RESIZE_PENDING: &str = "PodResizePending";
 /// Condition of a pod whose resize is in progress.
@@ -226,7 +227,7 @@ impl View<'_> {
         };
         let ready = match self.closed_gates(old) {
             why if containers_ready.holds && !why.is_empty() => {
-                Verdict::because(false, "ReadinessGatesNotReady", why.join(", "))
+                Verdict::because(false, reasons::READINESS_GATES_NOT_READY, why.join(", "))
             }
             _ => containers_ready.clone(),
         };
@@ -418,7 +419,8 @@ impl View<'_> {
             return self.failed(None, failure);
         }
         let inits = spec(self.pod).init_containers.as_deref().unwrap_or_default();
-        let reason = if inits.is_empty() { "ContainerCreating" } else { "PodInitializing" };
+        let reason =
+            if inits.is_empty() { reasons::CONTAINER_CREATING } else { reasons::POD_INITIALIZING };
         waiting(reason, String::new())
     }
 
@@ -454,7 +456,7 @@ impl View<'_> {
             let health = self.observed.health.get(attempt.id());
             let killed = health.is_some_and(|health| health.kill_request.is_some())
                 || !restarts(self.pod, container, attempt.exit_code()?);
-            return killed.then(|| waiting("ContainerCreating", String::new()));
+            return killed.then(|| waiting(reasons::CONTAINER_CREATING, String::new()));
         };
         if let Some((error, _)) = attempt.recent_start_error(self.now) {
             return Some(waiting("RunContainerError", error.to_owned()));

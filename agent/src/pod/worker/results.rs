@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use skiff_api::pod::container_named;
+use skiff_api::reasons;
 use tracing::{debug, warn};
 
 use super::super::apply::{self, Failed, Ready};
@@ -171,7 +172,7 @@ impl Worker {
             Ok(Some(container)) => self.observe(container).await,
             Ok(None) => self.observed.remove(id),
             Err(error) => {
-                self.warn(Some(name), "FailedKillPod", error.to_string());
+                self.warn(Some(name), reasons::FAILED_KILL_POD, error.to_string());
                 // The next plan would retry at once.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }

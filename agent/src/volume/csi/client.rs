@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use prost::Message;
+use skiff_api::messages::DRIVER;
 use tonic::{Code, Status};
 
 use super::proto::{Capabilities, Feature, Stats, Unit, VolumeAt};
@@ -122,7 +123,7 @@ impl CallError {
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let method = self.method.rsplit('/').next().unwrap_or_default();
-        write!(f, "{method} of CSI driver {}: {}", self.driver, grpc::describe(&self.status))?;
+        write!(f, "{method} of CSI {DRIVER} {}: {}", self.driver, grpc::describe(&self.status))?;
         if matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded) {
             f.write_str("; check the driver's pod on this node")?;
         }

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::{CSIDriverSpec, VolumeAttachment};
 use serde_json::{Value, json};
+use skiff_api::messages::DRIVER;
 use skiff_api::pod::{spec, uid};
 use skiff_client::Api;
 
@@ -93,7 +94,7 @@ impl Description {
         let listed = driver.volume_lifecycle_modes.as_deref().unwrap_or_default();
         anyhow::ensure!(
             listed.iter().any(|one| one == mode) || (listed.is_empty() && !self.is_inline),
-            "volume mode {mode:?} not supported by driver {name}: a CSIDriver of that name must \
+            "volume mode {mode:?} not supported by {DRIVER} {name}: a CSIDriver of that name must \
              list it in volumeLifecycleModes"
         );
         Ok(())
@@ -196,7 +197,7 @@ pub(super) async fn secrets(
     };
     let found = in_time(Api::<Secret>::namespaced(api.clone(), namespace).get(name)).await;
     let found =
-        found.with_context(|| format!("cannot read the driver's Secret {namespace}/{name}"))?;
+        found.with_context(|| format!("cannot read the {DRIVER}'s Secret {namespace}/{name}"))?;
     let mut texts = Strings::new();
     for (key, value) in found.data.unwrap_or_default() {
         let binary =

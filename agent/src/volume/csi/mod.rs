@@ -28,6 +28,8 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use kube::runtime::watcher;
 use serde::de::DeserializeOwned;
+use skiff_api::messages::DRIVER;
+use skiff_api::reasons;
 use skiff_client::{Api, Key, Reflector, chain};
 use skiff_panics::{Work, subtask};
 use tokio::sync::{Mutex, Notify, watch};
@@ -224,7 +226,7 @@ impl Csi {
         let client = self.state.borrow().plugin(driver).map(|one| Client::new(one, &self.layout));
         let client = client.with_context(|| {
             format!(
-                "driver name {driver} not found in the list of registered CSI drivers; install \
+                "{DRIVER} name {driver} not found in the list of registered CSI drivers; install \
                  it, or check its pod on node {} and the node's Events",
                 self.node
             )
@@ -317,10 +319,10 @@ impl Csi {
         }
         let Record { name, driver_name, .. } = record;
         let message = format!(
-            "CSI driver {driver_name} has not answered for volume {name:?} in {SLOW:?}; still \
+            "CSI {DRIVER} {driver_name} has not answered for volume {name:?} in {SLOW:?}; still \
              waiting, check its pod on this node"
         );
-        self.recorder.pod(request.pod, None, Severity::Warning, "FailedMount", message);
+        self.recorder.pod(request.pod, None, Severity::Warning, reasons::FAILED_MOUNT, message);
         work.await
     }
 }

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use skiff_api::messages::DRIVER;
 use tonic::Code;
 use tracing::warn;
 
@@ -61,7 +62,7 @@ pub(super) async fn set_up(
     let is_bare = needs_mount && target.is_plain_directory().await?;
     ensure!(
         !is_bare && target.exists().await?,
-        "CSI driver {} reported success, but a mount at {} does not exist; the driver's pod must mount \
+        "CSI {DRIVER} {} reported success, but a mount at {} does not exist; the driver's pod must mount \
          /var/lib/kubelet/pods with mountPropagation: Bidirectional",
         client.name,
         target.path.display()

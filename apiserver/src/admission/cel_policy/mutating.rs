@@ -4,6 +4,7 @@ use serde_json::Value;
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_api::managed::{FieldTypes, Type, overlay};
+use skiff_api::messages::DENIED;
 use skiff_api::patch::{PatchError, apply_json};
 use skiff_api::shape::Struct;
 use skiff_api::untyped::items;
@@ -199,9 +200,9 @@ pub(super) async fn run(
 fn refusal(policy: &Policy<Mutations>, binding: Option<&Binding>, why: &str) -> String {
     match binding {
         Some(binding) => format!(
-            "policy '{}' with binding '{}' denied request: {why}",
+            "policy '{}' with binding '{}' {DENIED} request: {why}",
             policy.name, binding.name
         ),
-        None => format!("policy {:?} denied request: {why}", policy.name),
+        None => format!("policy {:?} {DENIED} request: {why}", policy.name),
     }
 }

@@ -8,6 +8,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::expressions::admission::{self, Data, Options, Scope};
+use skiff_api::messages::DENIED;
 use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
@@ -287,7 +288,7 @@ impl Report {
         }
         let with = binding.map(|binding| format!(" with binding '{}'", binding.name));
         let message = format!(
-            "ValidatingAdmissionPolicy '{}'{} denied request: {message}",
+            "ValidatingAdmissionPolicy '{}'{} {DENIED} request: {message}",
             policy.name,
             with.unwrap_or_default(),
         );

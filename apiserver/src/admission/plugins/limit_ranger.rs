@@ -2,6 +2,7 @@
 //! for their resources and as bounds.
 
 use serde_json::{Value, json};
+use skiff_api::messages::{RATIO_PER, USAGE_PER};
 use skiff_api::quantity::Quantity;
 use skiff_api::untyped::{Place as _, items, text};
 use skiff_api::{meta, quota};
@@ -137,7 +138,7 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
     let mut broken = Vec::new();
     for (resource, min) in amounts(&limit["min"]) {
         let (request, cap) = (amount("requests", &resource), amount("limits", &resource));
-        let bound = format!("minimum {resource} usage per {kind} is {min}");
+        let bound = format!("minimum {resource} {USAGE_PER} {kind} is {min}");
         match (request, cap) {
             (None, _) => broken.push(format!("{bound}.  No request is specified")),
             (Some(request), _) if request < min => {
@@ -151,7 +152,7 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
     }
     for (resource, max) in amounts(&limit["max"]) {
         let (request, cap) = (amount("requests", &resource), amount("limits", &resource));
-        let bound = format!("maximum {resource} usage per {kind} is {max}");
+        let bound = format!("maximum {resource} {USAGE_PER} {kind} is {max}");
         match (request, cap) {
             (None, _) if claim => broken.push(format!("{bound}.  No request is specified")),
             (_, None) if !claim => broken.push(format!("{bound}.  No limit is specified")),
@@ -173,7 +174,7 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
             (request, cap) if cap * 1000 <= request * i128::from(ratio.millis()) => continue,
             (request, cap) => format!("provided ratio is {:.6}", cap as f64 / request as f64),
         };
-        let bound = format!("{resource} max limit to request ratio per {kind} is {ratio}");
+        let bound = format!("{resource} max limit to request {RATIO_PER} {kind} is {ratio}");
         broken.push(format!("{bound}, but {why}"));
     }
     broken

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use skiff_api::messages::POD_SECURITY;
 use skiff_api::pod_security::{Level, Policies, Policy, describe, template, violations};
 use skiff_api::untyped::items;
 
@@ -63,7 +64,7 @@ impl Plugin for PodSecurity {
 fn violation(policy: Policy, pod: &Value) -> Option<String> {
     let violations = violations(policy, pod);
     (!violations.is_empty())
-        .then(|| format!("PodSecurity \"{policy}\": {}", describe(&violations, true)))
+        .then(|| format!("{POD_SECURITY} \"{policy}\": {}", describe(&violations, true)))
 }
 
 /// Whether an update changes the names or images of a pod's containers. All

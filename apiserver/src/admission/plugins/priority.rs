@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skiff_api::messages::PRIORITY_CLASS;
 use skiff_api::untyped::Place as _;
 
 use crate::admission::{Attributes, Operation, Plugin};
@@ -43,7 +44,7 @@ impl Plugin for Priority {
                     .map(Arc::new)
                     .or_else(|| request.objects.get_shared(GROUP, "priorityclasses", "", name))
                     .ok_or_else(|| {
-                        request.forbidden(format!("no PriorityClass with name {name} was found"))
+                        request.forbidden(format!("no {PRIORITY_CLASS} with name {name} was found"))
                     })?,
             ),
             None => request

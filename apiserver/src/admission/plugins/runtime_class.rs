@@ -1,6 +1,7 @@
 //! RuntimeClass: adds the class's overhead, node selector and tolerations to pods.
 
 use serde_json::{Map, Value, json};
+use skiff_api::messages::{NOT_FOUND, RUNTIME_CLASS};
 use skiff_api::quota::parse;
 use skiff_api::untyped::{Place as _, items};
 
@@ -45,7 +46,7 @@ impl Plugin for RuntimeClass {
         }
         if pod["spec"]["overhead"].as_object().is_some_and(|own| !own.is_empty()) {
             return Err(request.forbidden(
-                "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
+                format!("pod rejected: Pod Overhead set without corresponding {RUNTIME_CLASS} defined Overhead"),
             ));
         }
         Ok(())
@@ -55,7 +56,8 @@ impl Plugin for RuntimeClass {
 fn class_of(request: &Attributes<'_>, pod: &Value) -> Result<Option<Value>, ApiError> {
     let Some(name) = pod["spec"]["runtimeClassName"].as_str() else { return Ok(None) };
     let class = request.objects.get("node.k8s.io", "runtimeclasses", "", name);
-    let missing = || request.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"));
+    let missing =
+        || request.forbidden(format!("pod rejected: {RUNTIME_CLASS} {name:?} {NOT_FOUND}"));
     class.map(Some).ok_or_else(missing)
 }
 
@@ -64,8 +66,9 @@ fn same_overhead(request: &Attributes<'_>, cost: &Value, pod: &Value) -> Result<
     if parse(cost) == parse(&pod["spec"]["overhead"]) {
         return Ok(());
     }
-    Err(request
-        .forbidden("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"))
+    Err(request.forbidden(format!(
+        "pod rejected: Pod's Overhead doesn't match {RUNTIME_CLASS}'s defined Overhead"
+    )))
 }
 
 /// Adds the class's node selector. Refuses a pod whose own selector contradicts it.

@@ -3,6 +3,7 @@
 
 use rand::Rng;
 use serde_json::{Value, json};
+use skiff_api::messages::NOT_FOUND;
 use skiff_api::pod::CONFIG_MIRROR;
 use skiff_api::untyped::{Place as _, items};
 
@@ -43,7 +44,7 @@ impl Plugin for ServiceAccount {
             .ok_or_else(|| {
                 request.forbidden(format!(
                     "error looking up service account {namespace}/{name}: serviceaccount {name:?} \
-                     not found"
+                     {NOT_FOUND}"
                 ))
             })?;
         pod.put(&["spec", "serviceAccountName"], json!(name));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skiff_api::messages::DENIED;
 
 use super::hook::ReviewVersion;
 use crate::extensions::service_client::InvalidAnswer::{self, Rule};
@@ -125,7 +126,7 @@ pub(super) fn refusal(webhook: &str, sent: Option<Value>) -> Value {
         Some(Value::Object(status)) => status,
         _ => Default::default(),
     };
-    let denied = format!("admission webhook {webhook:?} denied the request");
+    let denied = format!("admission webhook {webhook:?} {DENIED} the request");
     let text = |field: &str| status.get(field).and_then(Value::as_str).unwrap_or_default();
     let message = match (text("message"), text("reason")) {
         ("", "") => format!("{denied} without explanation"),

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
+use skiff_api::messages::WEBHOOK_FAILED;
 use skiff_api::patch::apply_json;
 use skiff_api::untyped::Place as _;
 
@@ -249,7 +250,7 @@ fn settle(
 ) -> Result<(), ApiError> {
     let why = match failure {
         Failure::Refusal(error) => return Err(error),
-        Failure::Call(why) => format!("failed calling webhook {:?}: {why}", hook.name),
+        Failure::Call(why) => format!("{WEBHOOK_FAILED} {:?}: {why}", hook.name),
     };
     if !hook.ignores_failure {
         tracing::info!(why, "a webhook failed, and with it the request");

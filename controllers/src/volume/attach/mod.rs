@@ -32,6 +32,7 @@ use kube::api::{ListParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::restore::Holders;
+use skiff_api::{messages, reasons};
 use skiff_client::Api;
 use tokio::time::Instant;
 use tracing::info;
@@ -49,7 +50,6 @@ use crate::framework::{meta, pods};
 
 /// The controller's name in events.
 const COMPONENT: &str = "attachdetach-controller";
-const FAILED: &str = "FailedAttachVolume";
 /// Time for which a lost node keeps a volume that no pod there needs, as upstream.
 const FORCE_AFTER: Duration = Duration::from_secs(6 * 60);
 /// Time after which a warning is repeated, since Events expire.
@@ -134,9 +134,11 @@ impl Attacher {
                     return Ok(());
                 }
                 for user in volume.users_on(node) {
-                    let message =
-                        format!("AttachVolume.Attach succeeded for volume \"{}\" ", user.source);
-                    self.record(user, Normal, "SuccessfulAttachVolume", message);
+                    let message = format!(
+                        "AttachVolume.Attach succeeded {} ",
+                        messages::for_volume(&user.source)
+                    );
+                    self.record(user, Normal, reasons::SUCCESSFUL_ATTACH_VOLUME, message);
                 }
             }
             Step::Withdraw(node) => _ = self.update_node(volume, node, step).await?,
@@ -166,7 +168,12 @@ impl Attacher {
                 self.undecided.lock().insert(volume.name.clone(), attachment);
             }
             for user in users {
-                self.record(user, Warning, FAILED, obstacle::failure(user, &chain(error)));
+                self.record(
+                    user,
+                    Warning,
+                    reasons::FAILED_ATTACH_VOLUME,
+                    obstacle::failure(user, &chain(error)),
+                );
             }
         }
         created.map(drop).doing(|| format!("attach {} to node {node}", volume.name))
@@ -222,7 +229,7 @@ impl Attacher {
         warned.retain(|_, at| at.elapsed() < REMINDER);
         let key = (meta::uid(&user.pod.metadata).to_owned(), message.clone());
         let at = warned.entry(key).or_insert_with(|| {
-            self.record(user, Warning, FAILED, message);
+            self.record(user, Warning, reasons::FAILED_ATTACH_VOLUME, message);
             Instant::now()
         });
         Some(REMINDER.saturating_sub(at.elapsed()))

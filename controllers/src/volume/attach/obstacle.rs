@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
+use skiff_api::messages::{self, MULTI_ATTACH};
 
 use super::plan::{Evidence, User, Volume, is_attached};
 use crate::framework::{meta, pods};
@@ -24,7 +25,8 @@ pub(super) fn warning(volume: &Volume, user: &User, now: Timestamp) -> Option<St
     if let Some(rival) = volume.rival(node) {
         let (cause, fix) = (other_users(volume, user, rival), release(volume, rival));
         return Some(format!(
-            "Multi-Attach error for volume \"{source}\" Volume is already {cause}. {fix}"
+            "{MULTI_ATTACH} error {} Volume is already {cause}. {fix}",
+            messages::for_volume(source)
         ));
     }
     let attachment = volume.attachment(node).filter(|one| !is_attached(one))?;
@@ -59,7 +61,7 @@ fn age(attachment: &VolumeAttachment, now: Timestamp) -> Duration {
 }
 
 pub(super) fn failure(user: &User, cause: &str) -> String {
-    format!("AttachVolume.Attach failed for volume \"{}\" : {cause}", user.source)
+    messages::volume_failed("AttachVolume.Attach", &user.source, cause)
 }
 
 /// Names the pods of the user's namespace, and only counts those of others.

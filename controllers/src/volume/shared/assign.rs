@@ -23,6 +23,7 @@ use kube::api::{Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::node::{is_hollow, is_ready};
+use skiff_api::reasons;
 use skiff_api::restore::Holders;
 use skiff_api::shared_volume::{Access, Assignment, Client, SENDER};
 use skiff_api::volume::{
@@ -287,7 +288,7 @@ impl SharedVolumes {
             answer.as_ref().ok()?.report.get(name)?.get(node).cloned()
         };
         let (reason, message) = match (answer, before.and_then(access), access(answer)) {
-            (Err(why), ..) => ("FailedMount", format!("shared volume {name}: {why}")),
+            (Err(why), ..) => (reasons::FAILED_MOUNT, format!("shared volume {name}: {why}")),
             (_, Some(Access::Directory(_)), Some(Access::Nfs(..) | Access::Refused(_))) => {
                 let message = format!(
                     "this pod has volume {name} as a directory and newer pods get it over NFS, \

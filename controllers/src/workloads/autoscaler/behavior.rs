@@ -10,6 +10,7 @@ use std::time::Duration;
 use k8s_openapi::api::autoscaling::v2::{
     HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerBehavior,
 };
+use skiff_api::reasons;
 use tokio::time::Instant;
 
 use crate::framework::meta;
@@ -60,8 +61,10 @@ const HIGHEST: (&str, &str) = (
 );
 const WITHIN: (&str, &str) =
     ("DesiredWithinRange", "the desired count is within the acceptable range");
-const TOO_MANY: (&str, &str) =
-    ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
+const TOO_MANY: (&str, &str) = (
+    reasons::TOO_MANY_REPLICAS,
+    "the desired replica count is more than the maximum replica count",
+);
 const TOO_FEW: (&str, &str) =
     ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
 const TOO_FAST_UP: (&str, &str) =

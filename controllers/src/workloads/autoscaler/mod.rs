@@ -25,6 +25,7 @@ use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
+use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
 use skiff_api::shape::equal;
 use tokio::time::Instant;
@@ -158,7 +159,7 @@ impl Autoscalers {
         };
         if let Some((other, _)) = memories.iter().find(shares) {
             return Err((
-                "AmbiguousSelector",
+                reasons::AMBIGUOUS_SELECTOR,
                 format!(
                     "pods by selector {text} are controlled by more than one HPA (e.g. [{key} {other}])"
                 ),

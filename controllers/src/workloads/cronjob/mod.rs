@@ -19,6 +19,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PostParams};
 use parking_lot::Mutex;
+use skiff_api::reasons;
 use skiff_api::shape::equal;
 use skiff_client::Api;
 
@@ -120,7 +121,7 @@ impl CronJobs {
             Ok(job) => {
                 self.jobs.wrote(key, &job.metadata);
                 let message = format!("Created job {name}");
-                self.context.record(COMPONENT, cron, Normal, "SuccessfulCreate", message);
+                self.context.record(COMPONENT, cron, Normal, reasons::SUCCESSFUL_CREATE, message);
                 return Ok(Some(job));
             }
             Err(err) if is_namespace_terminating(&err) => return Ok(None),
@@ -134,7 +135,7 @@ impl CronJobs {
             }
         }
         let message = format!("Error creating job: {}", chain(&refused));
-        self.context.record(COMPONENT, cron, Warning, "FailedCreate", message);
+        self.context.record(COMPONENT, cron, Warning, reasons::FAILED_CREATE, message);
         if is_already_exists(&refused) {
             return Ok(None);
         }

@@ -41,6 +41,7 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 use crate::workloads::claim::{apply_claim, plan_claim};
+use skiff_api::reasons;
 use skiff_api::shape::equal;
 
 const COMPONENT: &str = "deployment-controller";
@@ -132,7 +133,13 @@ impl Deployments {
             Err(err) => {
                 let message = chain(&err);
                 let text = format!("Failed to create new replica set {name:?}: {message}");
-                self.context.record(COMPONENT, deployment, Warning, "ReplicaSetCreateError", text);
+                self.context.record(
+                    COMPONENT,
+                    deployment,
+                    Warning,
+                    reasons::REPLICA_SET_CREATE_ERROR,
+                    text,
+                );
                 self.write_status(key, deployment, sets, Outcome::CreateFailed(&name, &message))
                     .await?;
                 Err(err).doing(|| format!("create replica set {name}"))

@@ -10,6 +10,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 use skiff_api::conditions;
+use skiff_api::reasons;
 
 use super::revision::Sets;
 use super::spec::{self, actual, available, max_unavailable, progress_deadline, replicas, size};
@@ -111,13 +112,13 @@ fn plan_progress(
         }
         Outcome::CreateFailed(name, error) => {
             let message = format!("Failed to create new replica set {name:?}: {error}");
-            conditions.set(PROGRESSING, "False", "ReplicaSetCreateError", &message);
+            conditions.set(PROGRESSING, "False", reasons::REPLICA_SET_CREATE_ERROR, &message);
             return None;
         }
         Outcome::Looked | Outcome::Collided => {}
     }
     if spec::is_paused(deployment) {
-        if conditions.reason(PROGRESSING) != Some("ProgressDeadlineExceeded") {
+        if conditions.reason(PROGRESSING) != Some(reasons::PROGRESS_DEADLINE_EXCEEDED) {
             conditions.set(PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused");
         }
         return None;
@@ -158,7 +159,7 @@ fn plan_progress(
         return Some(deadline.saturating_sub(waited).saturating_add(Duration::from_secs(1)));
     }
     let message = format!("{subject} has timed out progressing.");
-    conditions.set(PROGRESSING, "False", "ProgressDeadlineExceeded", &message);
+    conditions.set(PROGRESSING, "False", reasons::PROGRESS_DEADLINE_EXCEEDED, &message);
     None
 }
 

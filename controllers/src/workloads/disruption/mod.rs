@@ -24,6 +24,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::Resource;
 use kube::core::SelectorExt;
 use skiff_api::conditions;
+use skiff_api::reasons;
 use skiff_api::shape::equal;
 
 use self::replicas::wanted_pods;
@@ -161,7 +162,7 @@ fn plan_closed(
     now: Timestamp,
 ) -> PodDisruptionBudgetStatus {
     let known = budget.status.clone().unwrap_or_default();
-    let conditions = Some(conditions(budget, &known, ("False", "SyncFailed", why), now));
+    let conditions = Some(conditions(budget, &known, ("False", reasons::SYNC_FAILED, why), now));
     PodDisruptionBudgetStatus { conditions, disruptions_allowed: 0, ..known }
 }
 

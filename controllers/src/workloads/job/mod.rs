@@ -30,6 +30,7 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use skiff_api::job;
+use skiff_api::reasons;
 use skiff_api::shape::equal;
 
 use self::orphans::{Fate, fate};
@@ -142,7 +143,7 @@ impl Jobs {
         }
         const REASONS: [&str; 5] = [
             "BackoffLimitExceeded",
-            "DeadlineExceeded",
+            reasons::DEADLINE_EXCEEDED,
             "PodFailurePolicy",
             "MaxFailedIndexesExceeded",
             "FailedIndexes",

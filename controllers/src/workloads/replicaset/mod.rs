@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use skiff_api::reasons;
 
 pub(crate) use self::kind::Replicated;
 use self::kind::{Counts, Failure};
@@ -65,7 +66,7 @@ impl<O: Replicated> ReplicaSets<O> {
                 let pod = pods::from_template(template, &key.namespace, &key.name, owner);
                 pods.create(iter::repeat_n(&pod, count))
                     .await
-                    .map_err(|error| Failed { reason: "FailedCreate", error })
+                    .map_err(|error| Failed { reason: reasons::FAILED_CREATE, error })
             }
             PodPlan::Delete(victims) => pods
                 .delete(&victims)

@@ -31,6 +31,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec};
 use kube::api::{Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::json;
+use skiff_api::reasons;
 use skiff_api::shape::equal;
 use tokio::time::Instant;
 
@@ -325,7 +326,7 @@ impl Apply<'_> {
             Ok(created) => {
                 self.controller.claims.wrote(self.key, &created.metadata);
                 let message = format!("Create Claim {name} Pod {pod} in StatefulSet {set} success");
-                self.pods.report(Normal, "SuccessfulCreate", message);
+                self.pods.report(Normal, reasons::SUCCESSFUL_CREATE, message);
                 Ok(Made::Object)
             }
             // The cache lags behind.
@@ -336,7 +337,7 @@ impl Apply<'_> {
                 let message = format!(
                     "Create Claim {name} for Pod {pod} in StatefulSet {set} failed error: {error}"
                 );
-                self.pods.report(Warning, "FailedCreate", message);
+                self.pods.report(Warning, reasons::FAILED_CREATE, message);
                 let error = format!("failed to create PVC {name}: {error}");
                 self.pods.record(Action::Create, pod, Some(&error));
                 Err(err).doing(|| format!("create claim {}/{name}", self.key.namespace))

@@ -18,6 +18,7 @@ use std::fmt;
 use serde_json::Value;
 use skiff_api::gateway::unknown_class;
 use skiff_api::meta;
+use skiff_api::reasons;
 
 use self::cluster::Cluster;
 use crate::json::Json as _;
@@ -121,7 +122,7 @@ pub fn check(input: &Input) -> Report {
     }
     for (key, _) in cluster.list(Kind::TrafficPolicy).filter(|(it, _)| input.shows(&it.namespace)) {
         for refusal in translation.refusals.get(key).into_iter().flatten() {
-            report.add(key, Effect::Closed, "RefNotPermitted", &refusal.message);
+            report.add(key, Effect::Closed, reasons::REF_NOT_PERMITTED, &refusal.message);
         }
     }
     routing::compare(cluster, &translation, &mut report);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::gateway::authority::{self, HOSTS_OPTION};
+use skiff_api::reasons;
 use skiff_api::selector::LabelSelector;
 use skiff_gateway::table::{ClientValidation, ConfigResult, Policy, ServerTls, invalid};
 
@@ -13,8 +14,6 @@ use crate::memo::Reader;
 use crate::problem::Problem;
 use crate::references::{ca_bundle, referenced_certificate};
 use crate::translation::Scope;
-
-const INVALID_CERTIFICATE: &str = "InvalidCertificateRef";
 
 pub(crate) struct Listener {
     /// The Gateway or ListenerSet.
@@ -137,7 +136,9 @@ impl Listener {
             match tls {
                 Ok(tls) => listener.tls = Some(tls),
                 Err(error) => {
-                    listener.unresolved.get_or_insert(Problem::new(INVALID_CERTIFICATE, error));
+                    listener
+                        .unresolved
+                        .get_or_insert(Problem::new(reasons::INVALID_CERTIFICATE_REF, error));
                     listener.is_broken = true;
                 }
             }
@@ -188,7 +189,12 @@ impl Listener {
     ) -> ConfigResult<Arc<ServerTls>> {
         let mut certificates = Vec::new();
         for reference in tls["certificateRefs"].list() {
-            match referenced_certificate(reader, &self.owner, reference, INVALID_CERTIFICATE) {
+            match referenced_certificate(
+                reader,
+                &self.owner,
+                reference,
+                reasons::INVALID_CERTIFICATE_REF,
+            ) {
                 Ok(certificate) => certificates.push((String::new(), certificate)),
                 Err(problem) => _ = self.unresolved.get_or_insert(problem),
             }

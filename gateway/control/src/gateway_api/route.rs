@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::Value;
+use skiff_api::reasons;
 use skiff_gateway::table::{Route, StreamRoute};
 
 use super::backends::Caller;
@@ -100,14 +101,14 @@ fn attach(
         }));
     if listeners.is_empty() {
         let message = format!("{owner} has no such listener; check sectionName and port");
-        return Err(Problem::new("NoMatchingParent", message));
+        return Err(Problem::new(reasons::NO_MATCHING_PARENT, message));
     }
     listeners.retain(|(_, listener)| {
         takes(&listener.kinds) && listener.namespaces.admits(scope.reader, owner, scope.key)
     });
     if listeners.is_empty() {
         return Err(Problem::new(
-            "NotAllowedByListeners",
+            reasons::NOT_ALLOWED_BY_LISTENERS,
             format!("no listener of {owner} allows this kind and namespace; check allowedRoutes"),
         ));
     }
@@ -122,7 +123,7 @@ fn attach(
     }));
     if attached.is_empty() {
         let message = format!("no listener of {owner} serves any of the route's host names");
-        return Err(Problem::new("NoMatchingListenerHostname", message));
+        return Err(Problem::new(reasons::NO_MATCHING_LISTENER_HOSTNAME, message));
     }
     Ok(attached)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use ipnet::IpNet;
+use skiff_api::reasons;
 use skiff_gateway::table::{
     ConfigError, ConfigResult, Filter, Policy, RateLimit, Route, Template, Within as _, invalid,
     parse_range,
@@ -52,7 +53,7 @@ pub(super) fn read(annotations: &mut Annotations<'_>, route: &mut Route) -> Opti
 /// Makes `route` refuse every request, and returns the warning about that.
 pub(super) fn refuse(route: &mut Route, error: ConfigError) -> Problem {
     route.filters.insert(0, Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string()));
-    Problem::closed("InvalidAnnotation", error.followed_by("requests get a 503"))
+    Problem::closed(reasons::INVALID_ANNOTATION, error.followed_by("requests get a 503"))
 }
 
 fn limits(annotations: &mut Annotations<'_>) -> Policy {

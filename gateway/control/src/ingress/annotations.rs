@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use serde_json::Value;
+use skiff_api::reasons;
 use skiff_gateway::table::snippet::{Compiler, Text};
 use skiff_gateway::table::{
     ConfigError, ConfigResult, Policy, Route, Template, Within as _, invalid,
@@ -141,7 +142,7 @@ impl<'a> Annotations<'a> {
     }
 
     pub(super) fn warn(&mut self, effect: Effect, error: ConfigError) {
-        self.warnings.push(Problem { effect, ..Problem::new("InvalidAnnotation", error) });
+        self.warnings.push(Problem { effect, ..Problem::new(reasons::INVALID_ANNOTATION, error) });
     }
 
     pub(super) fn ignore_invalid(&mut self, error: ConfigError) {
@@ -149,7 +150,7 @@ impl<'a> Annotations<'a> {
     }
 
     pub(super) fn ignore(&mut self, message: String) {
-        self.warnings.push(Problem::ignored("AnnotationIgnored", message));
+        self.warnings.push(Problem::ignored(reasons::ANNOTATION_IGNORED, message));
     }
 
     /// Whether the annotation is there without a value, as a template leaves it.

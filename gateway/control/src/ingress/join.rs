@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use skiff_api::reasons;
 use skiff_gateway::table::{
     Filter, Listener, PathMatch, Policy, Route, Routes, Serves, StreamRoute,
 };
@@ -76,7 +77,7 @@ pub(super) fn passthrough(
                 "ssl-passthrough is turned off for {host}: it would bypass the guard of {}; give that another host",
                 other.key
             );
-            warn(conflicts, member.key, Problem::closed("AnnotationIgnored", message));
+            warn(conflicts, member.key, Problem::closed(reasons::ANNOTATION_IGNORED, message));
             continue;
         }
         for path in member.host.paths.iter().filter(|path| !path.route.backends.is_empty()) {
@@ -85,7 +86,7 @@ pub(super) fn passthrough(
                     "ssl-passthrough has no effect on {}: it needs the path / of an exact host that no older Ingress has",
                     describe(host, &path.text)
                 );
-                warn(conflicts, member.key, Problem::ignored("AnnotationIgnored", message));
+                warn(conflicts, member.key, Problem::ignored(reasons::ANNOTATION_IGNORED, message));
                 continue;
             }
             let mut backends = path.route.backends.clone();
@@ -105,7 +106,7 @@ pub(super) fn passthrough(
     for other in site.members.iter().filter(|other| listener.is_some() && !other.plan.passes_tls) {
         let message =
             format!("HTTPS for {host} bypasses this Ingress: {} has ssl-passthrough", site.owner());
-        warn(conflicts, other.key, Problem::new("PathConflict", message));
+        warn(conflicts, other.key, Problem::new(reasons::PATH_CONFLICT, message));
     }
     listener
 }
@@ -174,7 +175,7 @@ fn choose<'a>(host: &str, site: &Site<'a>, conflicts: &mut Conflicts) -> Vec<Ser
             warn(
                 conflicts,
                 member.key,
-                Problem { effect, ..Problem::new("PathConflict", message) },
+                Problem { effect, ..Problem::new(reasons::PATH_CONFLICT, message) },
             );
         }
     }
@@ -281,7 +282,11 @@ fn covers_canary(main: &Route, canary: &Route, key: &Key, conflicts: &mut Confli
             "{} has no effect on a canary{outcome}; let it target the main Ingress",
             policy.name
         );
-        warn(conflicts, key, Problem { effect, ..Problem::new("AnnotationIgnored", message) });
+        warn(
+            conflicts,
+            key,
+            Problem { effect, ..Problem::new(reasons::ANNOTATION_IGNORED, message) },
+        );
     }
     !missing.any(is_guard)
 }

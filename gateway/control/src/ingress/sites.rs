@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use skiff_api::reasons;
 use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::translate::{Host, Plan};
@@ -126,7 +127,7 @@ pub(super) fn group<'a>(
             aliases.insert(alias.as_str());
             if let Err(cause) = add_alias(&mut sites, holders, member, alias) {
                 let message = format!("server-alias {alias} has no effect: {cause}");
-                warn(conflicts, member.key, Problem::ignored("AnnotationIgnored", message));
+                warn(conflicts, member.key, Problem::ignored(reasons::ANNOTATION_IGNORED, message));
             }
         }
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skiff_api::reasons;
 use skiff_api::untyped::Place as _;
 use skiff_gateway::table::{AppProtocol, Policy};
 
@@ -51,7 +52,7 @@ pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, route: &Value
 }
 
 fn select_ports(scope: Scope<'_>, key: &Key, reference: &Value) -> Result<Vec<u16>, Problem> {
-    let missing = |message| Problem::new("NoMatchingParent", message);
+    let missing = |message| Problem::new(reasons::NO_MATCHING_PARENT, message);
     let unsupported = |message| Problem::new("UnsupportedValue", message);
     // Linkerd's guides write `core`. Without a group, the API server fills in that of Gateways.
     if !matches!(reference["group"].text(), "" | "core") {

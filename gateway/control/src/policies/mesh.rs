@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Map, Value};
+use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Balance, MutualTls};
 
@@ -215,7 +216,7 @@ fn find_pods(
         return (Some(Pods::default()), None);
     }
     let Some(service) = reader.get(target) else {
-        return (None, Some(format!("{target} does not exist")));
+        return (None, Some(format!("{target} {DOES_NOT_EXIST}")));
     };
     let selector = service["spec"]["selector"].as_object().cloned().unwrap_or_default();
     if selector.is_empty() && needs_pods {

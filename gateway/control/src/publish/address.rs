@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use skiff_api::gateway::{MANAGED_BY, NAME, NAMESPACE, SLICE_MANAGED_BY, short_hash};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
+use skiff_api::{messages, reasons};
 use skiff_gateway::table::Port;
 
 use super::{Pod, View, Write};
@@ -127,15 +128,16 @@ impl Reach {
             let node_port = port
                 .and_then(|port| port.get("nodePort"))
                 .map(|port| format!(" or node port {port}"));
-            let (nodes, node_port) = (nodes.join(", "), node_port.unwrap_or_default());
+            let node_port = node_port.unwrap_or_default();
             let other = cluster_ip
                 .parse()
                 .map(|ip| SocketAddr::new(ip, number).to_string())
                 .unwrap_or_default();
             let message = format!(
-                "port {number} of {nodes:.200} is not available: {reason}; use {other}{node_port}"
+                "{}: {reason}; use {other}{node_port}",
+                messages::port_unavailable(number, &nodes)
             );
-            reach.warnings.push(Problem::new("PortUnavailable", message));
+            reach.warnings.push(Problem::new(reasons::PORT_UNAVAILABLE, message));
         }
         reach
     }

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use skiff_api::gateway::{CONTROLLER, GROUP};
+use skiff_api::messages::DOES_NOT_EXIST;
 
 use super::View;
 use super::conditions::{Condition, Subject};
@@ -78,7 +79,7 @@ pub(crate) fn traffic_status(objects: &Objects, plan: &Traffic, subject: Subject
 fn traffic_problem(objects: &Objects, plan: &Traffic) -> Option<Problem> {
     let missing = plan.targets.iter().find_map(|(target, section)| {
         let Some(object) = objects.get(target) else {
-            return Some(format!("{target} does not exist"));
+            return Some(format!("{target} {DOES_NOT_EXIST}"));
         };
         let object = object.value();
         let named =

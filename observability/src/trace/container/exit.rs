@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
+use skiff_api::{messages, reasons};
+
 use super::Subject;
 use crate::object::StateDetails;
 use crate::trace::advice::{Finding, has_any};
+use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, Step};
 
 pub(super) const WRONG_FORMAT: &str = "Build the image for the node's architecture (docker build --platform). A script needs a first line such as #!/bin/sh.";
@@ -12,17 +15,17 @@ pub(super) const WRONG_FORMAT: &str = "Build the image for the node's architectu
 impl Subject<'_> {
     pub(super) fn exit(&self, ended: &StateDetails) -> Step {
         let (step, name) = (self.step(Stage::Container), &self.spec.name);
-        if ended.reason == "StartError" {
+        if ended.reason == reasons::START_ERROR {
             return self.not_started(&ended.message);
         }
-        if ended.reason == "OOMKilled" {
+        if ended.reason == reasons::OOM_KILLED {
             return step
                 .failed(&format!("Container {name} ran out of memory"), &self.more_memory());
         }
         if let Some(probe) = self.fatal_probe() {
             return probe;
         }
-        if self.event("FailedPostStartHook", "").is_some() {
+        if self.event(reasons::FAILED_POST_START_HOOK, "").is_some() {
             return step.failed(
                 &format!("The postStart hook of container {name} failed"),
                 "Correct or remove lifecycle.postStart.",
@@ -42,30 +45,30 @@ impl Subject<'_> {
     pub(super) fn not_started(&self, message: &str) -> Step {
         // The runtime's layers each put their name in front.
         let message = message
-            .rsplit("unable to start container process: ")
+            .rsplit(runtime::BEFORE_CAUSE)
             .next()
             .unwrap_or(message)
-            .trim_end_matches(": unknown");
+            .trim_end_matches(runtime::AFTER_CAUSE);
         let has = |parts: &[&str]| has_any(message, parts);
         let mut shown = message.to_owned();
         let remedy = if let Some(remedy) = self.lookup().remedy(message) {
             remedy
-        } else if has(&["runasnonroot", "non-root"]) {
+        } else if has(&[messages::RUN_AS_NON_ROOT, messages::NON_ROOT]) {
             "Set securityContext.runAsUser to a number other than 0, or remove runAsNonRoot.".into()
-        } else if let Some((_, rest)) = message.split_once("exec: \"") {
-            let (program, error) = rest.split_once("\": ").unwrap_or((rest, ""));
+        } else if let Some((_, rest)) = message.split_once(runtime::BEFORE_PROGRAM) {
+            let (program, error) = rest.split_once(runtime::AFTER_PROGRAM).unwrap_or((rest, ""));
             // A whole command line in place of the program may contain a password.
             if let Some((first, _)) = program.split_once(' ') {
                 shown = format!("exec: \"{first} …\": executable file not found");
             }
             self.command_remedy(program, error)
-        } else if has(&["no command specified"]) {
+        } else if has(&[messages::NO_COMMAND]) {
             "Set the container's command; the image has none.".into()
-        } else if has(&["not a directory"]) && has(&["mount"]) {
+        } else if has(system::NO_DIRECTORY) && has(runtime::MOUNT) {
             "A volume is a directory. For one file, give the mount a subPath with an existing key, and the file's whole path as mountPath.".into()
-        } else if has(&["read-only file system"]) && has(&["mount"]) {
+        } else if has(system::READ_ONLY) && has(runtime::MOUNT) {
             "Choose another mountPath: a read-only volume covers a directory in which the node mounts something else.".into()
-        } else if has(&["oom-killed", "memory limit"]) || self.tiny_amount().is_some() {
+        } else if has(runtime::NO_MEMORY) || self.tiny_amount().is_some() {
             self.more_memory()
         } else {
             String::new()
@@ -76,7 +79,7 @@ impl Subject<'_> {
     fn command_remedy(&self, program: &str, error: &str) -> String {
         let field = if self.spec.command.is_empty() { "args" } else { "command" };
         let mount = self.mount_of(program);
-        let is_denied = error.contains("permission denied");
+        let is_denied = has_any(error, system::NO_PERMISSION);
         if program.contains(' ') {
             format!(
                 r#"Split the string: each word of {field} is an item of its own, as in ["sleep", "3600"]. For a shell's syntax write ["sh", "-c", "…"]."#

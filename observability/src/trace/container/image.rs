@@ -1,16 +1,28 @@
 //! Steps of a container's image: its pull, and the image that its tag names now.
 
+use skiff_api::{messages, reasons};
+
 use super::Subject;
 use crate::facts::ImageFacts;
 use crate::kind::Kind;
 use crate::trace::advice::{self, has_any};
+use crate::trace::foreign::{registry, system};
 use crate::trace::{Stage, Step};
+
+/// The reasons of a container that waits for its image.
+const NO_IMAGE: &[&str] = &[
+    reasons::INVALID_IMAGE_NAME,
+    reasons::IMAGE_INSPECT_ERROR,
+    reasons::ERR_IMAGE_NEVER_PULL,
+    reasons::ERR_IMAGE_PULL,
+    reasons::IMAGE_PULL_BACK_OFF,
+];
 
 impl Subject<'_> {
     pub(super) fn image(&self) -> Step {
         let (step, image, state) = (self.step(Stage::Image), &self.spec.image, &self.status.state);
-        if let Some(waiting) = self.obstacle().filter(|waiting| waiting.reason.contains("Image")) {
-            let event = self.event("Failed", &format!("Failed to pull image \"{image}\""));
+        if let Some(waiting) = self.obstacle().filter(|it| NO_IMAGE.contains(&it.reason.as_str())) {
+            let event = self.event(reasons::FAILED, &messages::pull_failed(image));
             let message = event.map_or(&waiting.message, |event| &event.message);
             return step.failed(message, &self.image_remedy(&waiting.reason, message));
         }
@@ -26,14 +38,15 @@ impl Subject<'_> {
                 ),
             );
         }
-        if let Some(pulled) = self.event("Pulled", "") {
-            let is_fallback = pulled.message.contains("\" from ");
-            if let Some(failure) = self.event("RegistryFailed", "").filter(|_| is_fallback) {
+        if let Some(pulled) = self.event(reasons::PULLED, "") {
+            let is_fallback = messages::is_fallback(&pulled.message);
+            if let Some(failure) = self.event(reasons::REGISTRY_FAILED, "").filter(|_| is_fallback)
+            {
                 let remedy =
                     "If the registry has a newer image, mend its error and create the pod again.";
                 return step.at_creation(pulled).warning(&failure.message, remedy);
             }
-            let is_local = pulled.message.contains("already present");
+            let is_local = pulled.message.contains(messages::ALREADY_PRESENT);
             let message =
                 if is_local { &format!("{image} is on the node") } else { &pulled.message };
             return step.at_creation(pulled).done(message);
@@ -41,7 +54,7 @@ impl Subject<'_> {
         if state.running.is_some() || state.terminated.is_some() || self.obstacle().is_some() {
             return step.done(&format!("{image} is on the node"));
         }
-        match self.event("Pulling", "") {
+        match self.event(reasons::PULLING, "") {
             Some(pulling) => step.at_creation(pulling).waiting(&pulling.message),
             None => self.step(Stage::Node).waiting("Preparing volumes and network"),
         }
@@ -59,29 +72,28 @@ impl Subject<'_> {
         // The image's name is no part of the answer.
         let answer = message.replace(&format!("\"{image}\""), "");
         let has = |parts: &[&str]| has_any(&answer, parts);
-        if reason == "InvalidImageName" && image.contains(['$', '{']) {
+        if reason == reasons::INVALID_IMAGE_NAME && image.contains(['$', '{']) {
             "Replace the placeholder with an image's name; nothing expands variables in this field."
                 .into()
-        } else if reason == "InvalidImageName" {
+        } else if reason == reasons::INVALID_IMAGE_NAME {
             "Write the image as [REGISTRY/]NAME[:TAG], with the name in lower case and without https://.".into()
-        } else if self.spec.image_pull_policy == "Always" && has(&["imagepullpolicy: ifnotpresent"])
-        {
+        } else if self.spec.image_pull_policy == "Always" && has(&[messages::IF_NOT_PRESENT]) {
             "Set imagePullPolicy: IfNotPresent. The node has the image, but the policy Always, the default for :latest, asks a registry.".into()
         } else if let Some(remedy) = self.pull_secret_remedy() {
             remedy
         } else if !other_tags.is_empty() {
             format!("Check the tag: the node has this image as {}.", other_tags.join(", "))
-        } else if reason == "ErrImageNeverPull" {
+        } else if reason == reasons::ERR_IMAGE_NEVER_PULL {
             format!("Check the image's name. Change imagePullPolicy to pull it, or load it: {load}")
-        } else if has(&["toomanyrequests", "rate limit"]) {
+        } else if has(registry::RATE_LIMIT) {
             "Wait for the registry's rate limit to end, or log in with imagePullSecrets.".into()
-        } else if has(&["no matching manifest"]) {
+        } else if has(registry::OTHER_PLATFORM) {
             "Build the image for the node's architecture: docker build --platform.".into()
-        } else if has(&["no space left"]) {
+        } else if has(system::NO_SPACE) {
             format!("Free disk space on node {}.", self.pod.spec.node_name)
-        } else if has(&["x509", "http response to https"]) {
+        } else if has(registry::UNTRUSTED) {
             "Give the node's Docker the registry's CA in /etc/docker/certs.d, or list a plain registry in insecure-registries.".into()
-        } else if has(&["unauthorized", "denied", "credentials"]) {
+        } else if has(registry::NO_ACCESS) {
             match self.pod.spec.image_pull_secrets.first() {
                 Some(secret) => format!(
                     "Check the image's name, and the server and login in Secret {}.",
@@ -91,7 +103,7 @@ impl Subject<'_> {
                     "Check the image's name and tag. A private image needs imagePullSecrets.".into()
                 }
             }
-        } else if has(&["dial tcp", "timeout", "deadline exceeded"]) {
+        } else if has(registry::UNREACHABLE) {
             format!(
                 "Check the image's name and tag, and that the node reaches its registry. For a local image: {load}"
             )

@@ -12,6 +12,8 @@ mod probe;
 mod settings;
 mod variables;
 
+use skiff_api::reasons;
+
 use super::advice::{self, Finding};
 use super::references::Lookup;
 use super::{Answers, PATIENCE_SECONDS, RECENT_SECONDS, Stage, State, Step, count, logs};
@@ -99,7 +101,7 @@ impl Subject<'_> {
                     .done(&format!("Container {name} ran and completed"))
             }
             (Some(ended), ..) => self.exit(ended),
-            (_, Some(waiting), Some(ended)) if waiting.reason == "CrashLoopBackOff" => {
+            (_, Some(waiting), Some(ended)) if waiting.reason == reasons::CRASH_LOOP_BACK_OFF => {
                 self.exit(ended)
             }
             (_, Some(waiting), _) => self.not_started(&waiting.message),
@@ -170,7 +172,7 @@ impl Subject<'_> {
         let restarts = self.status.restart_count;
         let reported = self.pod.marks.of(&Milestone::Started(self.spec.name.clone(), restarts));
         // The status may lag behind the event, which was created at the first start.
-        let event = self.event("Started", "").filter(|_| restarts == 0);
+        let event = self.event(reasons::STARTED, "").filter(|_| restarts == 0);
         event
             .map(|event| &event.marks.created)
             .into_iter()
@@ -186,8 +188,9 @@ impl Subject<'_> {
     /// The waiting state, unless it is part of a normal start.
     fn obstacle(&self) -> Option<&StateDetails> {
         let waiting = self.status.state.waiting.as_ref();
-        waiting
-            .filter(|one| !matches!(one.reason.as_str(), "ContainerCreating" | "PodInitializing"))
+        waiting.filter(|one| {
+            !matches!(one.reason.as_str(), reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING)
+        })
     }
 
     fn step(&self, stage: Stage) -> Step {

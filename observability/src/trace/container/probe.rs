@@ -1,9 +1,13 @@
 //! Compares a container's probes with their results and with the pod's sockets.
 
+use skiff_api::messages::{self, LIVENESS, READINESS, STARTUP};
+use skiff_api::reasons;
+
 use super::{PATIENCE_SECONDS, Subject};
 use crate::facts::Reach;
 use crate::object::{Probe, ProbeTarget};
 use crate::trace::advice::{Finding, has_any, listed};
+use crate::trace::foreign::{runtime, system};
 use crate::trace::{Stage, State, Step};
 
 /// A probe's delay from which it was probably meant in milliseconds.
@@ -24,8 +28,8 @@ impl Subject<'_> {
             return Some(step.warning(&message, &found.remedy));
         }
         let (word, probe) = match self.status.started {
-            false => ("Startup", self.spec.startup_probe.as_ref()?),
-            true => ("Readiness", self.spec.readiness_probe.as_ref()?),
+            false => (STARTUP, self.spec.startup_probe.as_ref()?),
+            true => (READINESS, self.spec.readiness_probe.as_ref()?),
         };
         let waiting = format!("{word} probe of container {name} has not passed yet");
         if let Some(found) = target(probe).and_then(|to| self.misdirected(&field(word), to)) {
@@ -40,11 +44,11 @@ impl Subject<'_> {
             });
         }
         // Probes may fail while a program starts; a startup probe exists for that.
-        let result = self.event("Unhealthy", word).map_or("", |event| &event.message);
-        let is_early = word == "Startup" || self.uptime().is_some_and(|up| up < PATIENCE_SECONDS);
-        let is_starting =
-            is_early && self.status.restart_count == 0 && !result.contains("statuscode: 4");
-        let has_opened = result.contains("refused")
+        let result = self.event(reasons::UNHEALTHY, word).map_or("", |event| &event.message);
+        let is_early = word == STARTUP || self.uptime().is_some_and(|up| up < PATIENCE_SECONDS);
+        let is_rejected = matches!(messages::http_status_in(result), Some(400..500));
+        let is_starting = is_early && self.status.restart_count == 0 && !is_rejected;
+        let has_opened = has_any(result, system::REFUSED)
             && target(probe).and_then(|to| self.reach(to)) == Some(Reach::Open);
         let failure = self.failed_probe(word, probe).filter(|_| !is_starting && !has_opened);
         failure.or_else(|| Some(step.waiting(&waiting)))
@@ -52,30 +56,27 @@ impl Subject<'_> {
 
     /// A liveness probe whose last run has failed, before the first restart.
     fn failing_liveness(&self, probe: &Probe) -> Option<Step> {
-        let event = self.event("Unhealthy", "Liveness").filter(|_| !self.status.is_restarted())?;
+        let event =
+            self.event(reasons::UNHEALTHY, LIVENESS).filter(|_| !self.status.is_restarted())?;
         let age = self.answers.seconds_since(event.last_timestamp)?;
         let is_current = age <= probe.period_seconds + probe.timeout_seconds;
-        let has_opened = event.message.contains("refused")
+        let has_opened = has_any(&event.message, system::REFUSED)
             && target(probe).and_then(|to| self.reach(to)) == Some(Reach::Open);
-        let step = self.failed_probe("Liveness", probe).filter(|_| is_current && !has_opened)?;
+        let step = self.failed_probe(LIVENESS, probe).filter(|_| is_current && !has_opened)?;
         Some(Step { state: State::Warning, ..step })
     }
 
     /// The probe for which the node has stopped the container.
     pub(super) fn fatal_probe(&self) -> Option<Step> {
-        let probes =
-            [("Liveness", &self.spec.liveness_probe), ("Startup", &self.spec.startup_probe)];
+        let probes = [(LIVENESS, &self.spec.liveness_probe), (STARTUP, &self.spec.startup_probe)];
         probes.into_iter().find_map(|(word, probe)| {
-            self.event(
-                "Killing",
-                &format!("Container {} failed {}", self.spec.name, word.to_lowercase()),
-            )?;
+            self.event(reasons::KILLING, &messages::stopped_for_probe(&self.spec.name, word))?;
             self.failed_probe(word, probe.as_ref()?)
         })
     }
 
     fn failed_probe(&self, word: &str, probe: &Probe) -> Option<Step> {
-        let event = self.event("Unhealthy", word)?;
+        let event = self.event(reasons::UNHEALTHY, word)?;
         let (step, field) = (self.step(Stage::Probe).at_creation(event), field(word));
         let has = |parts: &[&str]| has_any(&event.message, parts);
         let longer = format!(
@@ -83,9 +84,9 @@ impl Subject<'_> {
             probe.timeout_seconds
         );
         let Some(to) = target(probe) else {
-            let (result, remedy) = if has(&["command timed out"]) {
+            let (result, remedy) = if has(&[messages::COMMAND_TIMED_OUT]) {
                 ("timed out", longer)
-            } else if has(&["exec: \"", ": not found", "command not found"]) {
+            } else if has(runtime::NO_PROGRAM) {
                 (
                     "was not found",
                     format!(
@@ -109,23 +110,23 @@ impl Subject<'_> {
         if let Some(found) = self.misdirected(&field, to) {
             return Some(found.explains(step, message));
         }
-        let path = &to.path;
-        let remedy = if has(&["statuscode: 404", "statuscode: 405"]) {
+        let (path, status) = (&to.path, messages::http_status_in(&event.message));
+        let remedy = if matches!(status, Some(404 | 405)) {
             format!("Set {field}.httpGet.path to a path that the program serves; it has no {path}.")
-        } else if has(&["statuscode: 401", "statuscode: 403"]) {
+        } else if matches!(status, Some(401 | 403)) {
             format!(
                 "The program denies {path}. Set {field}.httpGet.path to a path that needs no login."
             )
-        } else if has(&["statuscode"]) {
+        } else if status.is_some() {
             format!(
                 "The program answers {path} with an error; read its log: {}",
                 self.log_command()
             )
-        } else if has(&["refused"]) {
+        } else if has(system::REFUSED) {
             self.closed_port_remedy(word, to)
         } else if to.scheme == "HTTPS" {
             format!("Remove {field}.httpGet.scheme unless the program speaks TLS on this port.")
-        } else if has(&["timeout", "deadline"]) {
+        } else if has(&[messages::TIMEOUT, messages::DEADLINE]) {
             longer
         } else {
             format!("Check that the port speaks the protocol of {field}; tcpSocket works with any.")
@@ -190,11 +191,11 @@ impl Subject<'_> {
             );
         }
         let further = match word {
-            "Liveness" => {
+            LIVENESS => {
                 "A program that starts slowly needs a startupProbe or a longer initialDelaySeconds."
                     .into()
             }
-            "Startup" => "A program that starts slowly needs a higher failureThreshold.".into(),
+            STARTUP => "A program that starts slowly needs a higher failureThreshold.".into(),
             _ => format!("Its log: {}", self.log_command()),
         };
         let goal =

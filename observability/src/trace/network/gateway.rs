@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use skiff_api::gateway::{CLASS, NAME, NAMESPACE, serves_ingress};
+use skiff_api::reasons;
 
 use super::{Answers, MAX_SERVICES, Scope, Stage, Step, all, home, listed};
 use crate::kind::Kind;
@@ -78,7 +79,7 @@ fn of_gateway(route: &Object, gateway: &Object) -> Option<Step> {
     if let Some((name, why)) = faults.iter().flatten().next() {
         let message = format!("Listener {name} does not work {}", quote(why));
         let advice = match &*why.reason {
-            "InvalidCertificateRef" => {
+            reasons::INVALID_CERTIFICATE_REF => {
                 "Name a Secret made with `skiffctl create secret tls` in its certificateRefs."
             }
             _ => "",
@@ -128,7 +129,7 @@ fn of_status(step: Step, route: &Object, gateways: &[&Object]) -> Option<Step> {
     }
     if let Some(why) = problem("ResolvedRefs", "False") {
         let advice = match &*why.reason {
-            "RefNotPermitted" => {
+            reasons::REF_NOT_PERMITTED => {
                 "Create a ReferenceGrant for this route in the backend's namespace."
             }
             _ => "",
@@ -148,15 +149,17 @@ fn attachment(reason: &str, gateways: &[&Object]) -> String {
         if values.is_empty() { values } else { format!(": {values}") }
     };
     match reason {
-        "NoMatchingListenerHostname" => {
+        reasons::NO_MATCHING_LISTENER_HOSTNAME => {
             format!("Make its hostnames match that of its listener{}.", offered("hostname"))
         }
-        "NoMatchingParent" => {
+        reasons::NO_MATCHING_PARENT => {
             format!("Set the parentRef's sectionName and port to a listener's{}.", offered("name"))
         }
-        "NotAllowedByListeners" => "The listener's protocol must fit the route's kind, and its \
+        reasons::NOT_ALLOWED_BY_LISTENERS => {
+            "The listener's protocol must fit the route's kind, and its \
                                     allowedRoutes the route's namespace."
-            .into(),
+                .into()
+        }
         _ => String::new(),
     }
 }

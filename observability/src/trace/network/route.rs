@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use skiff_api::messages::{self, DOES_NOT_EXIST, HAS_NO_KEY};
+use skiff_api::reasons;
 
 use super::{Answers, MAX_SERVICES, Scope, Stage, State, Step, all, gateway, requests};
 use crate::kind::Kind;
@@ -179,12 +181,16 @@ pub(super) fn warnings(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
     });
     let step = |event: &Object| {
         // A port can become free without a change that a trace sees.
-        let time = event.last_timestamp.filter(|_| event.reason == "PortUnavailable");
+        let time = event.last_timestamp.filter(|_| event.reason == reasons::PORT_UNAVAILABLE);
         let time = time.map(|time| format!(" at {time}")).unwrap_or_default();
         let message = format!("Reported{time} ({}): {}", event.reason, event.message);
         let advice = match &*event.reason {
-            "PathConflict" => "Give one of the Ingresses another host or path, or delete it.",
-            "AnnotationIgnored" | "InvalidAnnotation" => "Correct or remove the annotation.",
+            reasons::PATH_CONFLICT => {
+                "Give one of the Ingresses another host or path, or delete it."
+            }
+            reasons::ANNOTATION_IGNORED | reasons::INVALID_ANNOTATION => {
+                "Correct or remove the annotation."
+            }
             _ => "",
         };
         Step::new(Stage::Route, route, event.name()).warning(&message, advice)
@@ -195,15 +201,11 @@ pub(super) fn warnings(scope: &Scope<'_>, route: &Object) -> Vec<Step> {
 /// Whether an Ingress has the address of a node whose port an event reports as unavailable.
 /// The nodes that still lack the port get another event.
 fn has_got_port(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
-    let place =
-        event.message.split_once(" is not available").and_then(|it| it.0.split_once(" of "));
-    let Some((_, nodes)) = place else {
-        return false;
-    };
     let is_served = |own: &Value| {
         items(&route.status.load_balancer["ingress"]).any(|entry| entry["ip"] == own["address"])
     };
-    nodes.split(", ").any(|name| match scope.cluster.find(Kind::Node, "", name) {
+    let mut nodes = messages::nodes_without_port(&event.message);
+    nodes.any(|name| match scope.cluster.find(Kind::Node, "", name) {
         Some(node) => items(&node.status.addresses).any(is_served),
         // The user may not read Nodes.
         None => false,
@@ -212,21 +214,23 @@ fn has_got_port(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
 
 /// Whether the objects that an event names tell more. An event outlives its cause by an hour.
 fn is_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
-    if event.reason == "PortUnavailable" {
+    if event.reason == reasons::PORT_UNAVAILABLE {
         return has_got_port(scope, route, event);
     }
-    let words = Vec::from_iter(event.message.split([' ', ';', ':', ',']));
-    words.windows(2).any(|pair| {
-        let kind = Kind::named(pair[0]).filter(|kind| scope.cluster.may_read(*kind));
-        let name = pair[1].split_once('/').filter(|(own, _)| *own == route.metadata.namespace);
-        let Some((kind, (namespace, name))) = kind.zip(name) else { return false };
+    let mut named = messages::objects_in(&event.message);
+    named.any(|(word, namespace, name)| {
+        let kind = Kind::named(word).filter(|kind| scope.cluster.may_read(*kind));
+        let Some(kind) = kind.filter(|_| namespace == route.metadata.namespace) else {
+            return false;
+        };
+        let absent = format!("{} {DOES_NOT_EXIST}", messages::object(word, namespace, name));
         let is_tls = kind == Kind::Secret && gateway::secret_names(route).any(|own| own == name);
         match (kind, scope.cluster.find(kind, namespace, name)) {
             (Kind::Service, _) if route.backends().any(|(own, _)| own == name) => true,
             (Kind::Ingress, None) => true,
             (_, None) => is_tls,
-            _ if is_tls && event.message.contains("has no key") => true,
-            _ if event.message.contains(&format!("{} does not exist", pair[1])) => true,
+            _ if is_tls && event.message.contains(HAS_NO_KEY) => true,
+            _ if event.message.contains(&absent) => true,
             (_, Some(other)) => {
                 let spec = other.marks.changes.last().map(|change| &change.mark);
                 let changed =

@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::resources::{ResourceList, compare, is_huge_page};
 use crate::field::{Errors, Path, list, or_default, text};
+use crate::messages;
 use crate::quantity::Quantity as Amount;
 
 pub(super) fn is_set(spec: &PodSpec) -> bool {
@@ -63,7 +64,7 @@ pub(super) fn validate(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     for (index, container) in spec.containers.iter().enumerate() {
         for (name, limit) in or_default(&container.resources).limits.iter().flatten() {
             let Some(bound) = exceeded(&pod.limits, name, limit) else { continue };
-            let detail = format!("must be less than or equal to pod limits of {bound}");
+            let detail = messages::above_pod_limit(bound);
             errors.invalid(&path.index(index).key(name).child("limits"), limit.0.as_str(), detail);
         }
     }

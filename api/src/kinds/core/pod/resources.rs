@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::field::{Errors, Path, list, or_default, text};
+use crate::messages;
 use crate::quantity::{ParseError, Quantity as Amount};
 use crate::validation::names;
 
@@ -206,7 +207,7 @@ fn consistent(errors: &mut Errors, requirements: &ResourceRequirements, path: &P
             let detail = format!("must be equal to {name} limit of {}", limit.0);
             errors.invalid(&requests_path, request.0.as_str(), detail);
         } else if overcommits && order == Some(Ordering::Greater) {
-            let detail = format!("must be less than or equal to {name} limit of {}", limit.0);
+            let detail = messages::above_limit(name, &limit.0);
             errors.invalid(&requests_path, request.0.as_str(), detail);
         }
     }

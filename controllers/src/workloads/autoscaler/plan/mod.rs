@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skiff_api::conditions;
 use skiff_api::pod::parse_quantity;
+use skiff_api::reasons;
 use tokio::time::Instant;
 
 use self::proposal::{failure_of, propose};
@@ -129,7 +130,7 @@ impl Plan {
     /// Leaves a target alone that was scaled to zero.
     pub(super) fn rest(&mut self) {
         let message = "scaling is disabled since the replica count of the target is zero";
-        self.condition("ScalingActive", false, "ScalingDisabled", message.into());
+        self.condition("ScalingActive", false, reasons::SCALING_DISABLED, message.into());
         self.count(0, Some(0), None);
     }
 

@@ -7,6 +7,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::parse_quantity;
 use skiff_api::quantity;
+use skiff_api::reasons;
 
 use crate::workloads::autoscaler::error::MetricError;
 use crate::workloads::autoscaler::metrics::Measured;
@@ -166,16 +167,16 @@ pub(super) fn failure_of(metric: &MetricSpec, error: String) -> (&'static str, S
     };
     match metric {
         MetricSpec { resource: Some(source), .. } => (
-            "FailedGetResourceMetric",
+            reasons::FAILED_GET_RESOURCE_METRIC,
             format!("failed to get {} {}: {error}", source.name, measure(&source.target)),
         ),
         MetricSpec { container_resource: Some(source), .. } => (
-            "FailedGetContainerResourceMetric",
+            reasons::FAILED_GET_CONTAINER_RESOURCE_METRIC,
             format!("failed to get {} {}: {error}", source.name, measure(&source.target)),
         ),
-        MetricSpec { pods: Some(_), .. } => ("FailedGetPodsMetric", error),
-        MetricSpec { object: Some(_), .. } => ("FailedGetObjectMetric", error),
-        MetricSpec { external: Some(_), .. } => ("FailedGetExternalMetric", error),
+        MetricSpec { pods: Some(_), .. } => (reasons::FAILED_GET_PODS_METRIC, error),
+        MetricSpec { object: Some(_), .. } => (reasons::FAILED_GET_OBJECT_METRIC, error),
+        MetricSpec { external: Some(_), .. } => (reasons::FAILED_GET_EXTERNAL_METRIC, error),
         _ => ("InvalidMetricSourceType", error),
     }
 }

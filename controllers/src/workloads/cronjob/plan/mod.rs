@@ -8,6 +8,7 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skiff_api::job;
+use skiff_api::reasons;
 use skiff_api::validation::cron::{Schedule, Times, time_zone};
 
 use crate::framework::events::Notice;
@@ -97,7 +98,7 @@ impl Plan {
                 (None, None) => {
                     let message =
                         format!("Saw a job that the controller did not create or forgot: {name}");
-                    self.notices.push(Notice::new(Warning, "UnexpectedJob", message));
+                    self.notices.push(Notice::new(Warning, reasons::UNEXPECTED_JOB, message));
                 }
             }
         }
@@ -129,14 +130,14 @@ impl Plan {
         let text = &spec.schedule;
         let schedule = Schedule::parse(text).map_err(|error| {
             let message = format!("unparseable schedule: {text:?} : {error}");
-            Notice::new(Warning, "UnparseableSchedule", message)
+            Notice::new(Warning, reasons::UNPARSEABLE_SCHEDULE, message)
         })?;
         let created = cron.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let since = time_of(&self.status).or(created).max(rescheduled).unwrap_or(now);
         let times = Times { schedule: &schedule, zone: &zone, since };
         let next = times.after(now).next().ok_or_else(|| {
             let message = format!("invalid schedule: {text} : it has no time in the next years");
-            Notice::new(Warning, "InvalidSchedule", message)
+            Notice::new(Warning, reasons::INVALID_SCHEDULE, message)
         })?;
         self.next = Some(skiff_clock::elapsed(now, next));
 
@@ -151,7 +152,7 @@ impl Plan {
         if due <= earliest {
             let at = due.strftime("%a, %d %b %Y %H:%M:%S +0000");
             let message = format!("Missed scheduled time to start a job: {at}");
-            return Err(Notice::new(Warning, "MissSchedule", message));
+            return Err(Notice::new(Warning, reasons::MISS_SCHEDULE, message));
         }
         let missed = times.after(earliest).take_while(|at| *at <= now);
         if missed.take(MANY_MISSED.saturating_add(1)).count() > MANY_MISSED {
@@ -164,7 +165,7 @@ impl Plan {
                 Some("Forbid") => {
                     let message = "Not starting job because prior execution is running and \
                                    concurrency policy is Forbid";
-                    return Err(Notice::new(Normal, "JobAlreadyActive", message.into()));
+                    return Err(Notice::new(Normal, reasons::JOB_ALREADY_ACTIVE, message.into()));
                 }
                 // A job is the only trace of a run that the stored status lacks. This
                 // pass writes the status, which queues the pass that replaces the job.

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use skiff_api::job;
+use skiff_api::reasons;
 
 use super::accounting::{self, Tally, has_result, index_of, is_in_range, is_tracked};
 use super::conditions::{self, Ending};
@@ -153,7 +154,7 @@ fn failure(
     }
     if deadline.is_some_and(|rest| rest.is_zero()) {
         let message = "Job was active longer than specified deadline";
-        return Some(Ending::failure("DeadlineExceeded", message));
+        return Some(Ending::failure(reasons::DEADLINE_EXCEEDED, message));
     }
     let given_up = tally.failed_indexes.as_ref()?.count();
     if spec.max_failed_indexes.is_some_and(|limit| given_up > limit) {

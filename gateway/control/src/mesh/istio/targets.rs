@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::gateway;
+use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
 use skiff_mesh_identity::directory::Workload;
@@ -107,7 +108,7 @@ fn selectors(
             return None;
         }
         if selector.is_none() {
-            report.add("TargetNotFound", format!("spec.targetRefs: {key} does not exist"));
+            report.add("TargetNotFound", format!("spec.targetRefs: {key} {DOES_NOT_EXIST}"));
         }
         all.extend(selector);
     }
