@@ -84,4 +84,5 @@ pub use types::{
 };
 pub use view::Snapshot;
 pub use view::ages::Ages;
+pub use view::tag::Tag;
 pub use view::watch::Watch;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::common::EtcdServer;
 use bytes::Bytes;
 use skiff_store::{
-    Compare, Draft, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Txn, Write,
+    Compare, Draft, Key, KeyRange, Revision, Store, StoreConfig, StoreError, Tag, Txn, Write,
 };
 use skiff_test_needs::{ETCD, scaled, skipped};
 
@@ -223,6 +223,50 @@ async fn a_watch_reports_every_change_once_and_in_order() {
             store.revision(),
             "{kind}: progress covers what did not concern it"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_narrow_watch_misses_nothing_and_keeps_up_while_it_sleeps() {
+    for (kind, store, _ground) in stores().await {
+        let ranges = vec![KeyRange::prefix("a/"), KeyRange::one("b/1")];
+        let watch = store.watch_ranges(ranges, store.revision()).unwrap();
+        let mut watch = watch.tagged(Tag::new("on", "me").unwrap());
+        let (mine, other) = (r#"{"on":"me"}"#, r#"{"on":"you"}"#);
+        let round = [
+            (put("a/1", mine), true),
+            (put("a/2", other), false),
+            (put("b/1", mine), true),
+            (put("b/10", mine), false),
+            (put("a/1", other), true),
+            (delete("b/1"), true),
+            (delete("a/1"), false),
+        ];
+        let write = async {
+            let mut expected = Vec::new();
+            for (txn, concerns) in round.iter().cycle().take(20 * round.len()) {
+                let revision = store.commit(txn.clone()).await.unwrap().revision;
+                expected.extend(concerns.then_some(revision));
+            }
+            expected
+        };
+        let read = async {
+            let mut seen = Vec::new();
+            while seen.len() < 20 * 4 {
+                seen.extend(watch.next().await.unwrap().iter().map(|event| event.revision));
+            }
+            seen
+        };
+        let (expected, seen) = tokio::join!(write, read);
+        assert_eq!(seen, expected, "{kind}");
+
+        assert!(tokio::time::timeout(Duration::ZERO, watch.next()).await.is_err(), "{kind}");
+        let passed = store.commit(put("a/2", other)).await.unwrap().revision;
+        // A write may be answered before it is announced, but the one before it has been.
+        store.commit(put("a/2", other)).await.unwrap();
+        store.compact(passed).unwrap();
+        let next = store.commit(put("b/1", mine)).await.unwrap().revision;
+        assert_eq!(watch.next().await.unwrap()[0].revision, next, "{kind}");
     }
 }
 

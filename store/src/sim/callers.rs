@@ -133,7 +133,7 @@ impl Watcher {
             self.open = None;
             let Some(shared) = shared(other) else { return Ok(()) };
             let range = KeyRange::prefix(self.prefix);
-            match Watch::new(shared.clone(), range, Revision(self.seen)) {
+            match Watch::new(shared.clone(), vec![range], Revision(self.seen)) {
                 Ok(watch) => self.open = Some((other, shared, watch)),
                 // List, and watch from there.
                 Err(StoreError::Compacted { .. }) => self.list(&shared),

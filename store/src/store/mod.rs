@@ -302,7 +302,16 @@ impl Store {
     /// Watches the changes of `range` after revision `after`, usually that of a
     /// snapshot listed before.
     pub fn watch(&self, range: KeyRange, after: Revision) -> Result<Watch, StoreError> {
-        Watch::new(self.inner.shared.clone(), range, after)
+        self.watch_ranges(vec![range], after)
+    }
+
+    /// As [`Store::watch`], for several ranges in the order of their revisions.
+    pub fn watch_ranges(
+        &self,
+        ranges: Vec<KeyRange>,
+        after: Revision,
+    ) -> Result<Watch, StoreError> {
+        Watch::new(self.inner.shared.clone(), ranges, after)
     }
 
     /// The newest revision.

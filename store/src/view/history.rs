@@ -156,15 +156,16 @@ impl History {
         Ok(())
     }
 
-    /// Returns the next events of `range` after `after`. Examines about `max`
+    /// Returns the next events of `ranges` after `after`. Examines about `max`
     /// events, always whole revisions.
     pub(crate) fn page(
         &self,
-        range: &KeyRange,
+        ranges: &[KeyRange],
         after: Revision,
         max: usize,
     ) -> Result<Page, StoreError> {
         if after < self.floor
+            && let [range] = ranges
             && let Some(events) = self.tails.after(range, after)
         {
             return Ok(Page { events, seen: self.floor });
@@ -175,7 +176,7 @@ impl History {
             if looked_at >= max && event.revision != page.seen {
                 return Ok(page);
             }
-            if range.contains(event.key()) {
+            if ranges.iter().any(|range| range.contains(event.key())) {
                 page.events.push(event.clone());
             }
             page.seen = event.revision;
@@ -256,7 +257,7 @@ mod tests {
             ];
             history.push(events, Duration::ZERO);
         }
-        let a = KeyRange::prefix("a/");
+        let a = [KeyRange::prefix("a/")];
         let cases = [
             (
                 "from the floor, in one go",
@@ -297,7 +298,7 @@ mod tests {
         for max in [1, 2, 3, 7, 1000] {
             let (mut seen, mut all) = (Revision(0), Vec::new());
             while seen < Revision(50) {
-                let page = history.page(&KeyRange::all(), seen, max).unwrap();
+                let page = history.page(&[KeyRange::all()], seen, max).unwrap();
                 assert!(page.seen > seen);
                 seen = page.seen;
                 all.extend(page.events);
@@ -356,7 +357,7 @@ mod tests {
             history.push(vec![event(revision, key, replaced_bytes)], Duration::from_secs(revision));
         }
         let resume = |history: &History, prefix, after| {
-            let page = history.page(&KeyRange::prefix(prefix), Revision(after), 1).ok()?;
+            let page = history.page(&[KeyRange::prefix(prefix)], Revision(after), 1).ok()?;
             assert_eq!(page.seen, Revision(2000));
             Some(revisions(&page))
         };

@@ -6,9 +6,10 @@
 //! `await` or while iterating over entries.
 //!
 //! `history` and `tails` keep the newest events, `watch` follows them, and `waiters` wakes the
-//! watches that a write concerns. `ages` records when each revision was seen.
+//! watches that a write concerns, by its key or a `tag`. `ages` records when each revision was seen.
 
 pub(crate) mod history;
+pub(crate) mod tag;
 mod tails;
 mod waiters;
 pub(crate) mod watch;

@@ -2,26 +2,31 @@
 
 use std::sync::Arc;
 
+use futures::future::select_all;
 use tokio::sync::watch;
 
 use super::Shared;
-use crate::types::{Event, KeyRange, Revision, StoreError};
+use super::tag::Tag;
+use super::waiters::{Woken, place_of};
+use crate::types::{Event, Key, KeyRange, Revision, StoreError};
 
 /// Events examined at once. Limits the time under the lock and the size of a
 /// batch. A revision is never split, so a batch may be a little larger.
 const PAGE: usize = 512;
 
-/// Reports every change of a range of keys after a revision, once and in order.
+/// Reports every change of some ranges of keys after a revision, once and in order.
 ///
 /// A watch holds no events and no queue, so one that is not polled takes only a
 /// few bytes. If its position leaves the history window, it fails with
 /// [`StoreError::Compacted`].
 pub struct Watch {
     shared: Arc<Shared>,
-    range: KeyRange,
+    ranges: Vec<KeyRange>,
+    tag: Option<Tag>,
     seen: Revision,
-    /// Moves the position on while the watch sleeps; see `waiters`.
-    quiet_rx: Option<watch::Receiver<Revision>>,
+    /// Where the watch sleeps, and a channel for each place while it does; see `waiters`.
+    places: Vec<Key>,
+    woken_rxs: Vec<Woken>,
     newest_rx: watch::Receiver<Revision>,
     ended_rx: watch::Receiver<Option<StoreError>>,
 }
@@ -29,7 +34,7 @@ pub struct Watch {
 impl std::fmt::Debug for Watch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Watch")
-            .field("range", &self.range)
+            .field("ranges", &self.ranges)
             .field("seen", &self.seen)
             .finish_non_exhaustive()
     }
@@ -38,13 +43,21 @@ impl std::fmt::Debug for Watch {
 impl Watch {
     pub(crate) fn new(
         shared: Arc<Shared>,
-        range: KeyRange,
+        ranges: Vec<KeyRange>,
         after: Revision,
     ) -> Result<Self, StoreError> {
-        shared.view.read().history.page(&range, after, 0)?;
+        shared.view.read().history.page(&ranges, after, 0)?;
         let newest_rx = shared.newest_tx.subscribe();
         let ended_rx = shared.ended_tx.subscribe();
-        Ok(Self { shared, range, seen: after, quiet_rx: None, newest_rx, ended_rx })
+        let (places, woken_rxs) = (ranges.iter().map(place_of).collect(), Vec::new());
+        Ok(Self { shared, ranges, tag: None, seen: after, places, woken_rxs, newest_rx, ended_rx })
+    }
+
+    /// Leaves out the changes that have the tag neither before nor after. They do not even
+    /// wake the watch.
+    #[must_use]
+    pub fn tagged(self, tag: Tag) -> Self {
+        Self { tag: Some(tag), ..self }
     }
 
     /// Waits for the next events: at least one, whole revisions, in order.
@@ -57,14 +70,26 @@ impl Watch {
             if !events.is_empty() {
                 return Ok(events);
             }
-            self.quiet_rx = self.shared.waiters.lock().join(&self.range, self.seen);
-            let Some(quiet_rx) = &mut self.quiet_rx else { continue };
+            if !self.fall_asleep() {
+                continue;
+            }
             tokio::select! {
                 biased;
-                _ = quiet_rx.changed() => {}
+                () = woken(&mut self.woken_rxs) => {}
                 error = ended(&mut self.ended_rx) => return Err(error),
             }
         }
+    }
+
+    /// Joins the waiters, unless the watch has to read newer events first.
+    fn fall_asleep(&mut self) -> bool {
+        let mut waiters = self.shared.waiters.lock();
+        let is_current = self.seen >= waiters.revision();
+        if is_current {
+            let join = |place| waiters.join(place, self.tag.as_ref());
+            self.woken_rxs.extend(self.places.iter().map(join));
+        }
+        is_current
     }
 
     /// Waits until [`Watch::revision`] moves on, and returns the events passed. There may be
@@ -90,9 +115,12 @@ impl Watch {
     /// The next events if there are any yet, without waiting.
     pub fn try_next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         self.seen = self.revision();
-        self.quiet_rx = None;
+        self.woken_rxs.clear();
         loop {
-            let page = self.shared.view.read().history.page(&self.range, self.seen, PAGE)?;
+            let mut page = self.shared.view.read().history.page(&self.ranges, self.seen, PAGE)?;
+            if let Some(tag) = &self.tag {
+                page.events.retain(|event| tag.is_on(event));
+            }
             let progressed = page.seen > self.seen;
             self.seen = page.seen;
             if !page.events.is_empty() || !progressed {
@@ -101,10 +129,25 @@ impl Watch {
         }
     }
 
-    /// Revision up to which all events were returned or lie outside the range.
+    /// Revision up to which all events were returned or do not concern the watch.
     /// Bookmarks report it.
     pub fn revision(&self) -> Revision {
-        self.quiet_rx.as_ref().map_or(self.seen, |quiet_rx| self.seen.max(*quiet_rx.borrow()))
+        if self.woken_rxs.is_empty() {
+            return self.seen;
+        }
+        // Under the lock, no write is half announced.
+        let waiters = self.shared.waiters.lock();
+        let woken = self.woken_rxs.iter().filter_map(|woken_rx| *woken_rx.borrow());
+        self.seen.max(woken.min().unwrap_or(waiters.revision()))
+    }
+}
+
+/// Waits until one of a watch's places has an event.
+async fn woken(woken_rxs: &mut [Woken]) {
+    match woken_rxs {
+        [] => std::future::pending().await,
+        [only] => _ = only.changed().await,
+        several => _ = select_all(several.iter_mut().map(|rx| Box::pin(rx.changed()))).await,
     }
 }
 
