@@ -438,11 +438,19 @@ async fn a_bound_pod_is_added_to_the_watch_of_its_node() {
     let server = start().await;
     let mut events =
         server.watch(&format!("{PODS}?watch=1&fieldSelector=spec.nodeName%3Dn1")).await;
-    server.post(PODS, pod("a")).await.expect(201);
-    let binding = json!({"metadata": {"name": "a"}, "target": {"name": "n1"}});
-    server.post(&format!("{PODS}/a/binding"), binding).await.expect(201);
+    for (name, node) in [("other", "n10"), ("own", "n1")] {
+        server.post(PODS, pod(name)).await.expect(201);
+        // The label has the same text as the field.
+        let metadata = json!({"name": name, "labels": {"nodeName": "n1"}});
+        let binding = json!({"metadata": metadata, "target": {"name": node}});
+        server.post(&format!("{PODS}/{name}/binding"), binding).await.expect(201);
+    }
+    let listed = server.get(&format!("{PODS}?fieldSelector=spec.nodeName%3Dn1")).await.expect(200);
+    assert_eq!(listed["items"].as_array().unwrap().len(), 1);
+    server.delete(&format!("{PODS}/own"), json!({"gracePeriodSeconds": 0})).await.expect(200);
     let event = events.next().await.unwrap();
     assert_eq!([&event["type"], &event["object"]["spec"]["nodeName"]], ["ADDED", "n1"]);
+    while events.next().await.unwrap()["type"] != "DELETED" {}
 }
 
 #[tokio::test]

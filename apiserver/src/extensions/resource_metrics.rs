@@ -14,11 +14,12 @@ use http_body_util::{BodyExt, Limited};
 use serde_json::{Value, json};
 use skiff_api::selector::{FieldSelector, LabelSelector, SelectorError};
 use skiff_api::untyped::Place as _;
+use skiff_store::KeyRange;
 
 use crate::error::{ApiError, internal};
 use crate::request::info::RequestInfo;
 use crate::request::response::json_response;
-use crate::stored::Objects;
+use crate::stored::{Objects, decode, labels, object_keys};
 use crate::stream::{Streams, node_of};
 
 pub(crate) const GROUP: &str = "metrics.k8s.io";
@@ -49,13 +50,7 @@ pub(crate) async fn answer(
     if !matches!(info.verb, "get" | "list") || !info.subresource.is_empty() {
         return Err(ApiError::method_not_allowed());
     }
-    let mut measured = match info.verb {
-        "get" => Vec::from_iter(objects.get("", &info.resource, &info.namespace, &info.name)),
-        _ => objects.list("", &info.resource, &info.namespace),
-    };
-    // A list with a field selector for one name is authorized for only that name.
-    measured.retain(|object| info.name.is_empty() || object["metadata"]["name"] == info.name);
-    select(&mut measured, &info.resource, query)?;
+    let measured = select(objects, info, query)?;
     let summaries = summaries(streams, nodes_of(info, &measured)).await;
     let items: Vec<Value> = measured
         .iter()
@@ -76,8 +71,8 @@ pub(crate) async fn answer(
     Ok(json_response(StatusCode::OK, Body::from(answer.to_string())))
 }
 
-/// Keeps the nodes or pods that the selectors of `query` select.
-fn select(objects: &mut Vec<Value>, resource: &str, query: &str) -> Result<(), ApiError> {
+/// The nodes or pods that a request selects. Only those with matching labels are parsed.
+fn select(objects: &Objects, info: &RequestInfo, query: &str) -> Result<Vec<Value>, ApiError> {
     let given = |name: &str| {
         let pair = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);
         pair.unwrap_or_default().1
@@ -85,17 +80,23 @@ fn select(objects: &mut Vec<Value>, resource: &str, query: &str) -> Result<(), A
     let invalid = |error: SelectorError| ApiError::bad_request(error.to_string());
     let labels = LabelSelector::parse(&given("labelSelector")).map_err(invalid)?;
     let fields = FieldSelector::parse(&given("fieldSelector")).map_err(invalid)?;
-    let kind = skiff_api::catalogue::find("", "v1", resource);
-    objects.retain(|object| {
-        labels.matches_object(object)
-            && fields.matches(|field| match field.strip_prefix("metadata.") {
-                Some(key @ ("name" | "namespace")) => {
-                    object["metadata"][key].as_str().map(Into::into)
-                }
-                _ => kind?.behaviour.selectable(object, field).map(Into::into),
-            })
-    });
-    Ok(())
+    let kind = skiff_api::catalogue::find("", "v1", &info.resource);
+    let kind = kind.ok_or_else(ApiError::no_such_resource)?;
+    let has_fields = |object: &Value| {
+        fields.matches(|field| match field.strip_prefix("metadata.") {
+            Some(key @ ("name" | "namespace")) => object["metadata"][key].as_str().map(Into::into),
+            _ => kind.behaviour.selectable(object, field).map(Into::into),
+        })
+    };
+    // A list with a field selector for one name is authorized for only that name.
+    let has_name = |object: &Value| info.name.is_empty() || object["metadata"]["name"] == info.name;
+    let range = match info.verb {
+        "get" => KeyRange::one(&object_keys::object("", kind.plural, &info.namespace, &info.name)),
+        _ => object_keys::range("", kind.plural, &info.namespace),
+    };
+    let snapshot = objects.store().snapshot();
+    let labelled = snapshot.range(&range).filter(|entry| labels::selects(&labels, entry));
+    Ok(labelled.filter_map(|entry| decode(entry)).filter(has_name).filter(has_fields).collect())
 }
 
 /// The summaries of all nodes that answer in time, by node.
@@ -186,6 +187,8 @@ fn usage(stats: &Value) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use skiff_store::{Draft, Store, Txn, Write};
+
     use super::*;
 
     #[test]
@@ -216,11 +219,22 @@ mod tests {
         }
     }
 
-    #[test]
-    fn pods_are_selected_by_their_fields() {
-        let pod = |name, node| json!({"metadata": {"name": name}, "spec": {"nodeName": node}});
-        let mut pods = vec![pod("a", "n1"), pod("b", "n1"), pod("c", "n2")];
-        select(&mut pods, "pods", "fieldSelector=spec.nodeName%3Dn1,metadata.name!%3Da").unwrap();
-        assert_eq!(pods, [pod("b", "n1")]);
+    #[tokio::test]
+    async fn pods_are_selected_by_their_labels_and_fields() {
+        let objects = Objects::new(Store::memory().await.unwrap());
+        for (name, app, node) in
+            [("a", "x", "n1"), ("b", "x", "n1"), ("c", "x", "n2"), ("d", "y", "n1")]
+        {
+            let metadata = json!({"name": name, "labels": {"app": app}});
+            let bytes =
+                json!({"metadata": metadata, "spec": {"nodeName": node}}).to_string().into();
+            let key = object_keys::object("", "pods", "default", name).into();
+            let put = Write::Put(key, Draft { bytes, revision_at: None, encrypted: false });
+            objects.store().commit(Txn::default().write(put)).await.unwrap();
+        }
+        let query = "labelSelector=app%3Dx&fieldSelector=spec.nodeName%3Dn1,metadata.name!%3Da";
+        let info = RequestInfo { verb: "list", resource: "pods".into(), ..RequestInfo::default() };
+        let selected = select(&objects, &info, query).unwrap();
+        assert_eq!(Vec::from_iter(selected.iter().map(|pod| &pod["metadata"]["name"])), ["b"]);
     }
 }

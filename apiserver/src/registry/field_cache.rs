@@ -1,9 +1,7 @@
 //! Cache of field-selector values for recently written objects.
 //!
-//! Every node watches its own pods by `spec.nodeName`, so each of these watches
-//! needs this field of every changed pod. Without the cache the cost of a pod's
-//! change would grow with the number of nodes. With it only the first watch parses
-//! the object.
+//! The scheduler and a pod's node both select it by fields, and each version is the new one of
+//! one event and the old one of the next. Only the first of these reads parses the object.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -1,33 +1,32 @@
 //! Filters the objects of a collection by label and field selectors.
 //!
 //! Most requests have no selector, and many only select a name. Neither requires
-//! parsing the objects.
+//! parsing the objects. Nor does a node, which selects its pods, parse those of other nodes.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 
-use serde::Deserialize;
 use skiff_api::catalogue::Resource;
 use skiff_api::selector::{FieldSelector, LabelSelector};
-use skiff_store::Entry;
+use skiff_store::{Entry, Tag};
 
 use super::field_cache::FieldCache;
-use super::pod_nodes::{self, PodNodes};
 use super::{Call, takeover};
 use crate::error::ApiError;
-use crate::stored::object;
 use crate::stored::object::Wanted;
+use crate::stored::{labels, object};
+
+const NODE_FIELD: &str = "spec.nodeName";
 
 /// The fields by which nodes and the scheduler watch pods. The first watch reads both.
-const POD_FIELDS: &[&str] = &[pod_nodes::FIELD, "status.phase"];
+const POD_FIELDS: &[&str] = &[NODE_FIELD, "status.phase"];
 
 /// The selectors of one request.
 pub(crate) struct Filter {
     stored: &'static Resource,
     labels: LabelSelector,
     fields: FieldSelector,
-    /// The nodes of pods, if the field selector needs them.
-    nodes: Option<PodNodes>,
+    /// A text without which no stored object matches.
+    pub(super) tag: Option<Tag>,
     /// The old version whose own field names the selector uses.
     view: Option<&'static Resource>,
     /// Cached field values, for watches.
@@ -35,23 +34,10 @@ pub(crate) struct Filter {
     hides_stand_ins: bool,
 }
 
-/// The part of an object that label selectors need, borrowed from its bytes.
-#[derive(Deserialize)]
-struct Labelled<'a> {
-    #[serde(borrow)]
-    metadata: Labels<'a>,
-}
-
-#[derive(Deserialize)]
-struct Labels<'a> {
-    #[serde(borrow, default)]
-    labels: HashMap<Cow<'a, str>, Cow<'a, str>>,
-}
-
 impl Filter {
     /// Reads the selectors of a call. Fails with a 400 for invalid syntax and unsupported
     /// fields.
-    pub(crate) fn of(call: &Call, nodes: &PodNodes) -> Result<Self, ApiError> {
+    pub(crate) fn of(call: &Call) -> Result<Self, ApiError> {
         let options = &call.options;
         let labels = LabelSelector::parse(&options.label_selector)
             .map_err(|err| ApiError::bad_request(format!("unable to parse requirement: {err}")))?;
@@ -86,12 +72,13 @@ impl Filter {
                 equal: true,
             });
         }
-        let of_node = call.stored.group.is_empty()
-            && call.stored.plural == "pods"
-            && fields.requirements.iter().any(|requirement| requirement.field == pod_nodes::FIELD);
-        let nodes = of_node.then(|| nodes.clone());
+        let is_pods = call.stored.group.is_empty() && call.stored.plural == "pods";
+        // A pod without a node lacks the field.
+        let node = (fields.requirements.iter())
+            .find(|one| is_pods && one.field == NODE_FIELD && one.equal && !one.value.is_empty());
+        let tag = node.and_then(|node| Tag::new("nodeName", &node.value));
         let hides_stand_ins = takeover::hides_stand_ins(call);
-        Ok(Self { stored: call.stored, labels, fields, nodes, view, cache: None, hides_stand_ins })
+        Ok(Self { stored: call.stored, labels, fields, tag, view, cache: None, hides_stand_ins })
     }
 
     /// Uses a cache of field values, for a watch.
@@ -120,15 +107,16 @@ impl Filter {
         if self.is_everything() {
             return true;
         }
+        if self.tag.as_ref().is_some_and(|tag| !tag.is_in(&entry.value)) {
+            return false;
+        }
         if self.hides_stand_ins && takeover::holds_stand_in(entry) {
             return false;
         }
         let (namespace, name) = names(self.stored, &entry.key);
-        let node = self.nodes.as_ref().and_then(|nodes| nodes.get(entry));
         let known = |field: &str| match field {
             "metadata.name" => Some(name),
             "metadata.namespace" => Some(namespace),
-            pod_nodes::FIELD => node.as_deref(),
             _ => None,
         };
         let mut open = false;
@@ -139,7 +127,7 @@ impl Filter {
                 None => open = true,
             }
         }
-        if !self.labels.is_empty() && !self.labels_match(entry) {
+        if !labels::selects(&self.labels, entry) {
             return false;
         }
         !open || self.fields_match(entry)
@@ -159,9 +147,6 @@ impl Filter {
         };
         let Ok(found) = found else { return false };
         let value = |field: &str| found.iter().find(|(name, _)| name == field)?.1.as_deref();
-        if let Some(nodes) = &self.nodes {
-            nodes.insert(entry, value(pod_nodes::FIELD).unwrap_or_default());
-        }
         self.fields.matches(|field| value(field).map(Cow::Borrowed))
     }
 
@@ -191,19 +176,6 @@ impl Filter {
             _ => self.stored.behaviour.selectable(&object, field).or_else(|| in_view(field)),
         };
         Ok(fields.iter().map(|field| ((*field).to_owned(), value(field))).collect())
-    }
-
-    fn labels_match(&self, entry: &Entry) -> bool {
-        match serde_json::from_slice::<Labelled<'_>>(&entry.value) {
-            Ok(read) => {
-                let labels = read.metadata.labels;
-                self.labels.matches(|key| labels.get(key).map(|value| &**value))
-            }
-            Err(err) => {
-                tracing::error!(%err, key = %entry.key, "a stored object has no readable labels");
-                false
-            }
-        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Store keys by the catalogue's entry of a kind.
 
 use skiff_api::catalogue::Resource;
+use skiff_store::KeyRange;
 
 use crate::stored::object_keys;
 
@@ -9,6 +10,15 @@ use crate::stored::object_keys;
 pub(crate) fn collection(resource: &Resource, namespace: &str) -> String {
     let namespace = if resource.namespaced { namespace } else { "" };
     object_keys::prefix(resource.group, resource.plural, namespace)
+}
+
+/// The keys that a list or watch reads. `name` is empty unless it selects one.
+pub(crate) fn selected(resource: &Resource, namespace: &str, name: &str) -> KeyRange {
+    let spans_namespaces = resource.namespaced && namespace.is_empty();
+    if name.is_empty() || spans_namespaces {
+        return KeyRange::prefix(&collection(resource, namespace));
+    }
+    KeyRange::one(&object(resource, namespace, name))
 }
 
 pub(crate) fn object(resource: &Resource, namespace: &str, name: &str) -> String {

@@ -17,7 +17,6 @@ mod key;
 pub(crate) mod kind_check;
 mod managed;
 pub(crate) mod marks;
-pub(crate) mod pod_nodes;
 mod review;
 mod subresource;
 pub(crate) mod takeover;
@@ -94,8 +93,6 @@ pub(crate) struct Registry {
     /// Built-in and custom kinds.
     pub(crate) kinds: Arc<Kinds>,
     pub(crate) allocator: Allocator,
-    /// Cached nodes of pods, for field selectors.
-    pub(crate) pod_nodes: pod_nodes::PodNodes,
     /// Cached field values, for the selectors of watches.
     pub(crate) field_cache: field_cache::FieldCache,
     /// Times and requests of recent revisions, for traces.

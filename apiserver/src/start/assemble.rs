@@ -30,7 +30,6 @@ use crate::monitoring::metrics::Metrics;
 use crate::pki::Pki;
 use crate::registry::field_cache::FieldCache;
 use crate::registry::marks::Marks;
-use crate::registry::pod_nodes::PodNodes;
 use crate::registry::{Registry, gateway};
 use crate::server::handler::{ApiService, LARGE_AT_ONCE, State};
 use crate::stored::Objects;
@@ -57,7 +56,6 @@ pub(super) fn registry(
         kinds: Arc::new(Kinds::new(store.clone())),
         store_quota: StoreQuota::new(store.clone(), limits),
         watch_limit: WatchLimit::new(limits.watches_per_user),
-        pod_nodes: PodNodes::new(store.clone()),
         store,
         authenticator: Arc::new(authenticator),
         authorizer: Arc::new(Authorizer::new(Arc::clone(&roles))),

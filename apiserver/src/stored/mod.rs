@@ -4,6 +4,8 @@
 //! snapshot; these reads are no API requests of their own. Objects that every request
 //! reads, such as its namespace, stay parsed until they change.
 
+pub(crate) mod labels;
+pub(crate) mod node_ranges;
 pub(crate) mod object;
 pub mod object_keys;
 pub(crate) mod parsed;
@@ -33,13 +35,14 @@ pub struct Objects {
     store: Store,
     parsed: Arc<[Slot]>,
     pub(crate) own_node: OwnNode,
+    pub(crate) node_ranges: Arc<node_ranges::NodeRanges>,
 }
 
 impl Objects {
     /// Reads from `store`.
     pub fn new(store: Store) -> Self {
         let parsed = (0..SHARED).map(|_| Slot::default()).collect();
-        Self { store, parsed, own_node: OwnNode::default() }
+        Self { store, parsed, own_node: OwnNode::default(), node_ranges: Arc::default() }
     }
 
     /// The store underneath.

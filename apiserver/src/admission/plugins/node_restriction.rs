@@ -13,12 +13,12 @@ use skiff_api::untyped::Place as _;
 use skiff_api::volume::claim_name;
 use skiff_api::{gateway, mesh, meta};
 
-use super::pod_cidrs::cidrs;
 use crate::admission::typed::label;
 use crate::admission::{Attributes, Operation, Plugin};
 use crate::authz::node::{node_name, node_of, refers_to_objects};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
+use crate::stored::node_ranges::cidrs;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const POD_CIDR_FIELDS: [&str; 2] = ["podCIDR", "podCIDRs"];

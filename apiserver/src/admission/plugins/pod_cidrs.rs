@@ -7,7 +7,6 @@
 //! node IPAM controller assigns parts of the cluster CIDR, one at a time.
 
 use std::net::IpAddr;
-use std::sync::LazyLock;
 
 use ipnet::IpNet;
 use serde_json::Value;
@@ -16,14 +15,7 @@ use skiff_api::untyped::items;
 use crate::admission::{Attributes, Plugin};
 use crate::error::{ApiError, invalid_field};
 use crate::request::user::CONTROLLER_MANAGER;
-use crate::stored::parsed::ParsedObjects;
-
-/// Names and CIDRs of the stored Nodes; thousands are not parsed for each new one.
-static NODES: LazyLock<ParsedObjects<(String, Vec<IpNet>)>> = LazyLock::new(|| {
-    ParsedObjects::new("", "nodes", |node| {
-        (node["metadata"]["name"].as_str().unwrap_or_default().to_owned(), cidrs(node))
-    })
-});
+use crate::stored::node_ranges::cidrs;
 
 pub(crate) struct UniquePodCidrs;
 
@@ -38,12 +30,9 @@ impl Plugin for UniquePodCidrs {
         }
         let (name, before) = (&request.info.name, request.old.map(cidrs).unwrap_or_default());
         for new in cidrs(node).into_iter().filter(|cidr| !before.contains(cidr)) {
-            let overlaps = |taken: &IpNet| taken.contains(&new) || new.contains(taken);
-            let nodes = NODES.read(&request.objects.store().snapshot());
-            let mut nodes = nodes.iter().map(AsRef::as_ref);
-            let found = nodes.find(|(owner, taken)| taken.iter().any(overlaps) && owner != name);
-            let fault = match found {
-                Some((owner, _)) => format!("overlaps that of node {owner}"),
+            let objects = request.objects;
+            let fault = match objects.node_ranges.overlapping(objects.store(), new, name)? {
+                Some(owner) => format!("overlaps that of node {owner}"),
                 None if hides_a_master(request, new) => "contains a master's address".to_owned(),
                 None => continue,
             };
@@ -62,11 +51,4 @@ fn hides_a_master(request: &Attributes<'_>, range: IpNet) -> bool {
     let addresses = items(&masters["subsets"][0]["addresses"]).iter();
     let mut addresses = addresses.filter_map(|one| one["ip"].as_str()?.parse::<IpAddr>().ok());
     request.user.name != CONTROLLER_MANAGER && addresses.any(|ip| range.contains(&ip))
-}
-
-pub(crate) fn cidrs(node: &Value) -> Vec<IpNet> {
-    let all = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
-    let mut all: Vec<_> = all.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();
-    all.dedup();
-    all
 }

@@ -5,6 +5,7 @@ use skiff_api::untyped::Place as _;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
+use crate::stored::object::Wanted;
 use crate::stored::{Objects, object};
 
 const PREFIX: &str = "topology.kubernetes.io/";
@@ -28,7 +29,11 @@ pub(crate) fn copy_labels(objects: &Objects, node: &str, to: &mut Value) {
     // A node without these labels is not parsed.
     let entry = objects.entry("", "nodes", "", node);
     let entry = entry.filter(|it| memchr::memmem::find(&it.value, PREFIX.as_bytes()).is_some());
-    let Some(Ok(node)) = entry.map(|entry| object::decode_entry(&entry)) else { return };
+    let metadata = |part: &str| match part {
+        "metadata" => Wanted::WithoutLists,
+        _ => Wanted::Nothing,
+    };
+    let Some(Ok(node)) = entry.map(|it| object::decode_parts(&it.value, &metadata)) else { return };
     for key in ["zone", "region"].map(|name| format!("{PREFIX}{name}")) {
         if let Some(value) = node["metadata"]["labels"].get(&key) {
             to.put(&["metadata", "labels", &key], value.clone());

@@ -18,7 +18,7 @@ use skiff_api::catalogue::Resource;
 use skiff_api::gateway::NAMESPACE;
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
-use skiff_store::{Entry, KeyRange, Revision, Snapshot, StoreError, Watch};
+use skiff_store::{Entry, Revision, Snapshot, StoreError, Watch};
 use tokio::time::{Instant, sleep_until};
 
 pub(crate) use self::named::Routes;
@@ -145,7 +145,7 @@ impl Stream {
             known,
             revision,
             unsent: String::new(),
-            changes: store.watch(KeyRange::all(), newest.revision())?,
+            changes: store.watch_ranges(named::ranges(view.resource.plural), newest.revision())?,
             deadline: Some(skiff_clock::after(Instant::now(), timeout.min(LIFETIME))),
             bookmarks: options.bookmarks,
             user: user.clone(),

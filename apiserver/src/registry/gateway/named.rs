@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skiff_api::gateway::references::{SOURCES, Summary, named, settings};
 use skiff_api::gateway::{NAME, NAMESPACE, POLICY_GROUP};
 use skiff_api::mesh;
-use skiff_store::{Entry, Event, Snapshot};
+use skiff_store::{Entry, Event, KeyRange, Snapshot};
 
 use crate::stored::decode;
 use crate::stored::object_keys;
@@ -56,6 +56,13 @@ fn entry(
     let key = object_keys::object("", plural, namespace, name);
     let entry = snapshot.get(&key);
     (key, entry)
+}
+
+/// The keys whose changes can affect the named objects of a kind.
+pub(super) fn ranges(plural: &str) -> Vec<KeyRange> {
+    let kinds = SOURCES.iter().map(|(group, plural, _)| (*group, *plural)).chain([("", plural)]);
+    let settings = KeyRange::one(&object_keys::object("", "configmaps", NAMESPACE, NAME));
+    kinds.map(|(group, plural)| object_keys::range(group, plural, "")).chain([settings]).collect()
 }
 
 /// Whether an event changes a named object, the settings, or the references of a route.

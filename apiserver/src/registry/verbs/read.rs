@@ -6,7 +6,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
-use skiff_store::{Entry, KeyRange, Revision, Snapshot, StoreError};
+use skiff_store::{Entry, Revision, Snapshot, StoreError};
 
 use crate::error::ApiError;
 use crate::registry::continue_token::ContinueToken;
@@ -65,7 +65,7 @@ impl Registry {
 
     /// The objects selected by the selectors, `limit` and `continue` of a call.
     pub(crate) async fn page(&self, call: &Call) -> Result<Page, ApiError> {
-        let filter = Filter::of(call, &self.pod_nodes)?;
+        let filter = Filter::of(call)?;
         let prefix = key::collection(call.stored, &call.info.namespace);
         let options = &call.options;
         if options.send_initial_events.is_some() {
@@ -83,12 +83,7 @@ impl Registry {
             Some(token) => (self.continued(call, token).await?, Some(&token.start)),
             None => (self.first_page(call).await?, None),
         };
-        let spans_namespaces = call.stored.namespaced && call.info.namespace.is_empty();
-        let mut range = if call.info.name.is_empty() || spans_namespaces {
-            KeyRange::prefix(&prefix)
-        } else {
-            KeyRange::one(&format!("{prefix}{}", call.info.name))
-        };
+        let mut range = key::selected(call.stored, &call.info.namespace, &call.info.name);
         if let Some(start) = from {
             range.start = Arc::from(format!("{prefix}{start}"));
         }

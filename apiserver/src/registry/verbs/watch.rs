@@ -49,8 +49,8 @@ impl Registry {
     pub(crate) async fn watch(&self, call: &Call) -> Result<Response<Body>, ApiError> {
         let options = &call.options;
         let send_initial = check_options(call)?;
-        let filter = Filter::of(call, &self.pod_nodes)?.with_cache(&self.field_cache);
-        let range = KeyRange::prefix(&key::collection(call.stored, &call.info.namespace));
+        let filter = Filter::of(call)?.with_cache(&self.field_cache);
+        let range = key::selected(call.stored, &call.info.namespace, &call.info.name);
         let timeout = options.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or_else(|| {
             // Random, so that clients do not all reconnect at the same time.
             TIMEOUT.saturating_add(rand::rng().random_range(Duration::ZERO..TIMEOUT))
@@ -116,7 +116,11 @@ impl Registry {
             }
         };
         stream.sent = after;
-        stream.watch = Some(self.store.watch(range, after)?);
+        let watch = self.store.watch(range, after)?;
+        stream.watch = Some(match stream.filter.tag.clone() {
+            Some(tag) => watch.tagged(tag),
+            None => watch,
+        });
         Ok(())
     }
 }

@@ -1,0 +1,146 @@
+//! An index of the Nodes' pod CIDRs, so that a new one is not compared with thousands.
+//!
+//! Each look-up first takes in the Nodes' changes since the last one. Between look-ups it costs
+//! nothing, and if the store has forgotten those changes, it reads all Nodes again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
+
+use ipnet::IpNet;
+use parking_lot::Mutex;
+use serde_json::Value;
+use skiff_api::untyped::items;
+use skiff_store::{Entry, Key, Store, StoreError, Watch};
+
+use super::object::{self, Wanted};
+use super::object_keys;
+
+#[derive(Default)]
+pub(crate) struct NodeRanges(Mutex<Option<(Index, Watch)>>);
+
+impl NodeRanges {
+    /// A node other than `except` whose CIDR overlaps `range`.
+    pub(crate) fn overlapping(
+        &self,
+        store: &Store,
+        range: IpNet,
+        except: &str,
+    ) -> Result<Option<String>, StoreError> {
+        let mut kept = self.0.lock();
+        let followed = kept.take().and_then(|(index, watch)| follow(index, watch).ok());
+        let (index, _) = kept.insert(followed.map_or_else(|| read(store), Ok)?);
+        let mut names = index.overlapping(range).filter_map(|key| key.rsplit('/').next());
+        Ok(names.find(|name| *name != except).map(str::to_owned))
+    }
+}
+
+fn read(store: &Store) -> Result<(Index, Watch), StoreError> {
+    let (snapshot, nodes) = (store.snapshot(), object_keys::range("", "nodes", ""));
+    let watch = store.watch(nodes.clone(), snapshot.revision())?;
+    let mut index = Index::default();
+    snapshot.range(&nodes).for_each(|node| index.insert(node));
+    Ok((index, watch))
+}
+
+fn follow(mut index: Index, mut watch: Watch) -> Result<(Index, Watch), StoreError> {
+    loop {
+        let events = watch.try_next()?;
+        if events.is_empty() {
+            return Ok((index, watch));
+        }
+        for event in events {
+            event.previous.iter().for_each(|node| index.remove(node));
+            event.entry.iter().for_each(|node| index.insert(node));
+        }
+    }
+}
+
+/// The keys of the Nodes that have each CIDR.
+#[derive(Default)]
+struct Index(BTreeMap<IpNet, BTreeSet<Key>>);
+
+impl Index {
+    fn insert(&mut self, node: &Entry) {
+        for cidr in stored_cidrs(node) {
+            self.0.entry(cidr).or_default().insert(node.key.clone());
+        }
+    }
+
+    fn remove(&mut self, node: &Entry) {
+        for cidr in stored_cidrs(node) {
+            let owners = self.0.entry(cidr).or_default();
+            owners.remove(&node.key);
+            if owners.is_empty() {
+                self.0.remove(&cidr);
+            }
+        }
+    }
+
+    /// Two CIDRs overlap only if one holds the other. Those inside a CIDR follow it in order.
+    fn overlapping(&self, range: IpNet) -> impl Iterator<Item = &Key> {
+        let around = successors(range.supernet(), IpNet::supernet).filter_map(|it| self.0.get(&it));
+        let inside = self.0.range(range.trunc()..).take_while(move |(it, _)| range.contains(*it));
+        around.chain(inside.map(|(_, owners)| owners)).flatten()
+    }
+}
+
+fn stored_cidrs(node: &Entry) -> impl Iterator<Item = IpNet> + use<> {
+    let spec = |part: &str| if part == "spec" { Wanted::Everything } else { Wanted::Nothing };
+    let node = object::decode_parts(&node.value, &spec).unwrap_or_default();
+    cidrs(&node).into_iter().map(|cidr| cidr.trunc())
+}
+
+/// The pod CIDRs of a Node.
+pub(crate) fn cidrs(node: &Value) -> Vec<IpNet> {
+    let all = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
+    let mut all: Vec<_> = all.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();
+    all.dedup();
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use skiff_store::{Draft, Txn, Write};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_index_follows_the_nodes() {
+        let (store, ranges) = (Store::memory().await.unwrap(), NodeRanges::default());
+        let key = |name| Key::from(object_keys::object("", "nodes", "", name));
+        let commit = async |write| store.commit(Txn::default().write(write)).await.unwrap();
+        let put = async |name, cidrs: &[&str]| {
+            let bytes = json!({"spec": {"podCIDRs": cidrs}}).to_string().into();
+            commit(Write::Put(key(name), Draft { bytes, revision_at: None, encrypted: false }))
+                .await
+        };
+        let owner = |range: &str| ranges.overlapping(&store, range.parse().unwrap(), "me").unwrap();
+        put("a", &["10.0.1.9/24", "fd00:1::/64"]).await;
+        assert_eq!(owner("10.0.4.0/24"), None);
+        put("b", &["10.0.4.0/22"]).await;
+        put("me", &["10.0.8.0/24", "10.0.1.0/24"]).await;
+        let cases = [
+            ("10.0.1.0/24", Some("a")),
+            ("10.0.1.128/25", Some("a")),
+            ("10.0.0.200/23", Some("a")),
+            ("0.0.0.0/0", Some("a")),
+            ("10.0.7.255/32", Some("b")),
+            ("fd00::/16", Some("a")),
+            ("10.0.0.0/24", None),
+            ("10.0.2.0/23", None),
+            ("10.0.8.0/24", None),
+            ("fd00:2::/64", None),
+        ];
+        for (range, expected) in cases {
+            assert_eq!(owner(range).as_deref(), expected, "{range}");
+        }
+
+        commit(Write::Delete(key("a"))).await;
+        assert_eq!(owner("10.0.1.0/24"), None);
+        commit(Write::Delete(key("b"))).await;
+        put("c", &["10.0.9.0/24"]).await;
+        store.compact(store.revision()).unwrap();
+        assert_eq!([owner("10.0.4.0/24"), owner("10.0.9.0/24")], [None, Some("c".to_owned())]);
+    }
+}
