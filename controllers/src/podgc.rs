@@ -147,7 +147,7 @@ impl Controller for PodCollector {
             Task::Pod(key) => self.collect(key).await,
             Task::Ended => {
                 let surplus = plan_surplus(
-                    self.context.caches.pods.all(),
+                    self.context.caches.pods.indexed(pods::ENDED),
                     self.context.config.terminated_pods_kept,
                 );
                 // A refused deletion must not hold up the others.

@@ -47,8 +47,12 @@ pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
 pub(crate) fn index(pod: &Pod) -> Vec<String> {
     let mut terms = vec![owner_term(&pod.metadata), on_node(node_name(pod))];
     terms.extend(claims(pod).map(|claim| with_claim(&claim)));
+    terms.extend(is_terminal(pod).then(|| ENDED.to_owned()));
     terms
 }
+
+/// Index term of the pods that have succeeded or failed.
+pub(crate) const ENDED: &str = "ended";
 
 /// Index term of the pods that use a claim.
 pub(crate) fn with_claim(claim: &meta::Key) -> String {
