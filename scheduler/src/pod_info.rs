@@ -189,7 +189,7 @@ fn spec_for_placement(spec: &PodSpec) -> PodSpec {
 /// Shares equal specs between the pods of an owner, to save memory.
 #[derive(Debug, Default)]
 pub(crate) struct SharedSpecs {
-    /// Last spec by the owner's uid, with its compiled terms.
+    /// Last spec by the owner's uid, or the namespace of pods without one, with its compiled terms.
     known: HashMap<String, (Weak<PodSpec>, Option<Weak<Terms>>)>,
     /// Number of owners at which those without pods are removed.
     limit: usize,

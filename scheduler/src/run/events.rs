@@ -287,9 +287,9 @@ impl Scheduler {
     /// Sorts a new or changed pod into the cache or the queue.
     fn upsert_pod(&mut self, pod: &Pod) {
         let Some(mut info) = PodInfo::of(pod) else { return };
-        if let Some(owner) = controller(pod) {
-            self.specs.share(&owner.uid, &mut info);
-        }
+        // A pod without an owner is often like the last one of its namespace.
+        let kin = controller(pod).map(|owner| &owner.uid).or(pod.metadata.namespace.as_ref());
+        self.specs.share(kin.map_or("", String::as_str), &mut info);
         let gates = pod.spec.as_ref().and_then(|spec| spec.scheduling_gates.as_ref());
         let gated = gates.is_some_and(|gates| !gates.is_empty());
         let ours = info.spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME) == SCHEDULER_NAME;
