@@ -15,6 +15,8 @@ mod one_of_each;
 mod portable;
 mod test_modules;
 mod tour;
+mod untyped;
+mod wordings;
 
 use std::fs;
 use std::path::{Path, PathBuf};
