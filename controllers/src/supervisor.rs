@@ -184,7 +184,7 @@ fn controllers(context: &Context, options: Options, cancel: &CancellationToken) 
     let starter = Starter { without: &without, cancel };
     let caches = &context.caches;
     let quotas = ResourceQuotas::new(context);
-    let recount = resource_quota::on_deletion(&quotas.1, &caches.resource_quotas);
+    let recount = quotas.0.on_deletion(&quotas.1);
     let namespaces = Namespaces::new(context);
     // Only the garbage collector sees the deletions of every kind.
     let (queue, known) = (namespaces.1.clone(), caches.namespaces.clone());

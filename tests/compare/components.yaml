@@ -52,7 +52,7 @@ controllers:
   pod-garbage-collector-controller: controllers/src/podgc.rs
   replicaset-controller: controllers/src/workloads/replicaset/mod.rs
   replicationcontroller-controller: controllers/src/workloads/replicaset/mod.rs
-  resourcequota-controller: controllers/src/resource_quota.rs
+  resourcequota-controller: controllers/src/resource_quota/mod.rs
   root-ca-certificate-publisher-controller: controllers/src/namespace/defaults.rs
   service-lb-controller: controllers/src/additions/load_balancer/mod.rs
   serviceaccount-controller: controllers/src/namespace/defaults.rs

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde_json::Value;
 
+use crate::messages::EXCEEDED_QUOTA;
 use crate::quantity::Quantity;
 
 pub use pod::{amounts, unspecified};
@@ -90,6 +91,11 @@ pub fn kind_of(name: &str) -> Option<Kind> {
         }
         _ => None,
     }
+}
+
+/// Whether the usage of a kind's objects depends on their content. Others only count as one.
+pub fn reads_content(group: &str, resource: &str) -> bool {
+    group.is_empty() && matches!(resource, "pods" | "services" | "persistentvolumeclaims")
 }
 
 /// The kinds that a quota with these limits counts.
@@ -212,7 +218,7 @@ pub fn exceeded(quota: &str, hard: &Usage, used: &Usage, asked: &Usage) -> Optio
         over.iter().map(|row| format!("{}={}", row.0, pick(row))).collect::<Vec<_>>().join(",")
     };
     Some(format!(
-        "exceeded quota: {quota}, requested: {}, used: {}, limited: {}",
+        "{EXCEEDED_QUOTA}: {quota}, requested: {}, used: {}, limited: {}",
         list(|row| row.1),
         list(|row| row.2),
         list(|row| row.3)

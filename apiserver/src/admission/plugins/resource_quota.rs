@@ -49,7 +49,7 @@ impl QuotaLocks {
         request: &Attributes<'_>,
     ) -> Option<MutexGuard<'_, ()>> {
         let namespace = &request.info.namespace;
-        if request.dry_run || !is_charged(request) || entries(snapshot, namespace).is_empty() {
+        if request.dry_run || !is_charged(request) || entries(snapshot, request).is_empty() {
             return None;
         }
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(namespace);
@@ -72,7 +72,7 @@ pub(crate) fn plan(
     let info = request.info;
     let (group, resource) = (info.api_group.as_str(), info.resource.as_str());
     let now = Timestamp::now();
-    for entry in entries(snapshot, &info.namespace) {
+    for entry in entries(snapshot, request) {
         let mut quota = object::decode_entry(&entry)?;
         let name = object::meta(&quota, "name").to_owned();
         let spec = &quota["spec"];
@@ -161,8 +161,14 @@ fn growth(request: &Attributes<'_>, new: &Value, hard: &Usage, now: Timestamp) -
     growth
 }
 
-/// The quotas of a namespace.
-fn entries(snapshot: &Snapshot, namespace: &str) -> Vec<Arc<Entry>> {
-    let prefix = object_keys::prefix("", "resourcequotas", namespace);
-    snapshot.range(&KeyRange::prefix(&prefix)).cloned().collect()
+/// The quotas that may count the request's kind. An Event so waits for no pod's quota.
+fn entries(snapshot: &Snapshot, request: &Attributes<'_>) -> Vec<Arc<Entry>> {
+    let info = request.info;
+    // The limits of other kinds have the plural in their names.
+    let may_count = |quota: &&Arc<Entry>| {
+        quota::reads_content(&info.api_group, &info.resource)
+            || memchr::memmem::find(&quota.value, info.resource.as_bytes()).is_some()
+    };
+    let quotas = object_keys::range("", "resourcequotas", &info.namespace);
+    snapshot.range(&quotas).filter(may_count).cloned().collect()
 }

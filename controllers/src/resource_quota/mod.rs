@@ -11,29 +11,28 @@
 //! Objects created before the first read are in the lists; objects created later
 //! have changed the quota.
 //!
-//! A pass reads every object of the kinds that the quota names. So it runs at most
-//! once a second, reads page by page and keeps only sums.
+//! A pass counts only the kinds in which something was deleted or changed, and all kinds for
+//! a new spec and every five minutes. It runs at most once a second, reads page by page and
+//! keeps only sums.
 //!
-//! As upstream, a change of the status alone queues no pass. The next pass repairs a
-//! status that another client overwrote, after five minutes at the latest.
+//! As upstream, a change of the status alone queues no pass. The next count of all kinds
+//! repairs a status that another client overwrote.
 
-use std::collections::HashMap;
+mod changes;
+
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceRequirements, Service};
 use kube::Api;
 use kube::api::{DynamicObject, ListParams};
 use kube::core::{ApiResource, GroupVersionKind};
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skiff_api::catalogue;
 use skiff_api::quota::{self, Usage};
 use tokio::sync::OnceCell;
-use tokio::time::Instant;
 
-use crate::framework::cache::Cache;
+use self::changes::{Changes, Due};
 use crate::framework::context::Context;
 use crate::framework::discovery::{Discovered, discover};
 use crate::framework::error::{Doing, Error, ignore_not_found};
@@ -42,11 +41,6 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, Next};
 
-/// Time after which a quota is counted again without a change, as upstream.
-const RESYNC: Duration = Duration::from_secs(300);
-
-/// Shortest time between two counts of one quota.
-const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of objects per page of a list.
 const PAGE: u32 = 500;
 
@@ -56,43 +50,48 @@ pub(crate) type Deleted = Arc<dyn Fn(&str, &str, &str) + Send + Sync>;
 
 pub(crate) struct ResourceQuotas {
     context: Context,
-    /// Time of the last count of each quota.
-    counted: Mutex<HashMap<Key, Instant>>,
+    changes: Changes,
 }
 
 impl ResourceQuotas {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let (queue, caches) = (Queue::new(), &context.caches);
-        queue.watches(&caches.resource_quotas, |old, new| {
-            let changed = new.filter(|new| {
-                old.is_none_or(|old| old.spec != new.spec || old.metadata.uid != new.metadata.uid)
-            });
-            changed.map(|quota| Key::of(&quota.metadata))
+        let changes = Changes::new(caches.resource_quotas.clone());
+        let noted = changes.clone();
+        queue.watches(&caches.resource_quotas, move |old, new| {
+            noted.of_quota(old.map(Arc::as_ref), new.map(Arc::as_ref))
         });
-        let quotas = caches.resource_quotas.clone();
+        let noted = changes.clone();
         queue.watches(&caches.pods, move |old, new| match (old, new) {
             (Some(old), Some(new)) if needs_recount(old, new) => {
-                counting(&quotas, "", "pods", meta::namespace(&new.metadata))
+                noted.of_object("", "pods", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
-        let quotas = caches.resource_quotas.clone();
+        let noted = changes.clone();
         queue.watches(&caches.services, move |old, new| match (old, new) {
             (Some(old), Some(new)) if ports(old) != ports(new) => {
-                counting(&quotas, "", "services", meta::namespace(&new.metadata))
+                noted.of_object("", "services", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
-        let quotas = caches.resource_quotas.clone();
+        let noted = changes.clone();
         queue.watches(&caches.claims, move |old, new| match (old, new) {
             (Some(old), Some(new)) if old.spec != new.spec || old.status != new.status => {
-                counting(&quotas, "", "persistentvolumeclaims", meta::namespace(&new.metadata))
+                noted.of_object("", "persistentvolumeclaims", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
-        let controller = Self { context: context.clone(), counted: Mutex::default() };
-        (Arc::new(controller), queue)
+        (Arc::new(Self { context: context.clone(), changes }), queue)
+    }
+
+    /// A callback that queues the quotas which count a deleted object.
+    pub(crate) fn on_deletion(&self, queue: &Queue<Key>) -> Deleted {
+        let (queue, changes) = (queue.clone(), self.changes.clone());
+        Arc::new(move |group, plural, namespace| {
+            changes.of_object(group, plural, namespace).into_iter().for_each(|key| queue.add(key));
+        })
     }
 
     /// The resource under which a kind is served now. Only built-in kinds never change.
@@ -129,13 +128,10 @@ impl ResourceQuotas {
         let api: Api<DynamicObject> =
             Api::namespaced_with(self.context.client.clone(), namespace, &resource);
         let doing = || format!("list {} in {namespace}", resource.plural);
-        // Only the usage of these depends on their content.
-        let by_content = kind.0.is_empty()
-            && matches!(kind.1.as_str(), "pods" | "services" | "persistentvolumeclaims");
         let mut used = Usage::new();
         let mut page = ListParams::default().limit(PAGE);
         loop {
-            let (objects, next): (Vec<Value>, _) = if by_content {
+            let (objects, next): (Vec<Value>, _) = if quota::reads_content(&kind.0, &kind.1) {
                 let list = api.list(&page).await.doing(doing)?;
                 let values: Result<_, _> = list.items.iter().map(serde_json::to_value).collect();
                 let unreadable =
@@ -153,17 +149,42 @@ impl ResourceQuotas {
         }
     }
 
-    /// Time until the quota may be counted again. `None` allows it now and records
-    /// the count.
-    fn rest(&self, key: &Key) -> Option<Duration> {
-        let mut counted = self.counted.lock();
-        let rest = counted.get(key).and_then(|last| INTERVAL.checked_sub(last.elapsed()));
-        let rest = rest.filter(|rest| !rest.is_zero());
-        if rest.is_none() {
-            counted.retain(|_, last| last.elapsed() < INTERVAL);
-            counted.insert(key.clone(), Instant::now());
+    /// Counts the kinds that are due, and writes the status.
+    async fn recount(&self, key: &Key, due: &Due) -> Result<Next, Error> {
+        let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let quota = ignore_not_found(api.get(&key.name).await)
+            .doing(|| format!("get resource quota {key}"))?;
+        let Some(mut quota) = quota else {
+            self.changes.forget(key);
+            return Ok(Next::OnChange);
+        };
+        let unreadable = |err| Error::Invalid(format!("cannot read resource quota {key}: {err}"));
+        let spec = serde_json::to_value(&quota.spec).map_err(unreadable)?;
+        let hard = quota::parse(&spec["hard"]);
+        let now = meta::now();
+        let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
+        // The cache may not have the new limits yet.
+        let is_new = quota::parse(&observed["hard"]) != hard;
+        let mut used = quota::parse(&observed["used"]);
+        used.retain(|name, _| hard.contains_key(name) && quota::kind_of(name).is_some());
+        let (mut outcome, discovered) = (Ok(()), OnceCell::new());
+        for kind in quota::kinds(&hard).iter().filter(|kind| is_new || due.includes(kind)) {
+            let own = quota::relevant(&hard, &kind.0, &kind.1);
+            match self.count(&key.namespace, &spec, &own, kind, &discovered, now).await {
+                Ok(counted) => {
+                    used.retain(|name, _| !own.contains_key(name));
+                    used.extend(counted);
+                }
+                // A kind that cannot be listed keeps its numbers, and holds up no other.
+                Err(err) => outcome = Err(err),
+            }
         }
-        rest
+        if !is_reported(&observed, &hard, &used) {
+            let status = json!({ "hard": spec["hard"], "used": quota::render(&used) });
+            quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
+            self.context.write_status("resource quota", key, &quota).await?;
+        }
+        outcome.map(|()| Next::After(self.changes.until_all_are_due(key)))
     }
 }
 
@@ -172,66 +193,11 @@ impl Controller for ResourceQuotas {
     const NAME: &'static str = "resource-quota";
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        if let Some(rest) = self.rest(key) {
-            return Ok(Next::After(rest));
+        match self.changes.take(key) {
+            Ok(due) => self.recount(key, &due).await.inspect_err(|_| self.changes.add(key, due)),
+            Err(rest) => Ok(Next::After(rest)),
         }
-        let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
-        let quota = ignore_not_found(api.get(&key.name).await)
-            .doing(|| format!("get resource quota {key}"))?;
-        let Some(mut quota) = quota else { return Ok(Next::OnChange) };
-        let unreadable = |err| Error::Invalid(format!("cannot read resource quota {key}: {err}"));
-        let spec = serde_json::to_value(&quota.spec).map_err(unreadable)?;
-        let hard = quota::parse(&spec["hard"]);
-        let now = meta::now();
-        let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
-        let (mut used, mut outcome) = (Usage::new(), Ok(Next::After(RESYNC)));
-        let discovered = OnceCell::new();
-        for kind in quota::kinds(&hard) {
-            let own = quota::relevant(&hard, &kind.0, &kind.1);
-            match self.count(&key.namespace, &spec, &own, &kind, &discovered, now).await {
-                Ok(counted) => used.extend(counted),
-                // A kind that cannot be listed keeps its numbers, and holds up no other.
-                Err(err) => {
-                    let noted = quota::parse(&observed["used"]);
-                    used.extend(noted.into_iter().filter(|(name, _)| own.contains_key(name)));
-                    outcome = Err(err);
-                }
-            }
-        }
-        if !is_reported(&observed, &hard, &used) {
-            let status = json!({ "hard": spec["hard"], "used": quota::render(&used) });
-            quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
-            self.context.write_status("resource quota", key, &quota).await?;
-        }
-        outcome
     }
-}
-
-/// A callback that queues the quotas which count a deleted object.
-pub(crate) fn on_deletion(queue: &Queue<Key>, quotas: &Cache<ResourceQuota>) -> Deleted {
-    let (queue, quotas) = (queue.clone(), quotas.clone());
-    Arc::new(move |group, plural, namespace| {
-        let concerned = counting(&quotas, group, plural, namespace);
-        concerned.into_iter().for_each(|key| queue.add(key));
-    })
-}
-
-/// The quotas of a namespace that count a kind.
-fn counting(quotas: &Cache<ResourceQuota>, group: &str, plural: &str, namespace: &str) -> Vec<Key> {
-    if namespace.is_empty() {
-        return Vec::new();
-    }
-    let mut quotas = quotas.in_namespace(namespace);
-    quotas.retain(|quota| counts(quota, group, plural));
-    quotas.iter().map(|quota| Key::of(&quota.metadata)).collect()
-}
-
-fn counts(quota: &ResourceQuota, group: &str, plural: &str) -> bool {
-    let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
-    hard.into_iter()
-        .flatten()
-        .filter_map(|(name, _)| quota::kind_of(name))
-        .any(|kind| kind.0 == group && kind.1 == plural)
 }
 
 /// Whether the status has these values already, in any spelling.
@@ -258,20 +224,22 @@ fn ports(service: &Service) -> Option<(Option<&str>, usize)> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::testing;
 
     #[tokio::test(start_paused = true)]
-    async fn deletions_queue_the_quotas_that_count_the_kind_once_a_second() {
-        let (client, asked) = testing::server([404]);
-        let context = testing::context(client);
+    async fn deletions_queue_the_quotas_that_count_the_kind_and_outlast_a_failure() {
+        let context = testing::context(testing::server([500]).0);
         let (controller, queue) = ResourceQuotas::new(&context);
         let mut quota = ResourceQuota { metadata: testing::meta("q"), ..ResourceQuota::default() };
         quota.spec = serde_json::from_value(json!({ "hard": { "requests.cpu": "1" } })).unwrap();
         context.caches.resource_quotas.apply(quota);
         let key = queue.next().await;
+        assert_eq!(controller.changes.take(&key), Ok(Due::All));
         queue.done(&key);
-        let deleted = on_deletion(&queue, &context.caches.resource_quotas);
+        let deleted = controller.on_deletion(&queue);
         let queued = async || tokio::time::timeout(Duration::ZERO, queue.next()).await.is_ok();
         deleted("", "configmaps", "default");
         deleted("apps", "pods", "default");
@@ -279,11 +247,14 @@ mod tests {
         deleted("", "pods", "default");
         assert!(queued().await);
 
-        controller.pass(&key).await.unwrap();
-        assert_eq!(controller.pass(&key).await.unwrap(), Next::After(INTERVAL));
-        tokio::time::advance(INTERVAL).await;
-        controller.pass(&key).await.unwrap();
-        assert_eq!(asked.lock().len(), 2);
+        let second = Duration::from_secs(1);
+        assert_eq!(controller.pass(&key).await.unwrap(), Next::After(second));
+        tokio::time::advance(second).await;
+        let failure = controller.pass(&key).await.unwrap_err();
+        assert_eq!(failure.to_string(), format!("get resource quota {key}"));
+        tokio::time::advance(second).await;
+        let pods = Due::Only([(String::new(), "pods".to_owned())].into());
+        assert_eq!(controller.changes.take(&key), Ok(pods));
     }
 
     #[test]
