@@ -2,7 +2,7 @@
 //! runtime.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream as StdTcpStream},
     path::{Path, PathBuf},
@@ -13,7 +13,7 @@ use std::{
 use async_trait::async_trait;
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
+use skiff_api::untyped::{Place as _, items};
 use tokio::net::TcpStream;
 
 use super::configz;
@@ -74,6 +74,11 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The agent's pods, as a PodList.
     fn pods(&self) -> Value;
+
+    /// The agent's pods that have one of these UIDs.
+    fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
+        listed_with(&self.pods(), uids)
+    }
 
     /// Pods with running containers in the runtime, as a PodList with only names and
     /// containers.
@@ -181,6 +186,23 @@ impl Node {
         }
         self
     }
+
+    /// Finds a running container without Docker's list, whose cost grows with all containers of
+    /// the machine. No other attempt is newer, unless two pods have the name.
+    async fn running_container(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
+        let mut named = self.workers.as_ref()?.0.pods();
+        named.retain(|one| {
+            one.metadata.namespace.as_deref() == Some(namespace)
+                && one.metadata.name.as_deref() == Some(pod)
+        });
+        let [only] = &named[..] else { return None };
+        let known = self.running().await.ok()?.into_iter().filter(|one| {
+            one.label(labels::POD_UID) == skiff_api::pod::uid(only)
+                && one.label(labels::CONTAINER) == name
+        });
+        let known = pick(known.collect(), false)?;
+        self.runtime.inspect(&known.id).await.ok().filter(Container::is_running)
+    }
 }
 
 #[async_trait]
@@ -196,6 +218,9 @@ impl Backend for Node {
         container: &str,
         previous: bool,
     ) -> Result<Container, BackendError> {
+        if !previous && let Some(found) = self.running_container(namespace, pod, container).await {
+            return Ok(found);
+        }
         let wanted = labels::of_container(&self.instance, &self.node, namespace, pod, container);
         let found = self.runtime.list(&wanted).await?;
         // During a restart back-off, the container that ended last is the newest.
@@ -234,6 +259,12 @@ impl Backend for Node {
 
     fn pods(&self) -> Value {
         (self.pods)()
+    }
+
+    fn pods_with(&self, uids: &BTreeSet<&str>) -> Vec<Value> {
+        let Some((workers, _)) = &self.workers else { return listed_with(&self.pods(), uids) };
+        let pods = workers.pods().into_iter().filter(|pod| uids.contains(skiff_api::pod::uid(pod)));
+        pods.map(|pod| json!(*pod)).collect()
     }
 
     async fn running_pods(&self) -> Result<Value, BackendError> {
@@ -304,6 +335,12 @@ fn dial_inside(pid: i32, port: u16) -> io::Result<StdTcpStream> {
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
     Ok(stream)
+}
+
+/// The pods in a PodList that have one of these UIDs.
+fn listed_with(pods: &Value, uids: &BTreeSet<&str>) -> Vec<Value> {
+    let all = items(&pods["items"]).iter();
+    all.filter(|pod| uids.contains(skiff_api::meta::uid(pod))).cloned().collect()
 }
 
 /// The status of a pod in a PodList.

@@ -37,15 +37,13 @@ pub(super) async fn serve(
     Shared(node): Shared<Node>,
     Query(options): Query<Options>,
 ) -> Result<Json<BTreeMap<String, Value>>, BackendError> {
-    let (uids, all) = (BTreeSet::from_iter(options.uids.split(',')), node.pods());
-    let pods =
-        Vec::from_iter(items(&all["items"]).iter().filter(|it| uids.contains(meta::uid(it))));
-    let names = pods.iter().flat_map(|pod| containers(pod)).map(|one| text(&one["image"]));
+    let pods = node.pods_with(&options.uids.split(',').collect());
+    let names = pods.iter().flat_map(containers).map(|one| text(&one["image"]));
     let names = BTreeSet::from_iter(names);
     let (running, tags) = tokio::join!(node.running(), look_up(&node, names));
     let running = running?;
     let mut answer = BTreeMap::new();
-    for pod in pods {
+    for pod in &pods {
         answer.insert(meta::uid(pod).to_owned(), facts(pod, &running, &tags).await);
     }
     Ok(Json(answer))

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
 
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
@@ -33,6 +34,13 @@ pub(super) struct Sockets {
     pub(super) of_node: bool,
 }
 
+/// The TCP part of [`Sockets`].
+#[derive(Default)]
+struct Listeners {
+    tcp: BTreeSet<SocketAddr>,
+    ipv6_only: BTreeSet<u16>,
+}
+
 /// Blocks while the kernel walks its tables.
 pub(super) fn read(pid: i32) -> io::Result<Sockets> {
     let both = |protocol: &str, state| {
@@ -45,18 +53,18 @@ pub(super) fn read(pid: i32) -> io::Result<Sockets> {
         }
         io::Result::Ok(found)
     };
-    let (tcp, udp) = (both("tcp", TCP_LISTEN)?, both("udp", UDP_UNCONNECTED)?);
-    let mut ipv6_only = BTreeSet::new();
-    if tcp.iter().any(SocketAddr::is_ipv6) {
-        // Needs its own thread: it enters the namespace and stays there.
-        let thread = std::thread::Builder::new().spawn(move || {
-            setns(File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?;
-            ipv6_only_ports()
-        })?;
+    // `/proc` walks the machine's table of all TCP connections, which takes 50 times as long as
+    // sock_diag. That needs its own thread: it enters the namespace and stays there.
+    let thread = std::thread::Builder::new().spawn(move || {
+        setns(File::open(format!("/proc/{pid}/ns/net"))?, CloneFlags::CLONE_NEWNET)?;
+        tcp_listeners()
+    })?;
+    let Listeners { tcp, ipv6_only } = match thread.join() {
+        Ok(Ok(listeners)) => listeners,
         // Without the module `tcp_diag`, assume the kernel's default: both families.
-        ipv6_only = thread.join().ok().and_then(Result::ok).unwrap_or_default();
-    }
-    Ok(Sockets { tcp, udp, ipv6_only, of_node: false })
+        _ => Listeners { tcp: both("tcp", TCP_LISTEN)?, ipv6_only: BTreeSet::new() },
+    };
+    Ok(Sockets { tcp, udp: both("udp", UDP_UNCONNECTED)?, ipv6_only, of_node: false })
 }
 
 fn parse(table: impl BufRead, wanted: u8) -> io::Result<BTreeSet<SocketAddr>> {
@@ -90,35 +98,56 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Asks sock_diag(7) for the option `IPV6_V6ONLY`, which `/proc` does not show.
-fn ipv6_only_ports() -> io::Result<BTreeSet<u16>> {
-    let mut request = NetlinkBuffer::new([0; REQUEST_BYTES as usize]);
-    request.set_length(REQUEST_BYTES);
-    request.set_message_type(SOCK_DIAG_BY_FAMILY);
-    request.set_flags((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16);
-    let mut request = request.into_inner();
-    // After the header: family, protocol, two unused bytes, and a mask of states.
-    request[16..18].copy_from_slice(&[libc::AF_INET6 as u8, libc::IPPROTO_TCP as u8]);
-    request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
+/// Asks sock_diag(7), which also shows the option `IPV6_V6ONLY`.
+fn tcp_listeners() -> io::Result<Listeners> {
     let socket = rtnetlink::sys::Socket::new(libc::NETLINK_SOCK_DIAG as isize)?;
-    socket.send(&request, 0)?;
-    let mut ports = BTreeSet::new();
-    loop {
-        let (datagram, _) = socket.recv_from_full()?;
-        let mut rest = &datagram[..];
-        while !rest.is_empty() {
-            let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+    let mut listeners = Listeners::default();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let mut request = NetlinkBuffer::new([0; REQUEST_BYTES as usize]);
+        request.set_length(REQUEST_BYTES);
+        request.set_message_type(SOCK_DIAG_BY_FAMILY);
+        request.set_flags((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16);
+        let mut request = request.into_inner();
+        // After the header: family, protocol, two unused bytes, and a mask of states.
+        request[16..18].copy_from_slice(&[family as u8, libc::IPPROTO_TCP as u8]);
+        request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
+        socket.send(&request, 0)?;
+        while listeners.add(&socket.recv_from_full()?.0)?.is_continue() {}
+    }
+    Ok(listeners)
+}
+
+impl Listeners {
+    /// Adds the sockets in one datagram of an answer, and breaks after the last one.
+    fn add(&mut self, mut datagram: &[u8]) -> io::Result<ControlFlow<()>> {
+        while !datagram.is_empty() {
+            let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
             let parts = message.payload().split_at_checked(ANSWER_BYTES);
             let (SOCK_DIAG_BY_FAMILY, Some((head, attributes))) = (message.message_type(), parts)
             else {
-                return Ok(ports);
+                // The last message begins with an error number.
+                return match message.payload() {
+                    [0, 0, 0, 0, ..] => Ok(ControlFlow::Break(())),
+                    _ => Err(io::Error::other("sock_diag does not list TCP sockets")),
+                };
             };
+            // The family is at 0, the port at 4, and the address at 8.
+            let port = u16::from_be_bytes([head[4], head[5]]);
+            let ip = match i32::from(head[0]) {
+                libc::AF_INET => <[u8; 4]>::try_from(&head[8..12]).map(IpAddr::from),
+                _ => <[u8; 16]>::try_from(&head[8..24]).map(IpAddr::from),
+            };
+            self.tcp.insert(SocketAddr::new(ip.map_err(io::Error::other)?.to_canonical(), port));
             let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
             if attributes.any(|one| one.kind() == INET_DIAG_SKV6ONLY && one.value() == [1]) {
-                ports.insert(u16::from_be_bytes([head[4], head[5]]));
+                self.ipv6_only.insert(port);
             }
-            rest = rest.get(message.length() as usize..).unwrap_or_default();
+            if self.tcp.len() > 2 * MAX_SOCKETS {
+                return Err(io::Error::other("there are too many for both families' tables"));
+            }
+            datagram = datagram.get(message.length() as usize..).unwrap_or_default();
         }
+        Ok(ControlFlow::Continue(()))
     }
 }
 
@@ -127,6 +156,24 @@ mod tests {
     use std::net::{TcpListener, TcpStream, UdpSocket};
 
     use super::*;
+
+    #[test]
+    fn a_refusal_of_sock_diag_is_no_empty_list() {
+        let message = |kind: u16, payload: &[u8]| {
+            let mut message = NetlinkBuffer::new([&[0; 16][..], payload].concat());
+            message.set_length(16 + u32::try_from(payload.len()).unwrap());
+            message.set_message_type(kind);
+            message.into_inner()
+        };
+        let end = |error: i32| message(libc::NLMSG_DONE as u16, &error.to_ne_bytes());
+        let mut head = [0; ANSWER_BYTES];
+        head[..12].copy_from_slice(&[2, TCP_LISTEN, 0, 0, 0, 80, 0, 0, 127, 0, 0, 1]);
+        let mut listeners = Listeners::default();
+        assert!(listeners.add(&message(SOCK_DIAG_BY_FAMILY, &head)).unwrap().is_continue());
+        assert!(listeners.add(&end(0)).unwrap().is_break());
+        assert_eq!(listeners.tcp, BTreeSet::from([SocketAddr::from(([127, 0, 0, 1], 80))]));
+        assert!(listeners.add(&end(-libc::ENOENT)).is_err());
+    }
 
     #[test]
     fn listeners_are_found_and_clients_are_not() {
