@@ -5,6 +5,8 @@
 //! examines them and never quotes them.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::LazyLock;
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -32,8 +34,8 @@ parts! {
         #[serde(skip)] kind: Kind,
         #[serde(skip)] marks: Marks,
         metadata: Metadata,
-        spec: Spec,
-        status: Status,
+        spec: Large<Spec>,
+        status: Large<Status>,
         // EndpointSlices
         endpoints: Option<Vec<Endpoint>>,
         ports: Option<Vec<Port>>,
@@ -43,7 +45,7 @@ parts! {
         data: BTreeMap<String, Digest>,
         binary_data: BTreeMap<String, Digest>,
         // Events
-        involved_object: Reference,
+        involved_object: Large<Reference>,
         last_timestamp: Time,
         r#type: String,
         reason: String,
@@ -324,6 +326,26 @@ parts! {
 
 type Time = Option<Timestamp>;
 
+/// A large part that many kinds lack. If it is absent, it takes no memory and reads as empty.
+#[derive(Default, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Large<T>(Option<Box<T>>);
+
+macro_rules! large_parts {
+    ($($name:ident),*) => {$(
+        impl Deref for Large<$name> {
+            type Target = $name;
+
+            fn deref(&self) -> &$name {
+                static EMPTY: LazyLock<$name> = LazyLock::new($name::default);
+                self.0.as_deref().unwrap_or_else(|| &EMPTY)
+            }
+        }
+    )*};
+}
+
+large_parts!(Spec, Status, Reference);
+
 impl conditions::Condition for Condition {
     fn type_(&self) -> &str {
         &self.r#type
@@ -351,6 +373,13 @@ impl Object {
         if kind == Kind::Secret {
             object.data.values_mut().for_each(|value| value.text = String::new());
         }
+        if kind == Kind::Namespace {
+            // Each observer has all of them, and reads only their names and labels.
+            (object.spec, object.status) = Default::default();
+        }
+        // A list has room for four of these large items, and most pods have one.
+        object.spec.0.iter_mut().for_each(|spec| spec.containers.shrink_to_fit());
+        object.status.0.iter_mut().for_each(|status| status.container_statuses.shrink_to_fit());
         Ok(object)
     }
 
@@ -499,4 +528,22 @@ fn either<'a>(
 /// The items of a list; none for other values.
 pub(crate) fn items(list: &Value) -> std::slice::Iter<'_, Value> {
     list.as_array().map_or(&[][..], Vec::as_slice).iter()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_and_namespaces_are_small() {
+        assert!(size_of::<Object>() < size_of::<Spec>(), "{} bytes", size_of::<Object>());
+        let namespace = r#"{"spec": {"finalizers": []}, "status": {"phase": "Active"}}"#;
+        for (kind, json) in
+            [(Kind::Event, r#"{"reason": "Started"}"#), (Kind::Namespace, namespace)]
+        {
+            let object = Object::parse(kind, json.as_bytes()).unwrap();
+            assert!(object.spec.0.is_none() && object.status.0.is_none(), "{kind:?}");
+            assert!(object.spec.containers.is_empty() && !object.is("Ready"), "{kind:?}");
+        }
+    }
 }
