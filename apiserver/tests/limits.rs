@@ -160,3 +160,24 @@ async fn a_class_keeps_its_dashboards_open_and_still_gets_traces() {
     }
     api.send_as(student(0), Method::GET, TRACE, &[], "").await.expect(200);
 }
+
+#[tokio::test]
+async fn an_overview_reports_each_write_of_its_own_namespace() {
+    let api = common::start().await;
+    api.post("/api/v1/namespaces", json!({"metadata": {"name": "mine"}})).await.expect(201);
+    let mut overview = api.watch("/skiff/picture?namespace=mine").await;
+    let mut next_ids = async || loop {
+        if let Some(items) = overview.next().await.unwrap()["items"].as_object() {
+            break items.keys().cloned().collect::<Vec<_>>();
+        }
+    };
+    assert!(next_ids().await.is_empty());
+    api.post(PODS, pod("other")).await.expect(201);
+    api.post("/api/v1/namespaces/mine/pods", pod("web")).await.expect(201);
+    assert_eq!(next_ids().await, ["Pod/mine/web"]);
+    // The item stays the same, but the page has to read the object again.
+    let (path, label) =
+        ("/api/v1/namespaces/mine/pods/web", json!({"metadata": {"labels": {"a": "b"}}}));
+    api.patch(path, "merge-patch", label).await.expect(200);
+    assert_eq!(next_ids().await, ["Pod/mine/web"]);
+}

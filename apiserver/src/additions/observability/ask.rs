@@ -3,11 +3,13 @@
 //! All questions run at once and have the same time-out. An answer that misses it is left
 //! out, and the trace marks its step as not checked.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all, try_join_all};
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -18,17 +20,19 @@ use skiff_observability::trace::{Answers, Elsewhere, PodQuestion, Questions};
 use skiff_observability::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
 
-use super::shared::{Pods, SharedQuestions};
 use super::{Call, Observability, logs};
+use crate::registry::Registry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
 
 /// Time-out for a user who waits: a diagnosis takes less than a second, even with a dead node.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time-out for streams and the export, which ask in the background.
-pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(3);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Greatest length of an agent's answer in bytes.
 const MAX_ANSWER: usize = 8 << 20;
+/// Greatest number of pods in one request, whose path has their UIDs.
+const MAX_PODS: usize = 800;
 /// Greatest number of logs for one trace.
 const MAX_LOGS: usize = 10;
 /// Greatest number of namespaces that are searched for a missing object, and that are named.
@@ -64,7 +68,7 @@ pub(super) struct Asker<'a> {
     user: Option<&'a UserInfo>,
     timeout: Duration,
     /// Only streams share answers. A command gets new ones.
-    shared: Option<&'a SharedQuestions>,
+    is_stream: bool,
     /// Reads logs as the user, so that each read is authorized and audited.
     client: Option<&'a kube::Client>,
 }
@@ -75,21 +79,17 @@ impl<'a> Asker<'a> {
             state: call.state,
             user: Some(call.user),
             timeout: SHORT_TIMEOUT,
-            shared: None,
+            is_stream: false,
             client: None,
         }
     }
 
-    pub(super) fn of_stream(
-        state: &'a Observability,
-        user: &'a UserInfo,
-        shared: &'a SharedQuestions,
-    ) -> Self {
-        Self { state, user: Some(user), timeout: LONG_TIMEOUT, shared: Some(shared), client: None }
+    pub(super) fn of_stream(state: &'a Observability, user: &'a UserInfo) -> Self {
+        Self { state, user: Some(user), timeout: LONG_TIMEOUT, is_stream: true, client: None }
     }
 
     pub(super) fn of_export(state: &'a Observability) -> Self {
-        Self { state, user: None, timeout: LONG_TIMEOUT, shared: None, client: None }
+        Self { state, user: None, timeout: LONG_TIMEOUT, is_stream: false, client: None }
     }
 
     pub(super) fn with_logs(self, client: &'a kube::Client) -> Self {
@@ -105,7 +105,8 @@ impl<'a> Asker<'a> {
                 self.logs(namespace, &questions.logs),
                 timeout(self.timeout, self.elsewhere(namespace, &questions.missing)),
             );
-            let dns = self.object(Kind::Service, "kube-system", "kube-dns");
+            let objects = &self.state.registry.admission.objects;
+            let dns = objects.get_shared("", "services", "kube-system", "kube-dns");
             let dns = dns.and_then(|service| service["spec"]["clusterIP"].as_str()?.parse().ok());
             let elsewhere = elsewhere.unwrap_or_default();
             let now = Some(jiff::Timestamp::now());
@@ -143,49 +144,46 @@ impl<'a> Asker<'a> {
     }
 
     async fn report(self, node: &str, wanted: Revisions) -> Result<Report, AskError> {
-        if let Some(shared) = self.shared {
-            let question = shared.report(node, Instant::now());
-            let ask = Box::pin(self.new_report(node, Revisions::default()));
-            match question.answer(ask).await {
-                Some(Ok(report)) if report.covers(wanted) => return Ok(report.clone()),
-                Some(Err(error)) => return Err(error.repeat()),
-                _ => {}
-            }
+        let agents = self.agents();
+        if !self.is_stream {
+            return agents.report(node, wanted, self.user.is_some()).await;
         }
-        self.new_report(node, wanted).await
-    }
-
-    async fn new_report(self, node: &str, wanted: Revisions) -> Result<Report, AskError> {
-        let (Revisions { services, slices }, packets) = (wanted, self.user.is_some());
-        let path = format!("/serviceTraffic?services={services}&slices={slices}&packets={packets}");
-        let mut report: Report = self.json(node, &path).await?;
-        report.received = jiff::Timestamp::now();
-        Ok(report)
+        let send = |node: String, all: Vec<Revisions>| {
+            let newest = all.into_iter().fold(Revisions::default(), |one, other| Revisions {
+                services: one.services.max(other.services),
+                slices: one.slices.max(other.slices),
+            });
+            async move { agents.report(&node, newest, true).await }.boxed()
+        };
+        let answer = self.state.shared.reports.ask(node, wanted, send).await;
+        (*answer).as_ref().cloned().map_err(AskError::repeat)
     }
 
     pub(super) async fn facts(self, wanted: &Wanted) -> Facts {
         let asked = join_all(wanted.iter().map(|(node, pods)| async move {
-            (node.clone(), self.node_facts(node, pods).await.map_err(|error| error.to_string()))
+            let facts = self.node_facts(node, pods.keys().cloned().collect()).await;
+            (node.clone(), facts.map_err(|error| error.to_string()))
         }));
         Facts::answering(wanted, asked.await.into_iter().collect())
     }
 
-    async fn node_facts(self, node: &str, pods: &Pods) -> Result<NodeFacts, AskError> {
-        let question = self.shared.and_then(|shared| shared.facts(node, pods, Instant::now()));
-        if let Some(question) = question {
-            let ask = Box::pin(self.new_facts(node, &question.pods));
-            if let Some(answer) = question.answer(ask).await {
-                let all = answer.as_ref().map_err(AskError::repeat)?;
-                let own = pods.keys().filter_map(|uid| Some((uid.clone(), all.get(uid)?.clone())));
-                return Ok(own.collect());
-            }
+    async fn node_facts(self, node: &str, uids: Vec<String>) -> Result<NodeFacts, AskError> {
+        let agents = self.agents();
+        if !self.is_stream {
+            return agents.facts(node, uids).await;
         }
-        self.new_facts(node, pods).await
+        let send = |node: String, all: Vec<Vec<String>>| {
+            let distinct: BTreeSet<String> = all.into_iter().flatten().collect();
+            async move { agents.facts(&node, distinct.into_iter().collect()).await }.boxed()
+        };
+        let answer = self.state.shared.facts.ask(node, uids.clone(), send).await;
+        let all = (*answer).as_ref().map_err(AskError::repeat)?;
+        let own = uids.into_iter().filter_map(|uid| all.get(&uid).map(|one| (uid, one.clone())));
+        Ok(own.collect())
     }
 
-    async fn new_facts(self, node: &str, pods: &Pods) -> Result<NodeFacts, AskError> {
-        let uids = Vec::from_iter(pods.keys().cloned()).join(",");
-        self.json(node, &format!("/podFacts?uids={uids}")).await
+    fn agents(self) -> Agents {
+        Agents { registry: Arc::clone(&self.state.registry), timeout: self.timeout }
     }
 
     async fn logs(
@@ -261,15 +259,43 @@ impl<'a> Asker<'a> {
         let key = object_keys::object(kind.group(), kind.plural(), namespace, name);
         serde_json::from_slice(&self.state.registry.store.snapshot().get(&key)?.value).ok()
     }
+}
 
-    async fn json<T: DeserializeOwned>(self, node: &str, path: &str) -> Result<T, AskError> {
+/// Requests to the agents of nodes.
+struct Agents {
+    registry: Arc<Registry>,
+    timeout: Duration,
+}
+
+impl Agents {
+    async fn report(
+        &self,
+        node: &str,
+        wanted: Revisions,
+        packets: bool,
+    ) -> Result<Report, AskError> {
+        let Revisions { services, slices } = wanted;
+        let path = format!("/serviceTraffic?services={services}&slices={slices}&packets={packets}");
+        let mut report: Report = self.json(node, &path).await?;
+        report.received = jiff::Timestamp::now();
+        Ok(report)
+    }
+
+    async fn facts(&self, node: &str, uids: Vec<String>) -> Result<NodeFacts, AskError> {
+        let paths = uids.chunks(MAX_PODS).map(|uids| format!("/podFacts?uids={}", uids.join(",")));
+        let paths: Vec<String> = paths.collect();
+        let asked: Vec<_> = paths.iter().map(|path| self.json::<NodeFacts>(node, path)).collect();
+        Ok(try_join_all(asked).await?.into_iter().flatten().collect())
+    }
+
+    async fn json<T: DeserializeOwned>(&self, node: &str, path: &str) -> Result<T, AskError> {
         let body = self.get(node, path).await?;
         serde_json::from_slice(&body).map_err(|error| AskError::Json(node.to_owned(), error))
     }
 
-    async fn get(self, node: &str, path: &str) -> Result<Bytes, AskError> {
+    async fn get(&self, node: &str, path: &str) -> Result<Bytes, AskError> {
         let read = async {
-            let response = self.state.registry.streams.get_from_agent(node, path).await;
+            let response = self.registry.streams.get_from_agent(node, path).await;
             let response = response.map_err(|error| match u16::from(error.code) {
                 404 => AskError::NoAgent(node.to_owned()),
                 _ => AskError::Refused(error.message),

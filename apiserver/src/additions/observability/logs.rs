@@ -1,8 +1,9 @@
 //! Bounds the logs that traces read: their size, and the number of reads for an open trace.
 
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
-use skiff_observability::trace::{Answers, Questions};
+use tokio::time::Instant;
 
 use super::COUNT_PERIOD;
 
@@ -36,41 +37,64 @@ impl Tail {
     }
 }
 
-/// Decides in which of its rounds an open trace reads logs.
+/// A pod, a container, and whether the log is that of its previous run.
+type Log = (String, String, bool);
+/// The ends of logs by pod and container.
+type Tails = BTreeMap<(String, String), String>;
+
+/// Decides in which of its rounds an open trace reads each log.
 ///
-/// It reads them when a pod changes. No object changes when a waiting container prints more, so
+/// It reads a log when its pod changes. No object changes when a waiting container prints more, so
 /// logs that may grow or did not arrive are read again, after a pause that doubles each time.
-pub(super) struct Schedule {
-    last: Instant,
+#[derive(Default)]
+pub(super) struct Schedule(HashMap<(String, String), LastRead>);
+
+struct LastRead {
+    /// That of the pod.
+    revision: Option<u64>,
+    time: Instant,
     pause: Duration,
+    is_in_this_round: bool,
+}
+
+impl LastRead {
+    /// Whether this round is the nearest to the end of the pause, or a later one.
+    fn has_paused(&self) -> bool {
+        self.time.elapsed().saturating_add(COUNT_PERIOD / 2) >= self.pause
+    }
 }
 
 impl Schedule {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { last: now, pause: COUNT_PERIOD }
+    /// Begins a round, and chooses the `wanted` logs that it reads. `revision` gives that of a pod.
+    pub(super) fn begin(
+        &mut self,
+        wanted: &[Log],
+        revision: &dyn Fn(&str) -> Option<u64>,
+        known: &Tails,
+    ) -> Vec<Log> {
+        let (mut earlier, mut chosen) = (std::mem::take(&mut self.0), Vec::new());
+        for log @ (pod, container, previous) in wanted {
+            let (name, revision) = ((pod.clone(), container.clone()), revision(pod));
+            let is_final = *previous && known.contains_key(&name);
+            let now =
+                |pause| LastRead { revision, time: Instant::now(), pause, is_in_this_round: true };
+            let read = match earlier.remove(&name).filter(|last| last.revision == revision) {
+                None => now(COUNT_PERIOD),
+                Some(last) if !is_final && last.has_paused() => now(last.pause.saturating_mul(2)),
+                Some(last) => LastRead { is_in_this_round: false, ..last },
+            };
+            if read.is_in_this_round {
+                chosen.push(log.clone());
+            }
+            self.0.insert(name, read);
+        }
+        chosen
     }
 
-    /// Whether the round that begins `now` reads logs. `answers` are those to `earlier`.
-    pub(super) fn reads(
-        &mut self,
-        questions: &Questions,
-        earlier: &Questions,
-        answers: &Answers,
-        now: Instant,
-    ) -> bool {
-        // The questions for facts have the revisions of the pods.
-        if questions.logs != earlier.logs || questions.facts != earlier.facts {
-            *self = Self::new(now);
-            return true;
-        }
-        let is_final = questions.logs.iter().all(|(pod, container, previous)| {
-            *previous && answers.logs.contains_key(&(pod.clone(), container.clone()))
-        });
-        let is_due = !is_final && now.saturating_duration_since(self.last) >= self.pause;
-        if is_due {
-            *self = Self { last: now, pause: self.pause.saturating_mul(2) };
-        }
-        is_due
+    /// The `known` logs that are still wanted, and that this round has not tried to read.
+    pub(super) fn unread(&self, mut known: Tails) -> Tails {
+        known.retain(|name, _| self.0.get(name).is_some_and(|last| !last.is_in_this_round));
+        known
     }
 }
 
@@ -91,25 +115,33 @@ mod tests {
         assert!(text.ends_with(&format!("old\nerror\n{}\nend", "x".repeat(MAX_LINE))));
     }
 
-    #[test]
-    fn only_a_log_that_may_grow_is_read_again_and_ever_more_rarely() {
-        for (previous, expected) in [(true, vec![]), (false, vec![3, 9, 21, 45, 93])] {
-            let (start, name) = (Instant::now(), || "a".to_owned());
-            let logs = vec![(name(), name(), previous)];
-            let questions = Questions { logs, ..Questions::default() };
-            let answers =
-                Answers { logs: [((name(), name()), name())].into(), ..Answers::default() };
-            let mut schedule = Schedule::new(start);
-            assert!(schedule.reads(&questions, &Questions::default(), &answers, start));
-            let reads = (1..100).filter(|second| {
-                schedule.reads(
-                    &questions,
-                    &questions,
-                    &answers,
-                    start + Duration::from_secs(*second),
-                )
-            });
-            assert_eq!(reads.collect::<Vec<u64>>(), expected);
+    fn logs(pods: &[&str], previous: bool) -> (Vec<Log>, Tails) {
+        let names = pods.iter().map(|pod| ((*pod).to_owned(), "c".to_owned()));
+        let wanted = names.clone().map(|(pod, container)| (pod, container, previous)).collect();
+        (wanted, names.map(|name| (name, String::new())).collect())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_log_that_may_grow_is_read_again_and_ever_more_rarely() {
+        for (previous, expected) in [(true, vec![0]), (false, vec![0, 3, 9, 21, 45, 93])] {
+            let (wanted, known) = logs(&["a"], previous);
+            let (mut schedule, mut reads) = (Schedule::default(), Vec::new());
+            for second in (0..100).step_by(3) {
+                if !schedule.begin(&wanted, &|_| Some(1), &known).is_empty() {
+                    reads.push(second);
+                }
+                tokio::time::advance(COUNT_PERIOD).await;
+            }
+            assert_eq!(reads, expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_one_pod_leaves_the_logs_of_the_others() {
+        let ((wanted, known), mut schedule) = (logs(&["a", "b", "c"], false), Schedule::default());
+        assert_eq!(schedule.begin(&wanted, &|_| Some(1), &Tails::new()), wanted);
+        let revision = |pod: &str| Some(if pod == "a" { 2 } else { 1 });
+        assert_eq!(schedule.begin(&wanted[..2], &revision, &known), wanted[..1]);
+        assert_eq!(schedule.unread(known), logs(&["b"], false).1);
     }
 }

@@ -34,13 +34,16 @@ impl Selection {
     /// The weight of its mirror among the places.
     pub(super) fn weight(&self, registry: &Registry) -> usize {
         let snapshot = registry.store.snapshot();
-        let entries = self.kinds.iter().flat_map(|kind| snapshot.range(&self.range(*kind)));
+        let entries = self.ranges().into_iter().flat_map(|range| snapshot.range(&range));
         places::weigh(&mut entries.map(|entry| entry.value.len()))
     }
 
-    fn range(&self, kind: Kind) -> KeyRange {
-        let namespace = if kind.is_namespaced() { &self.namespace } else { "" };
-        object_keys::range(kind.group(), kind.plural(), namespace)
+    fn ranges(&self) -> Vec<KeyRange> {
+        let ranges = self.kinds.iter().map(|kind| {
+            let namespace = if kind.is_namespaced() { &self.namespace } else { "" };
+            object_keys::range(kind.group(), kind.plural(), namespace)
+        });
+        ranges.collect()
     }
 }
 
@@ -84,7 +87,7 @@ impl Mirror {
             let mut mirror = Self {
                 cluster: Cluster::of(&selection.kinds),
                 changed: BTreeSet::new(),
-                watch: store.watch(KeyRange::all(), newest.revision())?,
+                watch: store.watch_ranges(selection.ranges(), newest.revision())?,
                 selection,
                 registry,
                 pending: Vec::new(),
@@ -95,8 +98,7 @@ impl Mirror {
             if past.and_then(|past| mirror.replay(past, newest.revision())).is_err() {
                 mirror.cluster = Cluster::of(&mirror.selection.kinds);
             }
-            for kind in mirror.selection.kinds.clone() {
-                let range = mirror.selection.range(kind);
+            for range in mirror.selection.ranges() {
                 newest.range(&range).for_each(|entry| mirror.put(entry));
             }
             Ok(mirror)
@@ -106,13 +108,7 @@ impl Mirror {
 
     /// Waits for changes and applies them. Cancel-safe.
     pub(super) async fn advance(&mut self) -> Result<(), StoreError> {
-        while !self.pending.iter().any(|event| self.key(event.key()).is_some()) {
-            // Other namespaces' writes come in batches, or each would wake all observers.
-            let is_current = self.watch.revision() >= self.registry.store.revision();
-            let has_skipped = !std::mem::take(&mut self.pending).is_empty();
-            if has_skipped && is_current {
-                tokio::time::sleep(MIN_PAUSE).await;
-            }
+        if self.pending.is_empty() {
             self.pending = self.watch.next().await?;
         }
         tokio::time::sleep(self.pause).await;

@@ -19,13 +19,12 @@ mod verdicts;
 pub(crate) mod export;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Response, StatusCode};
-use parking_lot::Mutex;
 use skiff_observability::kind::Kind;
 use skiff_observability::{page, state_metrics};
 use skiff_panics::{Work, guard, spawn_blocking};
@@ -57,8 +56,7 @@ pub(crate) struct Observability {
     large: Arc<Semaphore>,
     streams: Places,
     single_answers: Places,
-    /// The open streams own it.
-    shared: Mutex<Weak<SharedQuestions>>,
+    shared: SharedQuestions,
 }
 
 impl Observability {
@@ -70,14 +68,8 @@ impl Observability {
     ) -> Self {
         let streams = Places::new("open dashboards, watched traces and taps");
         let single_answers = Places::new("unanswered requests for traces and statistics");
-        Self { registry, scheduling, pki, large, streams, single_answers, shared: Mutex::default() }
-    }
-
-    fn shared_questions(&self) -> Arc<SharedQuestions> {
-        let mut known = self.shared.lock();
-        let shared = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&shared);
-        shared
+        let shared = SharedQuestions::new();
+        Self { registry, scheduling, pki, large, streams, single_answers, shared }
     }
 
     async fn authorize(

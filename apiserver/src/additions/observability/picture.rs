@@ -3,6 +3,8 @@
 //! `{"items": {ID: ITEM}}` has all objects at first, and then the changed ones, with
 //! `null` for those that are gone. `{"packets": {ID: COUNT}}` has the counts of Services
 //! and routes. `{"verdicts": {ID: VERDICT}}` has the changes of the causes of trouble.
+//!
+//! Each write sends an item, even an equal one, so that the page reads its open object again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +18,12 @@ use skiff_observability::kind::Kind;
 use skiff_observability::picture;
 use skiff_observability::trace::Answers;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
-use super::Observability;
 use super::ask::Asker;
 use super::mirror::{Mirror, Selection};
 use super::verdicts::Verdicts;
-use super::{COUNT_PERIOD, Call};
+use super::{Call, Observability};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
 
@@ -52,15 +54,14 @@ async fn follow(
 ) -> Option<()> {
     mirror.changed.retain(|key| key.kind.is_drawn());
     lines_tx.send(changes(&mut mirror)?).await.ok()?;
-    let shared = state.shared_questions();
-    let asker = Asker::of_stream(&state, &user, &shared);
-    let (mut asking, mut period) = (Fuse::terminated(), tokio::time::interval(COUNT_PERIOD));
+    let asker = Asker::of_stream(&state, &user);
+    let (mut asking, mut due) = (Fuse::terminated(), Instant::now());
     let mut verdicts = Verdicts::default();
     loop {
         let is_idle = asking.is_terminated();
         tokio::select! {
             advanced = mirror.advance() => advanced.ok()?,
-            _ = period.tick(), if is_idle => {
+            () = sleep_until(due), if is_idle => {
                 asking = asker.all("", verdicts.begin(&mirror.cluster)).fuse();
             }
             answers = &mut asking => {
@@ -71,7 +72,7 @@ async fn follow(
                 if !changed.is_empty() {
                     lines_tx.send(json!({"verdicts": changed}).to_string()).await.ok()?;
                 }
-                period.reset();
+                due = state.shared.next_round();
             }
         }
         mirror.changed.retain(|key| key.kind.is_drawn());

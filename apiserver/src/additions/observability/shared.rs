@@ -1,132 +1,146 @@
 //! Lets open traces and overviews share their questions to nodes.
 //!
-//! Each of them asks its nodes every few seconds, and each question is a TLS connection and work
-//! for Docker. Shared, their number does not grow with the number of observers. The answers do
-//! not depend on the user, and an observer shows only the parts about objects in its own mirror.
-//! Logs are never shared.
+//! Each question is a TLS connection, and work for Docker and `nft`. So all streams ask at the
+//! same moments, and their questions to one node go out as one. The number of questions then does
+//! not grow with the number of observers, and no answer is older than its question.
+//!
+//! The answers do not depend on the user, and an observer shows only the parts about objects in
+//! its own mirror. Logs are never shared.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use skiff_observability::facts::NodeFacts;
-use skiff_observability::traffic::Report;
-use tokio::sync::OnceCell;
+use skiff_observability::traffic::{Report, Revisions};
+use skiff_panics::{Work, guard};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::COUNT_PERIOD;
-use super::ask::{AskError, LONG_TIMEOUT};
+use super::ask::AskError;
 
-/// Time for which a report is shared. The page computes rates from reports, so it is short.
-const FRESH_REPORT: Duration = Duration::from_secs(1);
-/// Time for which the facts about pods are shared.
-const FRESH_FACTS: Duration = Duration::from_secs(2);
-/// Time for which an observer's pods stay in the questions, so that its next round finds them.
-const REMEMBERED: Duration = COUNT_PERIOD.saturating_mul(2);
-/// Time after which an observer stops waiting for another one, which a slow client can stall.
-const PATIENCE: Duration = LONG_TIMEOUT.saturating_add(Duration::from_millis(500));
-/// Greatest number of pods in a shared question. Observers of further ones ask by themselves.
-const MAX_PODS: usize = 800;
+/// Period in which streams ask about objects that have changed. It divides [`COUNT_PERIOD`].
+const CHANGE_PERIOD: Duration = Duration::from_millis(500);
+/// Least time between an answer and the next round. The page computes rates from two rounds.
+const MIN_REST: Duration = Duration::from_secs(1);
+/// Time for which a question waits for those of other streams.
+const GATHERING: Duration = Duration::from_millis(25);
 
-/// The revisions of pods by UID.
-pub(super) type Pods = BTreeMap<String, u64>;
-
-/// The last questions, by node.
-#[derive(Default)]
-pub(super) struct SharedQuestions(Mutex<HashMap<String, Node>>);
-
-/// One question. The first observer that awaits its answer sends it.
-pub(super) struct Question<T> {
-    began: Instant,
-    pub(super) pods: Pods,
-    answer: OnceCell<Result<T, AskError>>,
+/// The common clock of all streams, and the questions that are not sent yet.
+pub(super) struct SharedQuestions {
+    start: Instant,
+    pub(super) reports: Batches<Revisions, Report>,
+    /// A question has the UIDs of pods.
+    pub(super) facts: Batches<Vec<String>, NodeFacts>,
 }
 
-struct Node {
-    used: Instant,
-    report: Option<Arc<Question<Report>>>,
-    facts: Option<Arc<Question<NodeFacts>>>,
-    /// The pods that observers have asked about, each with its revision and the last time.
-    wanted: HashMap<String, (u64, Instant)>,
-}
+/// Questions of one sort, by node.
+pub(super) struct Batches<Q, A>(Arc<Mutex<HashMap<String, Batch<Q, A>>>>);
+
+type Batch<Q, A> = Vec<(Q, oneshot::Sender<Answer<A>>)>;
+type Answer<A> = Arc<Result<A, AskError>>;
 
 impl SharedQuestions {
-    /// The current question for a node's report.
-    pub(super) fn report(&self, node: &str, now: Instant) -> Arc<Question<Report>> {
-        let mut nodes = self.0.lock();
-        let node = enter(&mut nodes, node, now);
-        node.report.take_if(|question| now.duration_since(question.began) >= FRESH_REPORT);
-        Arc::clone(node.report.get_or_insert_with(|| Question::new(Pods::new(), now)))
+    pub(super) fn new() -> Self {
+        let (reports, facts) = (Batches(Arc::default()), Batches(Arc::default()));
+        Self { start: Instant::now(), reports, facts }
     }
 
-    /// The current question about a node's pods, unless it lacks one of `pods` or is older than it.
-    pub(super) fn facts(
+    /// The time at which a stream that has just got its answers asks again.
+    pub(super) fn next_round(&self) -> Instant {
+        self.next_tick(COUNT_PERIOD, MIN_REST)
+    }
+
+    /// The time at which a stream asks about an object that has just changed.
+    pub(super) fn next_after_change(&self) -> Instant {
+        self.next_tick(CHANGE_PERIOD, Duration::ZERO)
+    }
+
+    /// The first multiple of `period` on the common clock that is at least `rest` away.
+    fn next_tick(&self, period: Duration, rest: Duration) -> Instant {
+        let periods = self.start.elapsed().saturating_add(rest).div_duration_f64(period).ceil();
+        self.start.checked_add(period.mul_f64(periods)).unwrap_or_else(Instant::now)
+    }
+}
+
+impl<Q: Send + 'static, A: Send + Sync + 'static> Batches<Q, A> {
+    /// Adds a question to the next batch for `node`, and returns the answer to the whole batch.
+    /// The `send` of its first question sends it, in a task that no slow client can stall.
+    pub(super) async fn ask(
         &self,
         node: &str,
-        pods: &Pods,
-        now: Instant,
-    ) -> Option<Arc<Question<NodeFacts>>> {
-        let mut nodes = self.0.lock();
-        let Node { facts, wanted, .. } = enter(&mut nodes, node, now);
-        wanted.retain(|_, (_, asked)| now.duration_since(*asked) < REMEMBERED);
-        if wanted.len() + pods.len() <= MAX_PODS {
-            wanted.extend(pods.iter().map(|(uid, revision)| (uid.clone(), (*revision, now))));
+        question: Q,
+        send: impl FnOnce(String, Vec<Q>) -> BoxFuture<'static, Result<A, AskError>> + Send + 'static,
+    ) -> Answer<A> {
+        let (answer_tx, answer_rx) = oneshot::channel();
+        let is_first = {
+            let mut batches = self.0.lock();
+            let batch = batches.entry(node.to_owned()).or_default();
+            batch.push((question, answer_tx));
+            batch.len() == 1
+        };
+        if is_first {
+            let (batches, node) = (Arc::clone(&self.0), node.to_owned());
+            let name = || "a question to a node".to_owned();
+            tokio::spawn(guard(Work::Request, name, async move {
+                tokio::time::sleep(GATHERING).await;
+                let batch = batches.lock().remove(&node).unwrap_or_default();
+                let (questions, answer_txs) = batch.into_iter().unzip();
+                deliver(send(node, questions), answer_txs).await;
+            }));
         }
-        facts.take_if(|question| now.duration_since(question.began) >= FRESH_FACTS);
-        let question = facts.get_or_insert_with(|| {
-            let all = wanted.iter().map(|(uid, (revision, _))| (uid.clone(), *revision));
-            Question::new(all.collect(), now)
-        });
-        let is_covered =
-            pods.iter().all(|(uid, revision)| question.pods.get(uid) >= Some(revision));
-        is_covered.then(|| Arc::clone(question))
+        answer_rx.await.unwrap_or_else(|_| Arc::new(Err(AskError::Silent(node.to_owned()))))
     }
 }
 
-impl<T> Question<T> {
-    /// The answer, from `ask` unless another observer asks already. `None` if that one is stalled.
-    pub(super) async fn answer(
-        &self,
-        ask: BoxFuture<'_, Result<T, AskError>>,
-    ) -> Option<&Result<T, AskError>> {
-        tokio::time::timeout(PATIENCE, self.answer.get_or_init(|| ask)).await.ok()
+/// Gives the answer to all streams that still wait, and gives up if none does.
+async fn deliver<A>(
+    answer: BoxFuture<'_, Result<A, AskError>>,
+    mut answer_txs: Vec<oneshot::Sender<Answer<A>>>,
+) {
+    let answer = tokio::select! {
+        answer = answer => Arc::new(answer),
+        _ = join_all(answer_txs.iter_mut().map(oneshot::Sender::closed)) => return,
+    };
+    for answer_tx in answer_txs {
+        // Fails only if that stream has ended.
+        let _ = answer_tx.send(Arc::clone(&answer));
     }
-
-    fn new(pods: Pods, began: Instant) -> Arc<Self> {
-        Arc::new(Self { began, pods, answer: OnceCell::new() })
-    }
-}
-
-/// Finds or adds a node, and forgets those that nobody asks any more.
-fn enter<'a>(nodes: &'a mut HashMap<String, Node>, name: &str, now: Instant) -> &'a mut Node {
-    nodes.retain(|_, node| now.duration_since(node.used) < REMEMBERED);
-    let new = || Node { used: now, report: None, facts: None, wanted: HashMap::new() };
-    let node = nodes.entry(name.to_owned()).or_insert_with(new);
-    node.used = now;
-    node
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+    use tokio::time::{sleep, sleep_until};
+
     use super::*;
 
-    #[test]
-    fn observers_share_a_question_while_it_is_fresh_and_has_their_pods() {
-        let (shared, start) = (SharedQuestions::default(), Instant::now());
-        let report = |after| shared.report("n", start + after);
-        let first = report(Duration::ZERO);
-        assert!(Arc::ptr_eq(&first, &report(FRESH_REPORT / 2)));
-        assert!(!Arc::ptr_eq(&first, &report(FRESH_REPORT)));
-
-        let facts = |uid: &str, revision, after| {
-            shared.facts("n", &[(uid.to_owned(), revision)].into(), start + after)
+    #[tokio::test(start_paused = true)]
+    async fn streams_that_ask_within_one_period_send_one_question_to_each_node() {
+        let (shared, batches) = (SharedQuestions::new(), Batches(Arc::default()));
+        let ask = async |node: &str, changed_at_millis: u64| {
+            sleep(Duration::from_millis(changed_at_millis)).await;
+            sleep_until(shared.next_after_change()).await;
+            let echo = |_, all: Vec<u64>| async move { Ok(all) }.boxed();
+            let answer = batches.ask(node, changed_at_millis, echo).await;
+            let mut all: Vec<u64> = answer.as_ref().as_ref().unwrap().clone();
+            all.sort_unstable();
+            all
         };
-        assert!(facts("a", 1, Duration::ZERO).is_some());
-        assert!(facts("b", 1, Duration::ZERO).is_none(), "the question is on its way without b");
-        let [a, b] = ["a", "b"].map(|uid| facts(uid, 1, COUNT_PERIOD).unwrap());
-        assert!(Arc::ptr_eq(&a, &b));
-        assert!(facts("a", 2, COUNT_PERIOD).is_none(), "the pod has changed since");
-        assert_eq!(facts("a", 2, COUNT_PERIOD + REMEMBERED).unwrap().pods.len(), 1);
+        let answers = join_all([ask("a", 10), ask("a", 400), ask("b", 20), ask("a", 510)]).await;
+        assert_eq!(answers, [vec![10, 400], vec![10, 400], vec![20], vec![510]]);
+        assert!(batches.0.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rounds_follow_one_clock() {
+        let shared = SharedQuestions::new();
+        for (answered_at_millis, next_seconds) in [(100, 3), (1900, 3), (2100, 6), (3050, 6)] {
+            sleep_until(shared.start + Duration::from_millis(answered_at_millis)).await;
+            assert_eq!(shared.next_round() - shared.start, Duration::from_secs(next_seconds));
+        }
     }
 }

@@ -3,7 +3,6 @@
 //! A watch sends the whole trace as one line whenever it changes.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::body::Body;
 use futures::FutureExt;
@@ -16,12 +15,12 @@ use skiff_observability::trace::{
     Answers, DEFAULT_PODS, Diagnosis, LogSources, Questions, Scope, Trace,
 };
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
-use super::Observability;
 use super::ask::Asker;
 use super::logs::Schedule;
 use super::mirror::{Mirror, REPLAYED, Selection};
-use super::{COUNT_PERIOD, Call};
+use super::{Call, Observability};
 use crate::error::ApiError;
 use crate::request::response::json;
 use crate::request::user::UserInfo;
@@ -114,58 +113,68 @@ impl Subject {
         mut mirror: Mirror,
         lines_tx: mpsc::Sender<String>,
     ) -> Option<()> {
-        let shared = state.shared_questions();
-        let asker = Asker::of_stream(&state, &user, &shared).with_logs(&client);
+        let (asker, namespace) = (Asker::of_stream(&state, &user), &self.key.namespace);
+        let asker = asker.with_logs(&client);
         let (mut asked, mut answered) = (Questions::default(), Questions::default());
-        let (mut answers, mut explained, mut is_due) = (Answers::default(), Vec::new(), false);
-        let (mut asking, mut sent) = (Fuse::terminated(), String::new());
-        let (mut schedule, mut reads_logs) = (Schedule::new(Instant::now()), false);
+        let (mut answers, mut explained) = (Answers::default(), Vec::new());
+        let (mut asking, mut due, mut sent) = (Fuse::terminated(), Instant::now(), String::new());
+        let mut schedule = Schedule::default();
         let (mut reading, mut read) = (LogSources::new(), LogSources::new());
-        let mut period = tokio::time::interval(COUNT_PERIOD);
         loop {
+            // Find out what the objects leave open.
             mirror.changed.clear();
-            let scope = || Scope::of(&mirror.cluster, &self.key, self.max_pods);
-            let wanted = scope().map(|scope| (self.questions(&scope), scope.log_sources()));
-            let (mut now, sources) = wanted.unwrap_or_default();
+            let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods);
+            let mut wanted = scope.as_ref().map(|scope| self.questions(scope)).unwrap_or_default();
+            let sources = scope.as_ref().map(Scope::log_sources).unwrap_or_default();
             // A log from before an exit would give that exit a false cause.
             answers.logs.retain(|name, _| sources.get(name) == read.get(name));
-            let pods = std::mem::take(&mut now.pods);
+            let pods = std::mem::take(&mut wanted.pods);
             if pods != explained {
-                answers.explanations = asker.scheduler(&self.key.namespace, &pods).await;
+                answers.explanations = asker.scheduler(namespace, &pods).await;
                 explained = pods;
             }
             answers.now = Some(jiff::Timestamp::now());
-            answers.is_pending = now != answered || sources != read;
-            if asking.is_terminated() && (is_due || answers.is_pending) {
-                reads_logs =
-                    schedule.reads(&now, &answered, &answers, Instant::now()) || sources != read;
-                let logs = if reads_logs { now.logs.clone() } else { Vec::new() };
-                asking = asker.all(&self.key.namespace, Questions { logs, ..now.clone() }).fuse();
-                (asked, reading, is_due) = (now, sources, false);
+            answers.is_pending = wanted != answered || sources != read;
+            if answers.is_pending {
+                due = due.min(state.shared.next_after_change());
             }
+
+            // Send the trace with the answers so far.
             let began = Instant::now();
             let absent = || Diagnosis::from(Trace::absent(&self.key));
-            let trace = scope().map_or_else(absent, |scope| scope.diagnosis(&answers));
+            let trace = scope.map_or_else(absent, |scope| scope.diagnosis(&answers));
             let line = serde_json::to_string(&trace).ok()?;
-            mirror.pace(began);
+            drop(trace);
+            mirror.pace(began.into_std());
             if line != sent {
                 sent.clone_from(&line);
                 lines_tx.send(line).await.ok()?;
             }
-            let is_idle = asking.is_terminated() && asked != Questions::default();
-            tokio::select! {
-                advanced = mirror.advance() => advanced.ok()?,
-                new = &mut asking => {
-                    let mut new: Answers = new;
-                    if !reads_logs {
-                        new.logs = std::mem::take(&mut answers.logs);
+
+            // Wait for a change or for answers. Asking alone changes nothing in the trace.
+            let has_questions = answers.is_pending || wanted != Questions::default();
+            loop {
+                let may_ask = has_questions && asking.is_terminated();
+                tokio::select! {
+                    advanced = mirror.advance() => break advanced.ok()?,
+                    () = sleep_until(due), if may_ask => {
+                        let revision = |pod: &str| {
+                            mirror.cluster.revision(&Key::new(Kind::Pod, namespace, pod))
+                        };
+                        let logs = schedule.begin(&wanted.logs, &revision, &answers.logs);
+                        asking = asker.all(namespace, Questions { logs, ..wanted.clone() }).fuse();
+                        (asked, reading) = (wanted.clone(), sources.clone());
                     }
-                    answers.update(new);
-                    answered.clone_from(&asked);
-                    read.clone_from(&reading);
-                    period.reset();
+                    new = &mut asking => {
+                        let mut new: Answers = new;
+                        new.logs.extend(schedule.unread(std::mem::take(&mut answers.logs)));
+                        answers.update(new);
+                        answered = std::mem::take(&mut asked);
+                        read = std::mem::take(&mut reading);
+                        due = state.shared.next_round();
+                        break;
+                    }
                 }
-                _ = period.tick(), if is_idle => is_due = true,
             }
         }
     }
