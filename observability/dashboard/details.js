@@ -6,6 +6,7 @@ import { address, alertLine, go, h } from "./dom.js";
 import { drafts } from "./drafts.js";
 import { showApply, showYaml } from "./editor.js";
 import { showTable } from "./list.js";
+import { versionOf } from "./picture.js";
 import { showLogs, showShell, showUsage } from "./pod.js";
 import { showSummary } from "./summary.js";
 import { TRACEABLE, showTrace } from "./trace.js";
@@ -20,7 +21,10 @@ import { ROLLED_OUT, selectorOf, showAllLogs, showRevisions } from "./workload.j
  * @typedef {(parent: HTMLElement, subject: Subject) => unknown} Tab
  */
 
-/** The object is polled, because a watch would hold one more of the browser's six connections. */
+/**
+ * The object is polled, because a watch would hold one more of the browser's six connections.
+ * While the overview follows it, it is read only after a change.
+ */
 const REFRESH_MILLIS = 1000;
 
 /** @param {HTMLElement} parent @param {string} id @param {string} wanted @param {AbortSignal} signal */
@@ -80,7 +84,15 @@ async function open(id, absence, signal) {
       listener(subject.object);
     },
   };
-  follow(signal, absence, read, REFRESH_MILLIS);
+  /** @type {unknown} */
+  let known;
+  const poll = async () => {
+    const version = versionOf(subject.id);
+    if (version && version === known) return;
+    await read();
+    known = version;
+  };
+  follow(signal, absence, poll, REFRESH_MILLIS);
   return subject;
 }
 

@@ -28,6 +28,15 @@ const byName = (a, b) => compare(a.id, b.id);
 const worst = (items) => STATES[items.reduce((most, item) => Math.max(most, rank(item)), 0)];
 const worstFirst = (items) => items.toSorted((a, b) => rank(b) - rank(a));
 
+/** The items of the overview while its stream is open. */
+let live;
+
+/**
+ * A value that is another one after each write of an object; nothing if no open overview has it.
+ * @type {(id: string) => unknown}
+ */
+export const versionOf = (id) => live?.get(id);
+
 export function showPicture(parent, { namespace, filter, signal }) {
   const [error, totals, paths, nodes] = [alertLine(), h("div.totals"), h("div.paths"), h("div.nodes.cards")];
   const [pathsNote, nodesNote] = [h("p.note"), h("p.note")];
@@ -92,7 +101,7 @@ export function showPicture(parent, { namespace, filter, signal }) {
   addEventListener("hashchange", render, { signal });
   filter.addEventListener("input", render, { signal });
 
-  follow(signal, error, async (signal) => {
+  const read = async (signal) => {
     let isFirst = true;
     for await (const update of lines(`/skiff/picture?${new URLSearchParams({ namespace })}`, { signal })) {
       if (update.packets) {
@@ -104,6 +113,7 @@ export function showPicture(parent, { namespace, filter, signal }) {
       // The old picture stays until a new stream has its first line.
       if (isFirst) for (const known of [items, verdicts]) known.clear();
       isFirst = false;
+      live = items;
       for (const [id, verdict] of Object.entries(update.verdicts ?? {})) {
         if (verdict) verdicts.set(id, verdict);
         else verdicts.delete(id);
@@ -115,7 +125,8 @@ export function showPicture(parent, { namespace, filter, signal }) {
       }
       render();
     }
-  });
+  };
+  follow(signal, error, (signal) => read(signal).finally(() => live === items && (live = undefined)));
 }
 
 /** Adds a section, and returns the function that fills it with groups. */

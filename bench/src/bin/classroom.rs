@@ -6,7 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 const LIMIT: Duration = Duration::from_secs(300);
 const ROUNDS: usize = 5;
 const REPLICAS: u32 = 2;
-/// Period in which the page reads the object whose panel is open.
+/// Period in which the page reads the object whose panel is open, if the overview reports a change.
 const REFRESH: Duration = Duration::from_secs(1);
 /// Time for start-up work to finish before a measurement.
 const SETTLE: Duration = Duration::from_secs(8);
@@ -61,17 +61,22 @@ fn main() -> anyhow::Result<()> {
     for student in &class.students {
         let kubeconfig = files.path().join(format!("{student}.kubeconfig"));
         let client = runtime.block_on(client_of(&kubeconfig, server.trim()));
-        let streams = [
-            format!("/skiff/picture?namespace={student}"),
-            format!("/skiff/trace?kind=Deployment&namespace={student}&name=web&watch=true"),
-        ];
+        let overview = format!("/skiff/picture?namespace={student}");
+        let trace = format!("/skiff/trace?kind=Deployment&namespace={student}&name=web&watch=true");
         let object = format!("/apis/apps/v1/namespaces/{student}/deployments/web");
         for _ in 0..args.tabs {
-            for path in streams.clone() {
-                requests
-                    .spawn_on(follow(client.clone(), path, Arc::clone(&opened)), runtime.handle());
-            }
-            requests.spawn_on(refresh(client.clone(), object.clone()), runtime.handle());
+            let has_changed = Arc::new(AtomicBool::new(true));
+            let (id, changed) = (format!("Deployment/{student}/web"), Arc::clone(&has_changed));
+            let note_change = move |line: Value| {
+                changed.fetch_or(line["items"].get(&id).is_some(), Ordering::Relaxed);
+            };
+            let overview =
+                follow(client.clone(), overview.clone(), Arc::clone(&opened), note_change);
+            let trace = follow(client.clone(), trace.clone(), Arc::clone(&opened), drop);
+            requests.spawn_on(overview, runtime.handle());
+            requests.spawn_on(trace, runtime.handle());
+            requests
+                .spawn_on(refresh(client.clone(), object.clone(), has_changed), runtime.handle());
         }
     }
     // A request that fails would make the class look cheap.
@@ -196,20 +201,30 @@ async fn follow(
     client: kube::Client,
     path: String,
     opened: Arc<AtomicUsize>,
+    take: impl Fn(Value),
 ) -> anyhow::Result<()> {
     loop {
         let stream = client.request_stream(http::Request::get(&path).body(Vec::new())?).await;
         let mut lines = std::pin::pin!(stream.with_context(|| path.clone())?.lines());
-        lines.try_next().await?.with_context(|| format!("{path} sends nothing"))?;
+        let first = lines.try_next().await?.with_context(|| format!("{path} sends nothing"))?;
+        take(serde_json::from_str(&first)?);
         opened.fetch_add(1, Ordering::Relaxed);
-        while lines.try_next().await?.is_some() {}
+        while let Some(line) = lines.try_next().await? {
+            take(serde_json::from_str(&line)?);
+        }
     }
 }
 
-async fn refresh(client: kube::Client, path: String) -> anyhow::Result<()> {
+async fn refresh(
+    client: kube::Client,
+    path: String,
+    has_changed: Arc<AtomicBool>,
+) -> anyhow::Result<()> {
     loop {
-        let answer = client.request_text(http::Request::get(&path).body(Vec::new())?).await;
-        answer.with_context(|| path.clone())?;
+        if has_changed.swap(false, Ordering::Relaxed) {
+            let answer = client.request_text(http::Request::get(&path).body(Vec::new())?).await;
+            answer.with_context(|| path.clone())?;
+        }
         tokio::time::sleep(REFRESH).await;
     }
 }
