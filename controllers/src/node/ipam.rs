@@ -134,10 +134,16 @@ fn lacks_block(node: &Node, cluster: Cidrs) -> bool {
 /// CIDR is smaller than a /56.
 fn free_parts(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterator<Item = IpNet> {
     let prefix = Family::of(cluster).pick(ipv4_prefix, (cluster.prefix_len() + 8).max(64));
-    let used = || used.iter().flat_map(|block| block.iter());
+    let mut used = Vec::from_iter(used.iter().flat_map(|block| block.iter()));
+    used.sort_by_key(IpNet::network);
+    let mut used = used.into_iter().peekable();
     // A prefix that is too short for the cluster CIDR yields no parts.
     let parts = cluster.subnets(prefix).into_iter().flatten().take(MOST_PARTS);
-    parts.filter(move |part| !used().any(|used| used.contains(part) || part.contains(&used)))
+    // Both are in order, so each used CIDR is passed once.
+    parts.filter(move |part| {
+        while used.next_if(|used| used.broadcast() < part.network()).is_some() {}
+        used.peek().is_none_or(|used| used.network() > part.broadcast())
+    })
 }
 
 /// The CIDRs that the node prefers, as far as they are free, the primary family first.
