@@ -194,6 +194,9 @@ fn plan_surplus(pods: Vec<Arc<Pod>>, kept: usize) -> Vec<Arc<Pod>> {
         .filter(|pod| pods::is_terminal(pod) && !meta::is_deleting(&pod.metadata))
         .collect();
     let surplus = ended.len().saturating_sub(kept);
+    if surplus == 0 {
+        return Vec::new();
+    }
     ended.sort_by_key(|pod| {
         let reason = pod.status.as_ref().and_then(|status| status.reason.as_deref());
         let is_by_node = reason.is_some_and(|reason| reason != "DeadlineExceeded");
