@@ -337,7 +337,7 @@ impl View {
     pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) -> Vec<ObjectName> {
         let mut gone: Vec<_> =
             self.owners.keys().filter(|name| !listed.contains(name)).cloned().collect();
-        gone.sort_by(Ord::cmp);
+        gone.sort();
         gone.into_iter().filter_map(|name| self.remove_slice(&name)).collect()
     }
 }

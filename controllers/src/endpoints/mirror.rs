@@ -108,7 +108,7 @@ fn slices_of(endpoints: &Endpoints) -> Vec<EndpointSlice> {
             app_protocol: port.app_protocol.clone(),
         });
         let mut ports: Vec<Port> = ports.collect();
-        ports.sort_by(Ord::cmp);
+        ports.sort();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let unready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         for (address, ready) in ready.chain(unready) {

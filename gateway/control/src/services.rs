@@ -192,7 +192,7 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: 
     }
     let by_pod = |found: HashMap<SocketAddr, &str>| {
         let mut sorted = Vec::from_iter(found.into_iter().map(|(ip, pod)| (pod.to_owned(), ip)));
-        sorted.sort_by(Ord::cmp);
+        sorted.sort();
         Vec::from_iter(
             sorted.into_iter().map(|(pod, ip)| Endpoint { address: Address::Ip(ip), pod }),
         )
