@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::labels::{ATTEMPT, CONTAINER, POD_NAME, POD_NAMESPACE, POD_UID, SANDBOX};
+use super::labels::{ATTEMPT, CONTAINER, HANDLER, POD_NAME, POD_NAMESPACE, POD_UID, SANDBOX};
 use super::{Container, State, processes::exists};
 use crate::blocking;
 use crate::layout::{Layout, logs};
@@ -25,7 +25,7 @@ pub(super) struct Inspected {
 
 #[derive(Default)]
 struct Known {
-    /// By id, with only the labels that name them.
+    /// By id, with only the labels that name them, and the handler of a sandbox.
     running: BTreeMap<String, Container>,
     /// Ids of those whose logs have links.
     linked: BTreeSet<String>,
@@ -48,6 +48,9 @@ impl Inspected {
         let mut one = container.clone();
         let names = [POD_NAMESPACE, POD_NAME, POD_UID, CONTAINER, ATTEMPT];
         one.labels = names.map(|key| (key.to_owned(), container.label(key).to_owned())).into();
+        if let Some(handler) = container.labels.get(HANDLER) {
+            one.labels.insert(HANDLER.to_owned(), handler.clone());
+        }
         if one.is_running() {
             self.known.lock().running.insert(one.id.clone(), one.clone());
         } else {
@@ -111,5 +114,30 @@ impl Inspected {
         if let Ok(Err(error)) = done.await {
             warn!(%error, dir = %self.layout.log_dir().display(), "links to logs not updated");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_running_sandbox_keeps_its_handler() {
+        let labels = [(POD_UID, "uid"), (CONTAINER, SANDBOX), (HANDLER, "runsc")];
+        let sandbox = Container {
+            id: "id".to_owned(),
+            name: String::new(),
+            labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            image: String::new(),
+            image_id: String::new(),
+            created: Default::default(),
+            state: State::Running { pid: 1, started: Default::default() },
+            limits: Default::default(),
+            user: None,
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let inspected = Inspected::new(BTreeMap::new(), Layout::of(dir.path()));
+        inspected.note(&sandbox, PathBuf::new()).await;
+        assert_eq!(inspected.get("id").unwrap().label(HANDLER), "runsc");
     }
 }
