@@ -23,6 +23,8 @@ const COLUMNS = { ...Object.fromEntries(ROUTES.map((kind) => [kind, 0])), Servic
 const WORKLOADS = 2;
 /** Keeps a large cluster fast. Trouble comes first, and the filter finds the rest. */
 const MAX_CARDS = 100;
+/** A stream sends packet counts every few seconds. After this much silence, it may have lost its master. */
+const SILENCE_MILLIS = 10_000;
 
 const byName = (a, b) => compare(a.id, b.id);
 const worst = (items) => STATES[items.reduce((most, item) => Math.max(most, rank(item)), 0)];
@@ -30,12 +32,13 @@ const worstFirst = (items) => items.toSorted((a, b) => rank(b) - rank(a));
 
 /** The items of the overview while its stream is open. */
 let live;
+let lastLineAt = 0;
 
 /**
  * A value that is another one after each write of an object; nothing if no open overview has it.
  * @type {(id: string) => unknown}
  */
-export const versionOf = (id) => live?.get(id);
+export const versionOf = (id) => (Date.now() - lastLineAt < SILENCE_MILLIS ? live?.get(id) : undefined);
 
 export function showPicture(parent, { namespace, filter, signal }) {
   const [error, totals, paths, nodes] = [alertLine(), h("div.totals"), h("div.paths"), h("div.nodes.cards")];
@@ -104,6 +107,7 @@ export function showPicture(parent, { namespace, filter, signal }) {
   const read = async (signal) => {
     let isFirst = true;
     for await (const update of lines(`/skiff/picture?${new URLSearchParams({ namespace })}`, { signal })) {
+      lastLineAt = Date.now();
       if (update.packets) {
         const before = JSON.stringify(traffic.rates);
         traffic = measure(traffic, update.packets);
