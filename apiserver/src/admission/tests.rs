@@ -188,6 +188,7 @@ async fn nodes_write_only_their_own_objects() {
     bound["spec"]["nodeName"] = json!("n1");
     bound["spec"]["serviceAccountName"] = json!("bot");
     bound["metadata"]["uid"] = json!("pod-uid");
+    bound["metadata"]["managedFields"] = json!([{ "time": "2026-01-01T00:00:00" }]);
     bound["spec"]["volumes"] = json!([{ "name": "t", "projected": { "sources": [
         { "serviceAccountToken": { "path": "api" } },
         { "serviceAccountToken": { "path": "vault", "audience": "vault" } },

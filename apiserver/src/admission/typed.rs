@@ -46,7 +46,8 @@ impl<'a> Attributes<'a> {
             .map_err(|_: serde_json::Error| self.undecodable())
     }
 
-    /// Looks up another object and decodes it.
+    /// Looks up another object and decodes it without the managed fields, whose times are
+    /// stored as a client sent them.
     pub(super) fn stored<T: DeserializeOwned + Default>(
         &self,
         group: &str,
@@ -54,7 +55,13 @@ impl<'a> Attributes<'a> {
         namespace: &str,
         name: &str,
     ) -> Result<Option<T>, ApiError> {
-        self.objects.get(group, resource, namespace, name).map(|it| self.decode(&it)).transpose()
+        let Some(mut object) = self.objects.get(group, resource, namespace, name) else {
+            return Ok(None);
+        };
+        if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+            metadata.remove("managedFields");
+        }
+        self.decode(&object).map(Some)
     }
 
     /// Leaves out the decoder's message, which may quote an object that the user cannot read.
