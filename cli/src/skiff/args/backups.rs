@@ -53,6 +53,9 @@ pub(crate) fn check(
 fn schedule(text: &str) -> anyhow::Result<Schedule> {
     let schedule = Schedule::parse(text)
         .map_err(|error| anyhow!("{error}; expected a schedule such as \"0 3 * * *\" or @daily"))?;
+    // A CronJob reads these as one second. Such backups would soon replace all older ones.
+    let means_never = text.ends_with("@every 0") || text.contains("@every -");
+    ensure!(!means_never, "the period must be positive; for no backups, leave out --{DIR}");
     match next(&schedule, skiff_clock::now()) {
         _ if text.contains("TZ=") => bail!("a schedule has this machine's time zone"),
         None => bail!("this date never comes"),
@@ -92,7 +95,7 @@ mod tests {
     #[test]
     fn a_schedule_must_have_a_next_time() {
         assert!(schedule("0 3 * * *").is_ok() && schedule("@every 90s").is_ok());
-        for refused in ["12h", "0 0 30 2 *", "TZ=UTC 0 3 * * *", ""] {
+        for refused in ["12h", "0 0 30 2 *", "TZ=UTC 0 3 * * *", "", "@every 0", "@every -1h"] {
             assert!(schedule(refused).is_err(), "{refused}");
         }
     }
