@@ -165,6 +165,8 @@ async fn a_class_keeps_its_dashboards_open_and_still_gets_traces() {
 async fn an_overview_reports_each_write_of_its_own_namespace() {
     let api = common::start().await;
     api.post("/api/v1/namespaces", json!({"metadata": {"name": "mine"}})).await.expect(201);
+    let account = json!({"metadata": {"name": "default"}});
+    api.post("/api/v1/namespaces/mine/serviceaccounts", account).await.expect(201);
     let mut overview = api.watch("/skiff/picture?namespace=mine").await;
     let mut next_ids = async || loop {
         if let Some(items) = overview.next().await.unwrap()["items"].as_object() {
