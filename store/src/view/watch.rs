@@ -24,7 +24,7 @@ pub struct Watch {
     ranges: Vec<KeyRange>,
     tag: Option<Tag>,
     seen: Revision,
-    /// Where the watch sleeps, and a channel for each place while it does; see `waiters`.
+    /// Where the watch sleeps, and from its first sleep a channel for each place; see `waiters`.
     places: Vec<Key>,
     woken_rxs: Vec<Woken>,
     newest_rx: watch::Receiver<Revision>,
@@ -81,13 +81,18 @@ impl Watch {
         }
     }
 
-    /// Joins the waiters, unless the watch has to read newer events first.
+    /// Joins the waiters wherever the watch is not among them, unless it has to read newer events.
     fn fall_asleep(&mut self) -> bool {
         let mut waiters = self.shared.waiters.lock();
         let is_current = self.seen >= waiters.revision();
         if is_current {
-            let join = |place| waiters.join(place, self.tag.as_ref());
-            self.woken_rxs.extend(self.places.iter().map(join));
+            for (at, place) in self.places.iter().enumerate() {
+                match self.woken_rxs.get_mut(at) {
+                    Some(woken_rx) if woken_rx.borrow().is_none() => {}
+                    Some(woken_rx) => *woken_rx = waiters.join(place, self.tag.as_ref()),
+                    None => self.woken_rxs.push(waiters.join(place, self.tag.as_ref())),
+                }
+            }
         }
         is_current
     }
@@ -115,7 +120,6 @@ impl Watch {
     /// The next events if there are any yet, without waiting.
     pub fn try_next(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         self.seen = self.revision();
-        self.woken_rxs.clear();
         loop {
             let mut page = self.shared.view.read().history.page(&self.ranges, self.seen, PAGE)?;
             if let Some(tag) = &self.tag {
