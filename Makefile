@@ -29,16 +29,23 @@ ifneq ($(ROOM),)
 export CARGO_BUILD_JOBS ?= $(ROOM)
 endif
 
+# The link of `packaged` needs 5 GB.
+PROFILE := $(shell awk '/^(Mem|Swap)Total/ { kb += $$2 } END { print kb < 6500000 ? "release" : "packaged" }' /proc/meminfo)
+
 RELEASED ?= 0bfd10fd
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons upgrade compare beside-upstream
+.PHONY: help build packaged install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons upgrade compare beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
 
 build: ## Build target/release/skiff and target/release/skiffctl
 	$(CARGO) build --release -p skiff-cli
+
+packaged: ## Build target/packaged/skiff and skiffctl as packages have them: faster, with a slower build
+	. scripts/lib.sh && . scripts/arch.sh && cargo_for_arch build --profile packaged -p skiff-cli --bin skiff && \
+		ln -sf skiff "$$built/packaged/skiffctl"
 
 install: $(if $(SKIFF),,build) ## Install programs, units, man pages and completions below PREFIX [/usr/local]
 	$(or $(SKIFF),target/release/skiff) install --prefix $(PREFIX) $(if $(DESTDIR),--root $(DESTDIR))
@@ -48,8 +55,8 @@ install: $(if $(SKIFF),,build) ## Install programs, units, man pages and complet
 
 packages: ## Build target/packages/: .deb, .rpm and .tar.gz; ARCH=amd64|arm64; IMAGES=1 adds the example images
 	@scripts/install-deps --packages
-	@$(if $(SKIFF),,. scripts/lib.sh && . scripts/arch.sh && cargo_for_arch build --release -p skiff-cli)
-	@packaging/build $(if $(IMAGES),--images) $(SKIFF)
+	@$(if $(SKIFF),,echo "building the profile $(PROFILE)" && . scripts/lib.sh && . scripts/arch.sh && cargo_for_arch build --profile $(PROFILE) -p skiff-cli --bin skiff)
+	@. scripts/lib.sh && . scripts/arch.sh && packaging/build $(if $(IMAGES),--images) $(or $(SKIFF),"$$built/$(PROFILE)/skiff")
 
 container: export FORMATS = deb
 container: $(if $(filter %.deb,$(PACKAGE)),,packages) ## Build the container image: make container [IMAGE=skiff:local] [PACKAGE=FILE.deb]
@@ -233,6 +240,13 @@ bench: test-deps example-images build ## Measure, all or BENCHES="NAME ..."; ben
 	@scripts/install-deps --bench
 	$(CARGO) build --release -p skiff-cli -p skiff-bench $(BENCHES:%=--bin %)
 	for name in $(BENCHES); do target/release/$$name || exit; done
+
+instructions: $(if $(SKIFF),,build) ## Count a master's instructions for a get, a create and a pod: make instructions [SKIFF="PROGRAM ..."]
+	@scripts/install-deps --bench
+	@python3 -B bench/master/instructions.py $(or $(SKIFF),target/release/skiff)
+
+growth: deps example-images $(if $(SKIFF),,build) ## A master's CPU time at 50 and 500 nodes: make growth [SKIFF="PROGRAM ..."]
+	@python3 -B bench/master/growth.py $(or $(SKIFF),target/release/skiff)
 
 beside-upstream: deps example-images $(if $(SKIFF),,build) ## Time and memory beside Kubernetes; needs micromamba: make beside-upstream [SCALE=0.1]
 	@scripts/install-deps --beside-upstream

@@ -32,7 +32,7 @@ jobs:
   build:
     name: build ${{ matrix.arch }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 180
     strategy:
       matrix:
         include:
@@ -47,9 +47,12 @@ jobs:
       - run: .github/prepare-runner
       - run: .github/as-root make check-release TAG="$GITHUB_REF_NAME" packages
       - name: Check that the program needs no newer glibc than promised
-        run: packaging/check-libraries target/release/skiff
+        run: packaging/check-libraries target/packaged/skiff
       - run: .github/as-root make container IMAGE="skiff:$ARCH" PACKAGE="target/packages/skiff_${GITHUB_REF_NAME#v}_$ARCH.deb"
       - run: SKIFF_PUBLISHED_IMAGE="skiff:$ARCH" .github/as-root .github/test-container
+      # The job `test` has tried the program of `make install`.
+      - if: matrix.arch == 'amd64'
+        run: .github/as-root make test-deps example-images packaged e2e TEST_BINARIES=target/packaged
       # The container's example images consist of Debian's packages. The runner would use Ubuntu's.
       - run: |
           docker create --name built "skiff:$ARCH"
