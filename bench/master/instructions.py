@@ -15,6 +15,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/weight"))
 
 import operations
 
+# glibc copies large blocks with one repeated instruction, which callgrind would count for each byte.
+COPIES_IN_LOOPS = {"GLIBC_TUNABLES": "glibc.cpu.x86_rep_movsb_threshold=0x7fffffff:glibc.cpu.x86_rep_stosb_threshold=0x7fffffff"}
+
 
 class Callgrind:
     """The instructions of all threads of a process. Each dump has those since the one before."""
@@ -39,7 +42,7 @@ def count(program: Path, profiles: Path | None) -> dict[str, int]:
         directory, output = Path(name), Path(name, "callgrind.out")
         valgrind = [shutil.which("valgrind") or sys.exit("valgrind is missing; install it"), "--tool=callgrind",
                     "--instr-atstart=no", f"--callgrind-out-file={output}", f"--vgdb-prefix={directory}/vgdb"]
-        with operations.master([*valgrind, program], directory, {}) as (client, pid):
+        with operations.master([*valgrind, program], directory, COPIES_IN_LOOPS) as (client, pid):
             counts = operations.count_each(client, Callgrind(pid, output).total)
         if profiles:
             profiles.mkdir(parents=True, exist_ok=True)
