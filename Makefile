@@ -29,8 +29,8 @@ ifneq ($(ROOM),)
 export CARGO_BUILD_JOBS ?= $(ROOM)
 endif
 
-# The link of `packaged` needs 5 GB.
-PROFILE := $(shell awk '/^(Mem|Swap)Total/ { kb += $$2 } END { print kb < 6500000 ? "release" : "packaged" }' /proc/meminfo)
+# The link of `packaged` needs 5 GB. Swap does not count, because Vagrant's builder of 4 GB has as much again.
+PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "packaged" }' /proc/meminfo)
 
 RELEASED ?= 0bfd10fd
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
