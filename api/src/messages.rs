@@ -1,7 +1,7 @@
 //! Wordings that one component writes into a message and the diagnosis reads.
 //!
 //! A writer puts a phrase of this module into its message, and a reader searches for that phrase.
-//! Where the reader takes a message apart, two functions stand side by side. Older agents,
+//! A message that the reader takes apart has two functions, side by side. Older agents,
 //! kubelets and users' scripts have these wordings too, so they never change.
 
 use std::fmt::Display;

@@ -24,7 +24,7 @@ pub struct Watch {
     ranges: Vec<KeyRange>,
     tag: Option<Tag>,
     seen: Revision,
-    /// Where the watch sleeps, and from its first sleep a channel for each place; see `waiters`.
+    /// The places at which it sleeps, and from its first sleep a channel for each; see `waiters`.
     places: Vec<Key>,
     woken_rxs: Vec<Woken>,
     newest_rx: watch::Receiver<Revision>,
