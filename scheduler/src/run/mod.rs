@@ -65,8 +65,9 @@ use crate::volumes::{Choice, ClaimKey};
 const EVENT_QUEUE: usize = 1024;
 /// Number of Events that may wait behind a burst of bindings. Further ones are dropped.
 const UNWRITTEN_EVENTS: usize = 16_384;
-/// Time spent on decisions before other tasks of the program may run.
-const TIME_SLICE: Duration = Duration::from_millis(2);
+/// Time spent on decisions before other tasks of the program may run. In a burst those take some
+/// 25 ms for their turn, so with a shorter slice pods would arrive faster than they are placed.
+const TIME_SLICE: Duration = Duration::from_millis(10);
 /// Time spent on decisions before the updates are read again.
 const ROUND: Duration = Duration::from_millis(50);
 /// Number of changed nodes that are compared with every unschedulable pod.
