@@ -36,8 +36,9 @@ pub(super) fn plan(pod: &Pod, address: Option<Ipv4Addr>, now: Timestamp) -> Opti
     }
     let status = |ends| {
         let status = status::compute(pod, &observed(pod, address, ends, now), &[], now);
-        let is_known = pod.status.as_ref().is_some_and(|known| equal(known, &status));
-        (!is_known).then(|| Box::new(status))
+        // The phase decides for a new pod; the full comparison would encode both statuses.
+        let is_same = |known: &PodStatus| known.phase == status.phase && equal(known, &status);
+        (!pod.status.as_ref().is_some_and(is_same)).then(|| Box::new(status))
     };
     if phase(pod) != "Running" || !is_ready(pod) {
         return status(false).map(Report::Running);
