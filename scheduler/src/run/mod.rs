@@ -65,8 +65,8 @@ use crate::volumes::{Choice, ClaimKey};
 const EVENT_QUEUE: usize = 1024;
 /// Number of Events that may wait behind a burst of bindings. Further ones are dropped.
 const UNWRITTEN_EVENTS: usize = 16_384;
-/// Time spent on decisions before other tasks of the program may run. In a burst those take some
-/// 25 ms for their turn, so with a shorter slice pods would arrive faster than they are placed.
+/// Time spent on decisions before other tasks of the program may run. In a burst on 5,000 nodes
+/// their turn takes some 25 ms, so with a shorter slice pods arrive faster than they are placed.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 /// Time spent on decisions before the updates are read again.
 const ROUND: Duration = Duration::from_millis(50);
@@ -172,6 +172,8 @@ struct Scheduler {
     /// cluster then.
     changes: Changes,
     checked: u64,
+    /// The used part of the time slice. It outlasts a round, since the next may follow at once.
+    spent: Duration,
     /// Victims by uid whose deletion is being written.
     evicting: HashMap<String, Arc<PodInfo>>,
     /// Uids of pods that lost their room to more important ones. The next attempt
@@ -216,6 +218,7 @@ impl Scheduler {
             decisions: Decisions::default(),
             changes: Changes::NONE,
             checked: 0,
+            spent: Duration::ZERO,
             evicting: HashMap::new(),
             displaced: HashSet::new(),
             waiting: HashMap::new(),
@@ -317,7 +320,7 @@ impl Scheduler {
 
     /// Schedules active pods until none is left or the round is over.
     async fn schedule_active(&mut self) -> Result<(), Rebuild> {
-        let (round, mut slice) = (Instant::now(), Instant::now());
+        let round = Instant::now();
         let mut refused = RefusedReplicas::default();
         while round.elapsed() < ROUND
             && let Some(pod) = self.queue.pop()
@@ -337,11 +340,13 @@ impl Scheduler {
                     self.queue.back_off(pod, attempted);
                 }
             }
-            metrics::attempt(result, attempted.elapsed());
-            if slice.elapsed() >= TIME_SLICE {
+            let took = attempted.elapsed();
+            metrics::attempt(result, took);
+            self.spent = self.spent.saturating_add(took);
+            if self.spent >= TIME_SLICE {
                 metrics::pending(self.queue.lengths());
                 tokio::task::yield_now().await;
-                slice = Instant::now();
+                self.spent = Duration::ZERO;
             }
         }
         Ok(())

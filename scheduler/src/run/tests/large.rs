@@ -183,3 +183,13 @@ async fn a_round_ends_though_pods_are_ready() {
     let due = scheduler.run_round().await.unwrap().unwrap();
     assert!(scheduler.queue.has_active() && due <= Instant::now());
 }
+
+#[tokio::test]
+async fn short_rounds_share_a_time_slice() {
+    let mut scheduler = full_cluster(101);
+    let other = tokio::spawn(async {});
+    scheduler.spent = TIME_SLICE - Duration::from_nanos(1);
+    scheduler.see_pod("p", None, wants_all(10));
+    scheduler.run_round().await.unwrap();
+    assert!(other.is_finished() && scheduler.spent.is_zero());
+}
