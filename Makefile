@@ -32,7 +32,9 @@ endif
 # The link of `packaged` needs 5 GB. Swap does not count, because Vagrant's builder of 4 GB has as much again.
 PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "packaged" }' /proc/meminfo)
 
-RELEASED ?= 0bfd10fd
+# `make interface` checks against all of these. The first is the one that tests upgrade from.
+RELEASES ?= $(if $(filter undefined file,$(origin RELEASED)),0bfd10fd d33472f8,$(RELEASED))
+RELEASED ?= $(firstword $(RELEASES))
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
 .PHONY: help build packaged install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons upgrade compare beside-upstream
@@ -136,10 +138,10 @@ lint-rust:
 lint-workflows: ## Check .github/workflows with actionlint, from PATH or built by Go
 	$(or $(shell command -v actionlint),go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12)
 
-interface: ## Check that the crates still have the released items: make interface [RELEASED=COMMIT]
+interface: ## Check that the crates still have the released items and signatures: make interface [RELEASES="COMMIT ..."]
 	@$(CARGO) semver-checks --version >/dev/null 2>&1 || \
 		$(CARGO) install --locked --debug --config 'profile.dev.package."*".opt-level=0' cargo-semver-checks
-	@scripts/check-interface $(RELEASED)
+	@scripts/check-interface $(RELEASES)
 
 advisories: ## Look up the dependencies in RustSec's advisories; needs the internet
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked --debug --version '^0.22' cargo-deny
@@ -221,7 +223,7 @@ upgrade: ## Upgrade a lab under load from the released commit, and go back: make
 	@old=$$(scripts/build-release $(RELEASED)) && TEST_OLD_PROGRAM=$$old $(MAKE) --no-print-directory e2e TESTS=upgrade
 
 doc: ## API documentation with warnings denied, and its examples
-	RUSTDOC="$(CURDIR)/scripts/rustdoc" $(WRAPPED_CARGO) test --workspace --doc --quiet
+	RUSTDOC="$(CURDIR)/scripts/rustdoc" $(WRAPPED_CARGO) test --workspace --no-default-features --doc --quiet
 
 schemas: ## Compare the stored schemas with those of k8s-openapi; SKIFF_UPDATE_SCHEMAS=1 writes them again
 	$(WRAPPED_CARGO) test -p skiff-codec --lib --features compare-schemas

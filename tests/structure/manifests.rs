@@ -1,0 +1,31 @@
+//! Dependents get `k8s-openapi/schemars` from every library, and Skiff's own builds never compile it.
+
+use std::fs;
+
+/// Crates that hold only programs or tests.
+const PROGRAMS: [&str; 4] = ["cli", "bench", "tests", "examples/operator"];
+
+#[test]
+fn schemars_is_a_default_that_the_workspace_switches_off() {
+    let root = crate::repository();
+    let workspace = fs::read_to_string(root.join("Cargo.toml")).unwrap();
+    let mut libraries = 0;
+    for file in crate::files(|name| name == "Cargo.toml") {
+        let directory = file.parent().unwrap().strip_prefix(root).unwrap().to_str().unwrap();
+        let manifest = fs::read_to_string(&file).unwrap();
+        let needs = manifest.split("[dev-dependencies]").next().unwrap();
+        let has_types = ["k8s-openapi", "skiff-api", "skiff-client", "skiff-codec"]
+            .iter()
+            .any(|name| needs.contains(&format!("\n{name}.workspace")));
+        if has_types && !PROGRAMS.contains(&directory) {
+            assert!(manifest.contains(r#"default = ["schemars"]"#), "{file:?} lacks the feature");
+            let with_defaults = format!(r#"{{ path = "{directory}" }}"#);
+            assert!(
+                !workspace.contains(&with_defaults),
+                "{directory} needs default-features = false"
+            );
+            libraries += 1;
+        }
+    }
+    assert!(libraries > 10, "libraries are found");
+}
