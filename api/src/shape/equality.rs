@@ -9,8 +9,10 @@ use std::borrow::Cow;
 
 use serde::Serialize;
 use serde_json::Value;
+use skiff_codec::encode;
 
-use super::{Shape, Struct, canonicalize};
+use super::struct_name::struct_name;
+use super::{Shape, Struct, canonicalize, types, unknown_fields};
 use crate::quantity::Quantity;
 
 /// Whether two objects, or parts of objects, are semantically equal. An explicit
@@ -22,16 +24,25 @@ pub fn equal<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
     if one == other {
         return true;
     }
-    let Some(shape) = shape_of(type_name::<T>()) else { return false };
-    let canonical = |value: &T| {
-        let mut value = skiff_codec::encode(value).ok()?;
-        canonicalize(&mut value, shape).ok()?;
-        Some(value)
-    };
-    match (canonical(one), canonical(other)) {
-        (Some(one), Some(other)) => same(&one, &other, Shape::Struct(shape)),
-        _ => false,
+    let (Ok(first), Ok(second)) = (encode(one), encode(other)) else { return false };
+    match shape_of(type_name::<T>()) {
+        Some(shape) => equal_as([first, second], shape),
+        // A transparent wrapper is serialized under the name of the type inside.
+        None => struct_name(one).is_some_and(|name| equal_by_name([first, second], name)),
     }
+}
+
+fn equal_as(mut values: [Value; 2], shape: &'static Struct) -> bool {
+    values.iter_mut().all(|value| canonicalize(value, shape).is_ok())
+        && same(&values[0], &values[1], Shape::Struct(shape))
+}
+
+/// Types of several groups and versions share a name. All that have the values' fields must agree.
+fn equal_by_name(values: [Value; 2], name: &str) -> bool {
+    let named = types().filter(|shape| shape.name.rsplit('.').next() == Some(name));
+    let fitting =
+        named.filter(|shape| values.iter().all(|it| unknown_fields(it, shape).is_empty()));
+    fitting.map(|shape| equal_as(values.clone(), shape)).reduce(|a, b| a && b).unwrap_or(false)
 }
 
 /// The shape of a type of `k8s-openapi`, whose path ends like `core::v1::pod_spec::PodSpec`.
@@ -150,6 +161,39 @@ mod tests {
         assert!(equal(&lean, &spec(full)));
         let other = PodSpec { containers: vec![Container::default()], ..PodSpec::default() };
         assert!(!equal(&lean, &other));
+    }
+
+    #[test]
+    fn a_transparent_wrapper_is_compared_like_the_type_inside() {
+        use k8s_openapi::api::autoscaling::v2::ResourceMetricSource;
+        use std::cell::RefCell;
+        #[derive(PartialEq, Serialize)]
+        #[serde(transparent)]
+        struct Own<T>(T);
+        let spec = |memory: &str| -> PodSpec {
+            let container = json!({"name": "c", "resources": {"limits": {"memory": memory}}});
+            serde_json::from_value(json!({"containers": [container]})).unwrap()
+        };
+        assert!(equal(&Own(spec("512Mi")), &Own(spec("0.5Gi"))));
+        assert!(equal(&RefCell::new(spec("512Mi")), &RefCell::new(spec("536870912"))));
+        assert!(!equal(&Own(spec("512Mi")), &Own(spec("512M"))));
+        // Several versions have a type of this name.
+        let source = |value: &str| -> Own<ResourceMetricSource> {
+            let target = json!({"type": "Value", "value": value});
+            Own(serde_json::from_value(json!({"name": "cpu", "target": target})).unwrap())
+        };
+        assert!(equal(&source("1"), &source("1000m")) && !equal(&source("1"), &source("2")));
+    }
+
+    #[test]
+    fn a_foreign_type_with_a_known_name_has_no_shape() {
+        #[derive(PartialEq, Serialize)]
+        struct Container {
+            litres: u8,
+            image: Option<&'static str>,
+        }
+        let with = |image| Container { litres: 1, image };
+        assert!(!equal(&with(Some("")), &with(None)));
     }
 
     #[test]

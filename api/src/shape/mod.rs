@@ -15,6 +15,7 @@ mod check;
 mod equality;
 mod full;
 mod repair;
+mod struct_name;
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,0 +1,62 @@
+//! Finds the name under which a value is serialized as a struct.
+
+use serde::ser::{self, Impossible, Serialize, Serializer};
+
+/// The name that `value` passes to `serialize_struct`, if it is a struct.
+pub(super) fn struct_name(value: &impl Serialize) -> Option<&'static str> {
+    value.serialize(Probe).err()?.0
+}
+
+/// A serializer that fails at its first call, so that no field is visited.
+struct Probe;
+
+#[derive(Debug, thiserror::Error)]
+#[error("only the name was asked for")]
+struct Found(Option<&'static str>);
+
+impl ser::Error for Found {
+    fn custom<T>(_: T) -> Self {
+        Self(None)
+    }
+}
+
+type Never = Impossible<(), Found>;
+
+macro_rules! no_struct {
+    ($ok:ty: $($method:ident $(<$generic:ident>)? ($($argument:ty),*))*) => {$(
+        fn $method $(<$generic: ?Sized>)? (self, $(_: $argument),*) -> Result<$ok, Found> {
+            Err(Found(None))
+        }
+    )*};
+}
+
+impl Serializer for Probe {
+    type Ok = ();
+    type Error = Found;
+    type SerializeSeq = Never;
+    type SerializeTuple = Never;
+    type SerializeTupleStruct = Never;
+    type SerializeTupleVariant = Never;
+    type SerializeMap = Never;
+    type SerializeStruct = Never;
+    type SerializeStructVariant = Never;
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Never, Found> {
+        Err(Found(Some(name)))
+    }
+
+    no_struct! { ():
+        serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64)
+        serialize_f32(f32) serialize_f64(f64) serialize_none() serialize_some<T>(&T)
+        serialize_unit() serialize_unit_struct(&str) serialize_unit_variant(&str, u32, &str)
+        serialize_newtype_struct<T>(&str, &T) serialize_newtype_variant<T>(&str, u32, &str, &T)
+    }
+
+    no_struct! { Never:
+        serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
+        serialize_tuple_struct(&str, usize) serialize_tuple_variant(&str, u32, &str, usize)
+        serialize_struct_variant(&str, u32, &str, usize)
+    }
+}
