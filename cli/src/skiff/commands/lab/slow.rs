@@ -35,8 +35,13 @@ pub(super) async fn step(
     is_full: bool,
 ) -> anyhow::Result<()> {
     let client = access::client(&lab.plan.dir)?;
-    let has_colour = stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let (layout, mut used) = (Layout { is_full, has_colour }, 0);
+    let is_terminal = stdout().is_terminal();
+    let layout = Layout {
+        is_full: is_full || !is_terminal,
+        has_summaries: !is_full,
+        has_colour: is_terminal && std::env::var_os("NO_COLOR").is_none(),
+    };
+    let mut used = 0;
     for _ in 0..count {
         let Some(step) = post::<Option<Step>>(&client, "step", Value::Null).await? else { break };
         let text = if as_json { json!(step).to_string() } else { layout.step(&step).join("\n") };

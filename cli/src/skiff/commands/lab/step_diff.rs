@@ -89,8 +89,7 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
         return diff.to_vec();
     }
     let mut lines = parse(diff);
-    let is_new = diff.iter().any(|line| line.starts_with("+ kind: "));
-    let mut short = if is_new { summary(&lines) } else { Vec::new() };
+    let mut short = summary(&lines);
     if short.is_empty() {
         // In a change, annotations and the generation would hide the decision.
         let is_change = lines.iter().all(|line| line.section != "kind");
@@ -102,8 +101,21 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     short
 }
 
+/// The whole diff, after the summary that [`shorten`] gives in its place.
+pub(super) fn after_summary(diff: &[String], room: usize) -> Vec<String> {
+    let mut lines = if diff.len() > room { summary(&parse(diff)) } else { Vec::new() };
+    if !lines.is_empty() {
+        lines.push(format!("(all {} lines follow)", diff.len()));
+    }
+    [&lines, diff].concat()
+}
+
+/// Only a new object has a summary.
 fn summary(lines: &[Line<'_>]) -> Vec<String> {
     let mut summary = Vec::new();
+    if !lines.iter().any(|line| line.text.starts_with("+ kind: ")) {
+        return summary;
+    }
     for (label, parent, keys) in CREATED {
         let entries = lines.iter().filter(|line| line.parent == parent && !line.value.is_empty());
         let values = Vec::from_iter(entries.filter_map(|line| match keys {

@@ -27,22 +27,26 @@ const GREEN: u8 = 32;
 pub(super) struct Layout {
     /// Nothing is shortened or wrapped.
     pub(super) is_full: bool,
+    /// A status report and a new object are summed up: in place of their lines, or before them
+    /// if nothing is shortened.
+    pub(super) has_summaries: bool,
     pub(super) has_colour: bool,
 }
 
 impl Layout {
     /// The lines of a step: its explanation, and then its change.
     pub(super) fn step(self, step: &Step) -> Vec<String> {
-        let title = format!("Step {}: {} {}", step.number, step.actor, step.action);
+        let mut title = format!("Step {}: {} {}", step.number, step.actor, step.action);
         // The scheduler reports a status when no node fits, and its reasons are the lesson.
         let is_routine = step.finished && step.error.is_none() && step.part != SCHEDULER;
-        if let Some(facts) =
-            step_diff::as_report(&step.diff).filter(|_| is_routine && !self.is_full)
-        {
-            let text = if facts.is_empty() { title } else { format!("{title}: {facts}") };
-            return self.wrap(&text, WIDTH, 2);
+        let report = step_diff::as_report(&step.diff).filter(|_| is_routine && self.has_summaries);
+        if let Some(facts) = report.as_ref().filter(|facts| !facts.is_empty()) {
+            title = format!("{title}: {facts}");
         }
         let title = self.wrap(&title, WIDTH, 2);
+        if report.is_some() && !self.is_full {
+            return title;
+        }
         let mut lines = Vec::from_iter(title.iter().map(|line| self.paint(BOLD, line)));
         let text = |text: &str, most: usize| self.wrap(text, WIDTH - LABEL, most);
         lines.extend(self.labelled("saw", &self.saw(&step.saw)));
@@ -59,9 +63,7 @@ impl Layout {
             lines.extend(self.labelled("", &[note.to_owned()]));
         }
         let room = STEP_LINES.saturating_sub(lines.len()).min(DIFF_LINES);
-        let diff = step_diff::shorten(&step.diff, if self.is_full { usize::MAX } else { room });
-        let diff = Vec::from_iter(diff.iter().map(|line| self.clip(line, WIDTH - LABEL)));
-        lines.extend(self.labelled("diff", &diff));
+        lines.extend(self.labelled("diff", &self.diff(&step.diff, room)));
         lines
     }
 
@@ -97,6 +99,15 @@ impl Layout {
             lines.extend(entry);
         }
         lines
+    }
+
+    fn diff(self, diff: &[String], room: usize) -> Vec<String> {
+        let lines = match (self.is_full, self.has_summaries) {
+            (false, _) => step_diff::shorten(diff, room),
+            (true, true) => step_diff::after_summary(diff, room),
+            (true, false) => diff.to_vec(),
+        };
+        lines.iter().map(|line| self.clip(line, WIDTH - LABEL)).collect()
     }
 
     fn labelled(self, mut label: &str, lines: &[String]) -> Vec<String> {
@@ -148,8 +159,9 @@ impl Layout {
 mod tests {
     use super::*;
 
-    const SHORT: Layout = Layout { is_full: false, has_colour: false };
-    const FULL: Layout = Layout { is_full: true, ..SHORT };
+    const SHORT: Layout = Layout { is_full: false, has_summaries: true, has_colour: false };
+    const PIPE: Layout = Layout { is_full: true, ..SHORT };
+    const FULL: Layout = Layout { has_summaries: false, ..PIPE };
 
     fn long_step() -> Step {
         let long = "some words\n".repeat(30);
@@ -185,7 +197,22 @@ mod tests {
         let step = Step { number: 3, actor, action, diff, ..long_step() };
         assert_eq!(SHORT.step(&step), ["Step 3: agent reports: phase=Running"]);
         assert!(FULL.step(&step).len() > 2);
+        assert_eq!(PIPE.step(&step), [&SHORT.step(&step), &FULL.step(&step)[1..]].concat());
         assert!(SHORT.step(&Step { part: SCHEDULER.into(), ..step }).len() > 2);
+    }
+
+    #[test]
+    fn a_pipe_gets_the_summary_of_a_new_object_and_all_its_lines() {
+        let mut step = long_step();
+        step.diff.splice(..0, ["+ kind: Pod", "+ spec:", "+   nodeName: a"].map(String::from));
+        let lines = PIPE.step(&step);
+        let (head, diff) = lines.split_at(lines.len() - step.diff.len());
+        assert_eq!(
+            head[head.len() - 2..],
+            ["  diff   + node: a", "         (all 93 lines follow)"]
+        );
+        assert_eq!(diff[0].trim(), "+ kind: Pod");
+        assert!(!lines.concat().contains('…'));
     }
 
     #[test]
