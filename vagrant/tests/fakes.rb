@@ -93,6 +93,7 @@ module Fakes
       when /skiff kubeconfig/ then yield :stdout, KUBECONFIG
       when /member list/ then yield :stdout, @group.read
       when /member remove \d+/ then puts "#{@name} runs: #{$&}"
+      when /install -d -m 700/ then return shell(script)
       when /build-in-guest/ then return build(script)
       when %r{cd /var/tmp/built} then yield :stdout, Dir.children("#{@disk}/var/tmp/built").sort.join(" ")
       when /provision (server|agent) .*/
@@ -108,7 +109,11 @@ module Fakes
 
     # Runs a script on the guest's files, with fake programs. FAKE_FAILURE makes `skiffctl` fail.
     def shell(script)
-      programs = 'bash() { :; }; skiff() { :; }; skiffctl() { echo "runs: skiffctl $1"; [ -z "$FAKE_FAILURE" ]; }'
+      programs = <<~SCRIPT
+        bash() { :; }; skiff() { :; }; install() { :; }; mktemp() { command mktemp -d -p #{@disk}; }
+        skiffctl() { echo "runs: skiffctl $1" $(ls "$3"); [ -z "$FAKE_FAILURE" ]; }
+      SCRIPT
+      FileUtils.mkdir_p("#{@disk}/var/lib")
       said, status = Open3.capture2e("bash", "-c", "#{programs}\n#{script.gsub("/var/", "#{@disk}/var/")}")
       puts said
       status.exitstatus

@@ -104,7 +104,7 @@ class VagrantfileTest < Minitest::Test
     assert_equal "users: [", File.read(file)
   end
 
-  def test_manifests_are_applied_until_that_succeeds_and_then_only_to_a_new_cluster
+  def test_manifests_are_applied_until_that_succeeds_and_again_to_a_new_cluster
     add_box("skiff")
     write("vagrant/manifests/app.yaml", "")
     assert_match "skiffctl apply", vagrant("up", succeeds: false, NODES: "0", FAKE_FAILURE: "1")
@@ -112,6 +112,26 @@ class VagrantfileTest < Minitest::Test
     refute_match "skiffctl apply", vagrant("provision")
     vagrant("destroy --force")
     assert_match "skiffctl apply", vagrant("up")
+  end
+
+  def test_only_new_and_changed_manifests_are_applied_again
+    add_box("skiff")
+    %w[a.yaml b.json].each { |name| write("vagrant/manifests/#{name}", "1") }
+    assert_match(/apply a.yaml b.json$/, vagrant("up", NODES: "0"))
+    write("vagrant/manifests/b.json", "2")
+    write("vagrant/manifests/my web.yml", "1")
+    assert_match(/apply b.json my web.yml$/, vagrant("provision"))
+    write("vagrant/manifests/README.md", "")
+    refute_match "skiffctl apply", vagrant("provision")
+  end
+
+  def test_a_lab_without_checksums_counts_its_last_upload_as_applied
+    add_box("skiff")
+    write("vagrant/manifests/a.yaml", "1")
+    vagrant("up", NODES: "0")
+    File.delete(Dir["#{@lab}/.vagrant/**/skiff.manifests"].fetch(0))
+    write("vagrant/manifests/b.yaml", "1")
+    assert_match(/apply b.yaml$/, vagrant("provision"))
   end
 
   def test_the_newest_package_is_installed_and_at_equal_times_the_highest_version
