@@ -211,7 +211,7 @@ pub struct NodeArgs {
     /// Labels of the node, as key=value
     #[arg(long, value_name = "LABELS", env = "SKIFF_NODE_LABELS", value_delimiter = ',', value_parser = key_value)]
     pub node_labels: Vec<(String, String)>,
-    /// Directory of pod manifests that this node runs without the API (static pods)
+    /// Directory of pod manifests that this node runs by itself (static pods)
     #[arg(long, value_name = "DIR", env = "SKIFF_STATIC_PODS")]
     pub static_pods: Option<PathBuf>,
     /// Docker's socket
