@@ -4,6 +4,10 @@
 //! Rules and DNS use the same view, so a name and its packets change together. Each
 //! update returns the affected services; changes of unused fields, such as labels or
 //! the status, affect none.
+//!
+//! The proxy trusts EndpointSlices, because the role `edit` cannot write them. A pod's address is
+//! the one that its node reports. Editors choose `externalIPs`, unless
+//! `--deny-service-external-ips` is set.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

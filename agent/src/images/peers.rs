@@ -8,6 +8,8 @@
 //! with these secrets may use, together with the image's own access. So no pod gets an
 //! image that its registry would refuse. The serving node trusts the requesting node,
 //! not the pod.
+//!
+//! A peer's certificate proves its name, but nothing verifies the content that it sends for a tag.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //!
 //! Unlike port-forward, it connects to the pod's address, and only to pods of this
 //! node.
+//!
+//! The pod must have a live sandbox, or hold the address in the node's pool. Its status is no
+//! evidence of that.
 
 use std::net::SocketAddr;
 use std::time::Duration;

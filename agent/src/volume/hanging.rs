@@ -3,6 +3,9 @@
 //! A system call on such a mount cannot be cancelled. So it runs on a thread or in a process
 //! of its own, which the caller leaves behind at its deadline. Tokio's pool has a limit, and
 //! other pods need it.
+//!
+//! A forced unmount loses the writes that the server has not taken. `skiff down` accepts that only
+//! if it cannot remove a container and the mount does not answer.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

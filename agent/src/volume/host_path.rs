@@ -1,4 +1,6 @@
 //! Checks `hostPath` volumes against their type.
+//!
+//! Any path of the node may be mounted. Only admission, through a Pod Security level, refuses it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

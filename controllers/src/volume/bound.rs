@@ -1,4 +1,8 @@
 //! Plans a pass for a volume: binding and reclaim policy. Pure.
+//!
+//! Files are deleted only under the policy `Delete`, after the server has confirmed that the claim
+//! is gone. This cluster must have bound or provisioned the volume, and no successor of the claim
+//! may name it.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};

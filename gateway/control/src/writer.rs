@@ -1,4 +1,7 @@
 //! Sends planned writes to the API server, a few objects at a time.
+//!
+//! It deletes only Services and slices that the gateway has made. No Gateway or Ingress may need
+//! them, or a slice's Service is not Skiff's.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! It joins under a new id, because the votes of the old one may be lost. Its files change only
 //! after the others have admitted it.
+//!
+//! The old member is removed only while the others have a quorum. It must have this master's id in
+//! the same group, or this machine's address and a port that is free here.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 

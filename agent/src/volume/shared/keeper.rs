@@ -2,6 +2,9 @@
 //!
 //! The order fails closed: exports end before the state forgets them, and begin after the
 //! guard is loaded and the state is on disk.
+//!
+//! An assignment counts only if the Node names its sender. A volume is exported only to clients
+//! that run one of its pods and have loaded their guard.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,9 @@
 //! Creates and deletes the directories of volumes on a NAS, through a temporary mount of
 //! their parent.
+//!
+//! The agent mounts a NAS here only at a master's request, which comes from a StorageClass. It
+//! deletes only a directory that has its volume's name, after the master has confirmed the
+//! deletion.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};

@@ -1,4 +1,7 @@
 //! `skiff lab add` and `remove`: machines join a running lab and leave it.
+//!
+//! A removal erases the machine's data. It needs `--force` for a machine with a volume's files, and
+//! the other masters must keep a quorum.
 
 use std::io::{IsTerminal, stderr, stdin};
 use std::time::{Duration, Instant};

@@ -1,4 +1,6 @@
 //! Creates, lists and removes users through the API. Each step can be repeated.
+//!
+//! A purge deletes a namespace only if it has that user's label.
 
 use std::collections::BTreeSet;
 use std::path::Path;

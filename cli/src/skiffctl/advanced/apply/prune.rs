@@ -1,5 +1,7 @@
 //! `apply --prune`: deletes objects that were applied earlier and are no longer in
 //! the files.
+//!
+//! Nothing is pruned unless every apply has succeeded. Objects are deleted by uid.
 
 use std::collections::BTreeSet;
 

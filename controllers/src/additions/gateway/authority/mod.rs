@@ -5,6 +5,9 @@
 //!
 //! Browsers trust this CA for any name, so the masters sign and the gateway gets only the
 //! results. The CA appears with the first host or with its ConfigMap, and is never replaced.
+//!
+//! A Secret with hosts' certificates is deleted if it is unchanged and no route has any of its
+//! hosts. The CA is never deleted.
 
 mod signer;
 
