@@ -1,4 +1,4 @@
-# Skiff with a Docker of its own. The context is the checkout; docs/start/container.md has the arguments.
+# Skiff with a Docker of its own. The context is the checkout; image.yaml sets the arguments.
 ARG BASE=debian:13-slim
 ARG RUST=rust:1.95-slim-trixie
 ARG PACKAGE
