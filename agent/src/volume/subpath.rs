@@ -4,8 +4,8 @@
 //! A program in a pod could replace a directory by a link between our check and
 //! Docker's mount. So the kernel opens the path beneath the volume's root (`openat2`),
 //! and the opened directory is bind-mounted to a path that only the agent can write to.
-//! `openat2` needs Linux 5.6, which is therefore the oldest kernel that Skiff supports.
 //! Docker mounts that path.
+//! `openat2` needs Linux 5.6, which is therefore the oldest kernel that Skiff supports.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
