@@ -6,13 +6,15 @@
 #
 # An entry covers a difference of its `class` if all its patterns are found: `case` in the part and name of the case,
 # `where` in the place, `upstream` and `skiff` in the two values. The report prints all of these.
+#
+# The manual lists only the differences that a user would notice. Those that no case shows are noted beside their code.
 
 any:
-  - meant: Skiff serves the API versions since 2016 (docs/reference/api.md).
+  - meant: Skiff serves the API versions since 2016.
     class: accepts, code
     case: ^retired
     upstream: ^404
-  - meant: Skiff warns about what it stores and does not obey (docs/reference/api.md).
+  - meant: Skiff warns about what it stores and does not obey.
     class: warnings
     skiff: nothing acts on
   - meant: The items of a list keep their kind and version, as those of custom resources do upstream.
@@ -109,7 +111,7 @@ NetworkPolicy, PersistentVolumeClaim, StatefulSet:
     skiff: <absent>
 
 NetworkPolicy, Service:
-  - meant: Programs disagree on whether a leading zero in an address means octal (docs/reference/api.md).
+  - meant: Programs disagree on whether a leading zero in an address means octal.
     class: refuses
     case: 192\.000\.002\.001|192\.0\.02\.0/24|192\.0\.2\.0/024
 
@@ -135,7 +137,7 @@ CertificateSigningRequest:
     where: ^\.status\.(certificate|conditions)$
 
 ConfigMap:
-  - meant: Upstream drops a second YAML document in silence (docs/reference/api.md#yaml).
+  - meant: Upstream drops a second YAML document in silence.
     class: refuses
     skiff: expected only one document
   - meant: The server owns these fields, and does not echo a client's value.
@@ -230,12 +232,12 @@ PersistentVolume:
     case: ^scenes
 
 Pod:
-  - meant: A container that cannot start has Docker's exit code and message (docs/reference/pods.md).
+  - meant: A container that cannot start has Docker's exit code and message.
     class: object
     case: ^pods endings
     where: \.state\.terminated\.(exitCode|message)$
     upstream: ^(128$|failed to create containerd task)
-  - meant: The run before the last one stays in the status of an ended container (docs/reference/pods.md).
+  - meant: The run before the last one stays in the status of an ended container.
     class: object
     case: ^pods (restarts|init-containers)
     where: \.lastState\.terminated$
@@ -245,19 +247,19 @@ Pod:
     case: '^pods '
     where: Statuses\[\]\.user$
     upstream: <absent>
-  - meant: A request for the log of a removed container fails (docs/reference/pods.md).
+  - meant: A request for the log of a removed container fails.
     class: object
     case: '^pods hooks: deleted'
     where: ^\.logs\.c\.(HTTP 400|unable to retrieve)
-  - meant: A container without a seccomp profile gets the runtime's (docs/reference/nodes.md).
+  - meant: A container without a seccomp profile gets the runtime's default profile.
     class: object
     case: ^pods rights
     where: '^\.logs\.\w+\.Seccomp:'
-  - meant: The directory of a volume from API objects has mode 0755 (docs/apps/volumes.md).
+  - meant: The directory of a volume from API objects has mode 0755.
     class: object
     case: ^pods files
     where: '/(absent|both|config|tls|serviceaccount) directory [123]?7(55|77) '
-  - meant: Skiff obeys `stopSignal`, which upstream drops as an alpha feature (docs/reference/api.md).
+  - meant: Skiff obeys `stopSignal`, which upstream drops as an alpha feature.
     class: object, managed
     where: lifecycle\.(f:)?stopSignal$
   - meant: Upstream drops these projections. Skiff warns and keeps them, so that stored templates stay equal to their copies.

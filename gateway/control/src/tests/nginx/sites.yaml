@@ -1,6 +1,6 @@
 # Hosts for nginx and the gateway. Each path is an Ingress with its annotations and its own backend.
 # A request is `METHOD TARGET|HEADER|...||BODY`; a number as the body is its size. `wire.rs` describes
-# the backends. Each entry under `different` is in docs/reference/differences.md; `-` is nginx, and `+` the gateway.
+# the backends. Each entry under `different` is a known difference; `-` is nginx, and `+` the gateway.
 paths:
   paths: {Prefix /api: {}, Exact /one: {}, /text: {}, /docs/: {}, Prefix /dir/: {}, /café: {}, Prefix /api/v2: {}}
   same: [GET /, GET /api, GET /api/, GET /apix, GET /API, GET /api/v2/a, GET /api/v2x, GET /one, GET /one/, GET /text.php,
