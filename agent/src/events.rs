@@ -2,6 +2,11 @@
 //!
 //! The client's recorder writes them, limited for each object. When the API is unavailable
 //! or the queue is full, events are dropped; the log keeps them.
+//!
+//! Left out: the kubelet's reasons for features that the agent lacks, and for failures that show
+//! in the log or in the node's conditions. `FreeDiskSpaceFailed` would mislead, because most of
+//! the disk may not be Skiff's. `ExceededGracePeriod` cannot occur, because Docker kills a
+//! container at the end of its grace period.
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::api::ObjectMeta;

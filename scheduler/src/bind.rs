@@ -6,6 +6,9 @@
 //!
 //! An Event costs the API server as much as the binding that it reports. So Events are
 //! written one at a time: in a burst the pods get their nodes first.
+//!
+//! Unlike upstream, a rejected binding shows only in an Event, not in the condition
+//! `PodScheduled`.
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //! An entry applies to a registry, or to a path in it. Parts of the host name may be
 //! patterns, as in `*.example.com`; see "Interpretation of config.json" in Kubernetes'
 //! page on images.
+//!
+//! Root's `~/.docker/config.json` is not read, because it would lend root's logins to every pod.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Runs the lifecycle hooks postStart and preStop.
+//!
+//! Unlike with the kubelet, a container shows as `running` during its `postStart` hook, and the
+//! event of a failed hook contains the error.
 
 use std::net::IpAddr;
 use std::time::Duration;

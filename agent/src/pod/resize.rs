@@ -8,6 +8,8 @@
 //! restarts it if its `resizePolicy` requires that.
 //!
 //! Left out: resizing pod-level resources (`spec.resources`).
+//!
+//! Unlike with the kubelet, a resize before the container exists is not checked for fit.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

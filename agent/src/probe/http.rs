@@ -2,6 +2,9 @@
 //! verification. Follows redirects on the same host; a redirect to another host is the
 //! result. Error messages match those of the kubelet's client, so that users find them
 //! in searches.
+//!
+//! A body that stalls within its first 10 KiB fails a probe. If the body breaks off, the status
+//! code decides. The kubelet ignores the probe in both cases.
 
 use std::net::IpAddr;
 use std::pin::Pin;

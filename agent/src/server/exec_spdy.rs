@@ -1,5 +1,8 @@
 //! Exec and attach over SPDY: the client opens one stream each for error, stdin,
 //! stdout, stderr and resize, in any order.
+//!
+//! Unlike with the kubelet, the client must use `v4.channel.k8s.io`, streams have no idle
+//! timeout, and the command starts before the client has opened its streams.
 
 use std::{collections::HashMap, time::Duration};
 

@@ -6,6 +6,9 @@
 //! and the opened directory is bind-mounted to a path that only the agent can write to.
 //! Docker mounts that path.
 //! `openat2` needs Linux 5.6, which is therefore the oldest kernel that Skiff supports.
+//!
+//! Unlike with the kubelet, a missing path is not created if the pod's volume has
+//! `persistentVolumeClaim.readOnly`.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};

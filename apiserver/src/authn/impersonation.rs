@@ -1,5 +1,8 @@
 //! Impersonation (`kubectl --as`): lets a user act as another. Each user, group, uid
 //! and extra value needs the permission `impersonate`.
+//!
+//! An empty `Impersonate-User` header is refused, so that a proxy does not act as itself by
+//! mistake.
 
 use http::HeaderMap;
 

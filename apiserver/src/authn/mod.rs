@@ -8,6 +8,8 @@
 //! ServiceAccounts, Pods, Nodes and Secrets are read from the store at every
 //! request, so a deleted account is locked out at once. Only the result of verifying
 //! a token's signature is cached, because it cannot change.
+//!
+//! Unlike in Kubernetes, the user of a client certificate has no UID and no `credential-id`.
 
 pub mod bootstrap_token;
 pub mod impersonation;

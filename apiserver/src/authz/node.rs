@@ -3,6 +3,8 @@
 //! [`NodeGraph`] maps nodes to the Secrets, ConfigMaps, claims and ServiceAccounts of
 //! their pods, and [`decide`] authorizes a node's requests. The admission plug-in
 //! NodeRestriction checks the content of a node's writes.
+//!
+//! Unlike a kubelet, a node cannot read ServiceAccounts, or watch a pod by its name alone.
 
 use std::collections::{HashMap, HashSet};
 

@@ -7,6 +7,8 @@
 //! `tolerationSeconds` count from the moment at which this master first saw the pod under
 //! the taint (`countdown`), and not from the taint's `timeAdded`. If the taint is removed in
 //! time, the next pass has nothing to do.
+//!
+//! Unlike in Kubernetes, a changed `tolerationSeconds` also moves a countdown that is running.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,8 @@
 //! evicting them would turn a lost switch into a lost cluster. So nodes of a zone
 //! get their `NoExecute` taint one after another, few or none while most of the zone
 //! is unready, and none while no node of the cluster is ready. Numbers are upstream's.
+//!
+//! Left out: the deprecated `failure-domain.beta.kubernetes.io` labels.
 
 use std::collections::HashMap;
 use std::time::Duration;

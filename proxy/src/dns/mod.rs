@@ -8,6 +8,8 @@
 //! Until all Services are listed, a missing name proves nothing, and clients would treat
 //! NXDOMAIN as final. Queries that depend on Services therefore wait after a start, and get
 //! SERVFAIL if no master answers in time, as from CoreDNS.
+//!
+//! TCP connections use the agent's file descriptors, and their number has no limit.
 
 pub mod answer;
 mod exchange;

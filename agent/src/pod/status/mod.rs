@@ -3,6 +3,9 @@
 //! Times have whole seconds, as in the API, so that a recomputed status compares equal
 //! and is written only once. A condition keeps its transition time while its status is
 //! unchanged.
+//!
+//! Unlike with the kubelet, the phase stays `Running` while init containers run again after a
+//! reboot, and the reason `DeadlineExceeded` appears while containers are still stopping.
 
 mod container;
 

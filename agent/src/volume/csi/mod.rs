@@ -8,6 +8,10 @@
 //! lock, so the end of a pod cannot let an unpublish overtake a publish.
 //!
 //! Left out: provisioning, attaching and snapshots, which the drivers' sidecars do.
+//!
+//! Unlike with the kubelet, the deletion of a volume's last pod waits until the volume is
+//! unstaged, so that a failure shows in the pod's Events. A failed expansion does not keep a pod
+//! from starting.
 
 mod client;
 mod describe;

@@ -1,5 +1,7 @@
 //! LimitRanger: applies a namespace's LimitRanges to pods and claims, as defaults
 //! for their resources and as bounds.
+//!
+//! Unlike Kubernetes, it fills in no defaults when a pod is resized.
 
 use serde_json::{Value, json};
 use skiff_api::messages::{RATIO_PER, USAGE_PER};

@@ -1,5 +1,7 @@
 //! NamespaceLifecycle: refuses new objects in missing or terminating namespaces,
 //! and the deletion of the cluster's own namespaces.
+//!
+//! Unlike in Kubernetes, tokens and evictions can be requested in a terminating namespace.
 
 use serde_json::Value;
 use skiff_store::{Compare, Key, Snapshot};

@@ -9,6 +9,9 @@
 //! Usage is read from the quota's status. It is counted again from the objects if
 //! the status is still missing, and before a write is refused, since the quota
 //! controller may lag.
+//!
+//! The quotas that one request charges get the same `resourceVersion`. A watch that breaks
+//! between their events misses the later ones.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! RuntimeClass: adds the class's overhead, node selector and tolerations to pods.
+//!
+//! Unlike Kubernetes, it adds the tolerations even to a pod that has wider ones.
 
 use serde_json::{Map, Value, json};
 use skiff_api::messages::{NOT_FOUND, RUNTIME_CLASS};

@@ -1,4 +1,6 @@
 //! Audit events (`audit.k8s.io/v1` Event), one per line of the audit log.
+//!
+//! Left out: Kubernetes' annotations about stale, legacy or issued tokens.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

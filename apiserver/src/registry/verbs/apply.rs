@@ -1,5 +1,7 @@
 //! Server-side apply: a PATCH with the fields that its writer manages. The merge
 //! rules are in [`skiff_api::managed`].
+//!
+//! Unlike in Kubernetes, a body without a name takes it from the URL, also for a new object.
 
 use bytes::Bytes;
 use http::StatusCode;

@@ -2,6 +2,9 @@
 //!
 //! `plan_delete` decides from the object and the options; the rest commits that
 //! decision.
+//!
+//! Unlike in Kubernetes, a request with a body also obeys its query parameters, and an empty
+//! `preconditions.uid` counts as no precondition.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
 //! Patches objects: JSON patch, merge patch and strategic merge patch. Server-side apply
 //! is in `apply.rs`.
+//!
+//! A patch with another `metadata.uid` gets status 409, where Kubernetes answers 422.
 
 use axum::body::Body;
 use http::{HeaderMap, StatusCode};

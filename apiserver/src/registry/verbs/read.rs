@@ -1,4 +1,6 @@
 //! Reads objects: get and list.
+//!
+//! A list with `resourceVersion=0` obeys `limit`, which Kubernetes can ignore in that case.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! `run`: runs an image in a pod, and connects to it on request.
+//!
+//! Unlike in kubectl, `-t` does not need `-i`, and an attached `--restart=OnFailure` ends at the
+//! first failure.
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! Evictions respect disruption budgets, so they are repeated until each budget
 //! allows them. Pods of DaemonSets stay, as their controller would replace them
 //! at once.
+//!
+//! Unlike kubectl, it trusts a pod's owner reference and does not check that the DaemonSet
+//! exists.
 
 use std::time::Duration;
 

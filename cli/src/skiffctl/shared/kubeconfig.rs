@@ -1,4 +1,7 @@
 //! Builds the client from the kubeconfig files and the flags that override them.
+//!
+//! The client library parses the files, and does not follow Kubernetes' YAML rules. A credential
+//! plug-in can run twice for one command.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,6 @@
 //! `cp`: copies files to and from containers, with the container's `tar`.
+//!
+//! Unlike in kubectl, `--retries` restarts a download from the beginning.
 
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;

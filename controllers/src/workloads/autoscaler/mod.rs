@@ -8,6 +8,8 @@
 //!
 //! `replicas` computes what one metric asks for, `behavior` limits the change, and
 //! `plan` puts both together.
+//!
+//! Unlike in Kubernetes, `status.desiredReplicas` changes even if the target refuses the number.
 
 mod plan;
 

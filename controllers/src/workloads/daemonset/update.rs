@@ -6,6 +6,8 @@
 //!
 //! Tainted nodes lose their old pods and get no new ones. The status leaves them out, but
 //! they count against the limits: the update may be what took them down.
+//!
+//! Unlike in Kubernetes, only the label `controller-revision-hash` marks a pod as updated.
 
 use std::sync::Arc;
 

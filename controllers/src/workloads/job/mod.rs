@@ -9,6 +9,8 @@
 //!
 //! A job of another controller (`spec.managedBy`) is only deleted when its
 //! `ttlSecondsAfterFinished` is over.
+//!
+//! Unlike in Kubernetes, the status of a Job does not change while it is being deleted.
 
 mod plan;
 

@@ -9,6 +9,9 @@
 //! time as `maxUnavailable` allows. Outdated pods that are not ready go first, within
 //! the same bound: in a parallel set they would never become available by waiting.
 //! An ordered set waits for such a pod, unless none of its containers has ever started.
+//!
+//! Without `rollingUpdate`, a pod that the update has not reached comes back with the old
+//! template only while an updated pod is unavailable. Kubernetes uses it during the whole update.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

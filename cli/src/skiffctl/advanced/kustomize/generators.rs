@@ -1,4 +1,6 @@
 //! Generators of ConfigMaps and Secrets, and the hash in their names.
+//!
+//! Unlike kubectl's, they accept numeric keys and refuse a misspelled `behavior`.
 
 use std::path::Path;
 

@@ -1,4 +1,7 @@
 //! Patches of a kustomization: strategic merges and lists of operations.
+//!
+//! Unlike in kubectl, a patch with a target needs no kind or name, and its `null` removes a label
+//! or annotation.
 
 use std::path::Path;
 

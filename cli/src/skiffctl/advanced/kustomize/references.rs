@@ -1,4 +1,7 @@
 //! Makes references follow objects that have got another name or namespace.
+//!
+//! Unlike in kubectl, the subject of a binding and the target of an autoscaler follow an object
+//! only if it has the kind that they state.
 
 use anyhow::bail;
 use serde_json::Value;

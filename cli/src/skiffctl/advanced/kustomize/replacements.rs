@@ -1,6 +1,9 @@
 //! Replacements: copy a field of one object into fields of others.
 //!
 //! They run last in their kustomization, so they see its prefixes and namespace, but no hashes.
+//!
+//! Unlike in kubectl, a replacement fills a blank field, and refuses to replace a scalar with a
+//! list or mapping.
 
 use std::path::Path;
 
