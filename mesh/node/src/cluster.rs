@@ -1,4 +1,6 @@
 //! The process's knowledge of the cluster, and the choice between mutual TLS and plain text.
+//!
+//! It covers all Services, so the process's size and the time of an update grow with their number.
 
 use std::collections::BTreeSet;
 use std::io;

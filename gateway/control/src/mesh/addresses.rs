@@ -1,4 +1,6 @@
 //! Finds the Service behind a cluster IP, a node port, or an external address.
+//!
+//! Node ports and external addresses obey `loadBalancerSourceRanges`, but no traffic policy.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};

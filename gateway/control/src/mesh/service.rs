@@ -1,4 +1,8 @@
 //! Translates a Service: its TCP ports, their protocols and their default routes.
+//!
+//! Left out: the label `service.kubernetes.io/service-proxy-name`, because another service proxy
+//! would hide the endpoint whose identity the client must verify. Session affinity ignores its
+//! `timeoutSeconds`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

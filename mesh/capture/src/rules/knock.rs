@@ -16,6 +16,7 @@
 //! get past that, a forged answer would have to guess the secret by which the number is changed.
 //!
 //! Left out: Services. The process may know a better endpoint than the node's rules would choose.
+//! Host ports and SYNs with unusual options, or without timestamps, get no knock either.
 
 use ipnet::IpNet;
 use skiff_ip::Family;
