@@ -150,7 +150,8 @@ impl Lab {
         };
         let plan = serde_json::from_slice(&text).map_err(io::Error::from);
         let plan: Plan = doing("read lab.json", plan)?;
-        // A copy would act on the original's processes, namespaces and volumes.
+        // A copy would act on the original's processes, namespaces and volumes. It works once
+        // `lab down` has removed the original, and the copy has moved to its place.
         if !skiff_files::is_same_place(dir, &plan.dir) {
             let made = plan.dir.display();
             let why = format!(
