@@ -38,7 +38,8 @@ use crate::runtime::{Container, DeviceRequest, labels};
 
 /// Environment variable that tells NVIDIA's tools which GPUs a container sees.
 pub const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
-/// Value of [`VISIBLE`] for no GPU and no driver.
+/// Value of [`VISIBLE`] for no GPU and no driver. Without it, an image that sets `all` would see
+/// every GPU if NVIDIA's runtime is Docker's default.
 const NOTHING: &str = "void";
 
 /// The devices of a node and their assignments.

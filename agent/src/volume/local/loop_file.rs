@@ -3,6 +3,8 @@
 //! The file's space is reserved, so a full disk cannot damage the file system. The kernel
 //! frees the loop device with its last mount. Unmounting also removes the mount point, which
 //! would pass for an empty volume. Needs the host's mount namespace, util-linux and e2fsprogs.
+//!
+//! A grown file system gains inodes only with each further 128 MiB.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};

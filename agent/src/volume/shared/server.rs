@@ -167,7 +167,8 @@ fn target(client: IpAddr, export: &Export) -> String {
 
 /// The `fsid` keeps file handles valid when device numbers change. With `mountpoint`, clients
 /// wait until the volume is mounted. Without `subtree_check`, a client could guess the handles
-/// of all other files on the node's disk.
+/// of all other files on the node's disk. A volume with a size limit is a file system of its own,
+/// and needs no such check.
 fn options(name: &str, export: &Export) -> String {
     let id: Vec<_> =
         Sha256::digest(name).iter().take(16).map(|byte| format!("{byte:02x}")).collect();
