@@ -1,4 +1,7 @@
 //! Interim responses, such as 103 Early Hints, on their way from a backend to a client.
+//!
+//! Python's `http.client` mistakes them for the final response, so backends should send them only
+//! to browsers.
 
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Response, StatusCode};

@@ -1,4 +1,7 @@
 //! UDP routes. Each client address is a flow with its own socket to one endpoint.
+//!
+//! Replies from a node's port have the source address that the kernel picks, so clients should use
+//! the node's primary address.
 
 use std::collections::HashMap;
 use std::io;
