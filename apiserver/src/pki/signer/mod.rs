@@ -269,6 +269,9 @@ fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
 
 /// The names of the API server, and the addresses of all `masters`. A node that `is_local` to
 /// this master shares the host name with it.
+///
+/// The host names and further addresses of the other masters are not known here. So a join token
+/// can get a serving certificate for one of those names.
 fn reserved(pki: &Pki, masters: Vec<IpAddr>, is_local: bool) -> NodeNames {
     let leaf = super::serving_leaf(&pki.config, &pki.addresses.lock());
     let host = super::host_name().filter(|_| is_local);
