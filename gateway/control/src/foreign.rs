@@ -3,6 +3,8 @@
 //! Skiff applies none of these annotations, so a route that one of them guards must close. For
 //! Traefik, HAProxy, Kong and F5's NGINX the harmless names are listed, and every other name counts
 //! as a guard. For the remaining controllers only the known guards count.
+//!
+//! Left out: the routes of the mesh.
 
 use std::sync::Arc;
 

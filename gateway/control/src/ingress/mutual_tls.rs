@@ -82,6 +82,7 @@ pub(super) fn backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc
     annotations.with("proxy-ssl-protocols", |text| {
         text.find("TLSv1.2").ok_or_else(|| "TLS 1.2 and 1.3 are always offered".into())
     });
+    // Every value other than `off`, even `false`, turns verification on.
     let trust = match (annotations.text("proxy-ssl-verify"), &secret, name) {
         (None | Some("off"), ..) => Trust::Any,
         (_, Some(secret), Some(_)) => Trust::Pem(scope.reader.entry(secret, "ca.crt")?),

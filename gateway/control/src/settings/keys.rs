@@ -69,8 +69,8 @@ const FIXED: [(&str, &str); 7] = [
 ];
 
 /// Keys without which requests would pass that should be refused. Behind a proxy, address
-/// lists would judge the proxy instead of the client. Without `bind-address`, the gateway would
-/// listen on other addresses too.
+/// lists would judge the proxy instead of the client. If the gateway ignored `bind-address`, it
+/// would listen on other addresses too.
 const GUARDS: &str = "whitelist-source-range allowlist-source-range denylist-source-range \
     block-cidrs block-user-agents block-referers enable-modsecurity enable-owasp-modsecurity-crs \
     proxy-real-ip-cidr use-forwarded-headers enable-real-ip allow-snippet-annotations bind-address";

@@ -2,6 +2,9 @@
 //!
 //! Each gateway knows only its own requests, so it asks all others before it
 //! scales down. A peer that does not answer counts as busy.
+//!
+//! A Deployment that a user scales up from zero stays up until a request, the start of a gateway
+//! or a change of `idleAfter` starts the idle timer again.
 
 use std::collections::HashMap;
 use std::sync::Arc;

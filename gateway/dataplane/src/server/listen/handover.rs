@@ -3,6 +3,7 @@
 //! Each socket with a fixed port has an abstract Unix socket that is named after it. A
 //! gateway that finds the port taken connects there and receives both. The two gateways then
 //! accept from one queue, so the old one stops without a refused connection.
+//! While both run, rate limits can admit extra requests.
 //!
 //! Left out: `SO_REUSEPORT`. It would share the port with any program of root that sets it,
 //! and a socket that closes resets the connections in its queue.
