@@ -113,6 +113,7 @@ fn service_name<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
     let is_label = name.len() < 64
         && name.starts_with(|c: char| c.is_ascii_lowercase())
         && name.bytes().all(|c| matches!(c, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
+    // Such a pod may resolve names that are not Services, so its hosts are not checked.
     let has_own_names =
         !pod.spec.host_aliases.is_empty() || pod.spec.dns_config.is_some() || pod.spec.host_network;
     let is_other =
