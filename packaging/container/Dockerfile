@@ -20,6 +20,7 @@ ARG PACKAGE
 COPY $PACKAGE /out/
 
 # The examples' images, from Debian's packages or from the file IMAGES.
+# Debian publishes the sources of these packages: `apt-get source NAME`.
 FROM $BASE AS images
 RUN --mount=source=scripts,target=/src/scripts --mount=source=examples/images,target=/src/examples/images \
     /src/scripts/build-images --archive /skiff-images.tar.gz
