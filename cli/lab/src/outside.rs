@@ -3,6 +3,9 @@
 //!
 //! That program turns the machines' packets into ordinary connections of the host. So the host
 //! gets no interface, route or rule, and labs with the same addresses do not meet.
+//!
+//! Outside addresses in the lab's own range cannot be reached. A partition also cuts its machines
+//! off from the router.
 
 use std::io;
 use std::net::Ipv4Addr;

@@ -72,6 +72,7 @@ impl Runner {
     }
 
     /// The learner's files. A lesson whose name another one has used gets `NAME-2`, and so on.
+    /// A teacher's lesson is known by its path, so a moved folder counts as another lesson.
     pub(crate) fn files(&self, lesson: &Lesson) -> PathBuf {
         let work = self.dir.join(if self.is_test { "run/work" } else { "work" });
         let (mut files, mut number) = (work.join(lesson.name()), 1);

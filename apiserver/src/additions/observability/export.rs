@@ -1,6 +1,7 @@
 //! Sends the steps of all workloads to an OpenTelemetry collector, over OTLP/HTTP.
 //!
 //! Runs on the leading master. Spans that the collector does not take are dropped.
+//! The export keeps a reduced copy of all traced objects in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;

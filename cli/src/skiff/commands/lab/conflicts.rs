@@ -1,4 +1,6 @@
 //! Finds the paths of Ingresses that another Ingress serves, by the gateway's own translation.
+//!
+//! Ingresses are not compared with the routes of Gateways.
 
 use serde_json::Value;
 use skiff_api::meta;

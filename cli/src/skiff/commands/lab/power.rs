@@ -33,6 +33,8 @@ pub(super) fn lock(dir: &Path, program: &Path) -> anyhow::Result<File> {
 }
 
 /// `lab kill --power`. The network goes first, so that no peer sees a connection close.
+///
+/// Volumes in memory are lost. Commands that `lab exec` has started keep running.
 pub(super) async fn cut(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     machines.iter().try_for_each(|machine| lab.set_power(machine, false))?;
     machines.iter().try_for_each(|machine| lab.kill(machine))?;
