@@ -10,7 +10,8 @@
 //! A directory without a record, or one that is gone, is recognized by the pod files
 //! that containers mount. Without such containers the id is a hash of the path.
 //!
-//! Containers that use this directory's pod files under an older id are deleted as duplicates.
+//! If those containers have several ids, one is kept, and the others' containers are deleted as
+//! duplicates.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

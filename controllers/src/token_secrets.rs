@@ -7,7 +7,7 @@
 //! Before each write the account is read from the server: the cache may still show its
 //! predecessor, or nothing.
 //!
-//! A Secret is deleted only if a 404 names its account, or the account has another uid. The Secret
+//! A Secret is deleted only if the server lacks its account, or that has another uid. The Secret
 //! must be unchanged, and must have the cluster's CA or have been created under this leader.
 
 use std::sync::Arc;

@@ -6,8 +6,8 @@
 //! Other probes start after the startup probe has succeeded. Results go to the pod's
 //! worker, which acts on them.
 //!
-//! Probes dial from the node. A `host` other than the pod's address is refused only by admission,
-//! through a Pod Security level from v1.34 on.
+//! Network probes dial from the node, to any `host` that they name. Only admission refuses a
+//! `host`, through a Pod Security level from v1.34 on.
 
 mod check;
 pub mod exec;

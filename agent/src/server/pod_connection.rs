@@ -4,8 +4,8 @@
 //! Unlike port-forward, it connects to the pod's address, and only to pods of this
 //! node.
 //!
-//! The pod must have a live sandbox, or hold the address in the node's pool. Its status is no
-//! evidence of that.
+//! The address comes from the node's pool, because the one in a pod's status may by now belong to
+//! another pod. A `hostNetwork` pod has the node's address until it has finished.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -4,8 +4,7 @@
 //! of its own, which the caller leaves behind at its deadline. Tokio's pool has a limit, and
 //! other pods need it.
 //!
-//! A forced unmount loses the writes that the server has not taken. `skiff down` accepts that only
-//! if it cannot remove a container and the mount does not answer.
+//! Only a teardown aborts a mount's requests, and only while it waits for containers to end.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

@@ -5,8 +5,6 @@
 //! state: a backup that fell due while the machine was off is made at the next start.
 //!
 //! Backups with volumes are a second series at the same times, so they delay no other.
-//!
-//! An old backup is deleted only after a newer one is verified and synced.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};

@@ -1,8 +1,8 @@
 //! Plans a pass for a volume: binding and reclaim policy. Pure.
 //!
-//! Files are deleted only under the policy `Delete`, after the server has confirmed that the claim
-//! is gone. This cluster must have bound or provisioned the volume, and no successor of the claim
-//! may name it.
+//! Files are deleted under the policy `Delete`, and those of an unfinished volume under any policy.
+//! The binder first confirms with the server that the claim is gone or has another volume. It
+//! keeps a volume that may come from saved objects.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};

@@ -1,7 +1,4 @@
 //! Sends planned writes to the API server, a few objects at a time.
-//!
-//! It deletes only Services and slices that the gateway has made, once no Gateway or Ingress needs
-//! them. It also deletes such a slice if its Service is not Skiff's.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

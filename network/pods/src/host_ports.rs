@@ -27,7 +27,7 @@
 //! Each IP family has these chains in its table. Left out: `::1`, whose packets cannot
 //! leave the loopback.
 //!
-//! Any admitted pod gets its host ports. Only a Pod Security level refuses them.
+//! Nothing here asks whether a pod may have host ports. A Pod Security level refuses them.
 
 use std::collections::BTreeMap;
 use std::fmt;

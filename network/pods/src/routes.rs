@@ -13,8 +13,8 @@
 //! The last route leads later probes past the tunnel, and tells a restarted agent the verdict.
 //! Each IP family has its own routes.
 //!
-//! The controller or an administrator sets a node's range, never the node itself. The next hop is
-//! the address that the node reports, and is not verified.
+//! The controller or an administrator sets a node's range; the node can only propose one. The next
+//! hop is the address that the node reports, and is not verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

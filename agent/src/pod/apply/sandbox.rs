@@ -1,8 +1,7 @@
 //! Sets up the pod around its containers: files, volumes, sandbox and network.
 //!
 //! A finished pod loses its `emptyDir`s, projections and image volumes once none of its containers
-//! runs. Ended containers and sandboxes are removed after a newer attempt or the pod's end, even if
-//! a user has started them again.
+//! runs. A dead sandbox is removed after its successor has started.
 
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;

@@ -95,6 +95,7 @@ impl Worker {
             || (!is_deleted && outcome(&self.pod, &self.observed, now).is_none())
     }
 
+    /// Removes unneeded containers, even if a user has started them again.
     async fn remove(&mut self, ids: &[String]) {
         for id in ids {
             let Some((name, attempt)) = self.observed.find(id) else { continue };

@@ -1,6 +1,4 @@
 //! Maintains the mirror of a static pod in the API, and recreates it after a deletion.
-//!
-//! A mirror is deleted only if no static pod has its uid and name.
 
 use std::sync::Arc;
 

@@ -3,8 +3,8 @@
 //! The order fails closed: exports end before the state forgets them, and begin after the
 //! guard is loaded and the state is on disk.
 //!
-//! An assignment counts only if the Node names its sender. A volume is exported only to clients
-//! that run one of its pods and have loaded their guard.
+//! The agent's server has confirmed an assignment's sender before it arrives here. Another machine
+//! gets an export only if it runs one of the volume's pods and has loaded its guard.
 
 use std::collections::BTreeMap;
 use std::io;

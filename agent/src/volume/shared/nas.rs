@@ -1,9 +1,8 @@
 //! Creates and deletes the directories of volumes on a NAS, through a temporary mount of
 //! their parent.
 //!
-//! The agent mounts a NAS here only at a master's request, which comes from a StorageClass. It
-//! deletes only a directory that has its volume's name, after the master has confirmed the
-//! deletion.
+//! Only masters ask for this, for the NAS of a StorageClass. A directory is deleted only if it has
+//! its volume's name, and the agent's server has confirmed the deletion with the node's master.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};

@@ -160,7 +160,8 @@ pub(crate) fn explain_in_use(objects: &Objects, addresses: &[IpAddr], port: &Por
 }
 
 impl View<'_> {
-    /// The writes for the Service and the EndpointSlices of a frontend.
+    /// The writes for the Service and the EndpointSlices of a frontend. Only objects that the
+    /// gateway manages are deleted.
     pub(super) fn plan_address(&self, frontend: &Key) -> Vec<Write> {
         let key = service_key(frontend);
         let service = self.objects.get(&key).map(|service| service.value());
