@@ -4,6 +4,8 @@
 //! over. The API server has no part in it, so an address also moves when its node was
 //! the only master. A holder keeps its address when a better candidate appears, because
 //! a move breaks open connections. Of two holders, the one with the lower rank stays.
+//!
+//! An agent that starts while the API server is down knows no addresses, so it cannot take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

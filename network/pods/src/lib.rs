@@ -310,6 +310,7 @@ fn is_ours(name: &str) -> bool {
     [tunnel::TUNNEL, HOST_INTERFACE].contains(&name) || VethPair::key_in_name(name).is_some()
 }
 
+/// The MTU of the interface with the node's address. More than 9,000 counts as 9,000.
 async fn uplink_mtu(node: &Handle, node_ip: IpAddr) -> Result<u32, NetworkError> {
     let carriers = addresses(node).await?;
     let carrier = carriers.iter().find(|address| address.net.addr() == node_ip);

@@ -97,6 +97,7 @@ impl Pool {
     }
 }
 
+/// An IPv4 CIDR larger than /31 excludes its first and last address.
 fn read_range(text: &str) -> Option<(IpAddr, IpAddr)> {
     let (first, last): (IpAddr, IpAddr) = match text.parse::<IpNet>() {
         Ok(net) => (net.hosts().next()?, net.hosts().next_back()?),

@@ -1,4 +1,7 @@
 //! The addresses that lead to pods: the nodes' ranges, and cluster IPs. Pure.
+//!
+//! The gateway picks a cluster IP's endpoint at random, and ignores the Service's session affinity
+//! and traffic policy.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};

@@ -2,6 +2,8 @@
 //!
 //! It has a certificate and a directory of pods only while the mesh runs. The controller announces
 //! that on a namespace, which the gateway watches anyway, before any member runs.
+//!
+//! Only a pod with the gateway's ServiceAccount gets that certificate, and so can reach members.
 
 mod addresses;
 

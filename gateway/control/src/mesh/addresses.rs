@@ -1,6 +1,7 @@
 //! Finds the Service behind a cluster IP, a node port, or an external address.
 //!
-//! Node ports and external addresses obey `loadBalancerSourceRanges`, but no traffic policy.
+//! A load balancer's address obeys `loadBalancerSourceRanges`. Node ports and external addresses
+//! ignore `internalTrafficPolicy` and `externalTrafficPolicy`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,6 @@
 //! Steps of the mesh: the membership of pods, and the namespace's guards and VirtualServices.
+//!
+//! The objects of a real Istio are listed too. Left out: DestinationRules.
 
 use serde_json::Value;
 use skiff_api::mesh::{CONDITION, LEAVING, NAME, NAMESPACE};
