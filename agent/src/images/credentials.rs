@@ -1,4 +1,4 @@
-//! Registry credentials from pull secrets of type `dockerconfigjson` and `dockercfg`.
+//! Registry credentials from pull secrets of any type with a `.dockerconfigjson` or `.dockercfg`.
 //!
 //! An entry applies to a registry, or to a path in it. Parts of the host name may be
 //! patterns, as in `*.example.com`; see "Interpretation of config.json" in Kubernetes'

@@ -15,6 +15,7 @@ use crate::config::thresholds::{Bounds, Signal};
 /// The machine's properties at the start of the agent.
 #[derive(Debug, Clone)]
 pub struct Machine {
+    /// The CPUs that the agent may use. The kubelet counts all of the machine's.
     cpus: usize,
     /// Total memory in bytes.
     pub memory_bytes: u64,

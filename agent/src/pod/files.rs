@@ -1,7 +1,6 @@
 //! Generates a pod's `/etc/hosts` and `/etc/resolv.conf`. Pure.
 //!
-//! Name servers beyond 3 and search domains beyond 32 are dropped without the kubelet's event
-//! `DNSConfigForming`.
+//! Surplus name servers and search domains are dropped without the kubelet's `DNSConfigForming`.
 
 use std::fmt::Write;
 use std::net::IpAddr;

@@ -7,8 +7,8 @@
 //!
 //! The directory is watched, not polled. Invalid files are skipped with a log message.
 //!
-//! A replaced directory is read at the agent's next start, and the edited target of a symbolic
-//! link at the directory's next change. The kubelet notices both within 20 seconds.
+//! A replaced directory is not watched until the agent's next start. The edited target of a
+//! symbolic link is read at the directory's next change. The kubelet polls every 20 seconds.
 
 use std::collections::BTreeMap;
 use std::io;

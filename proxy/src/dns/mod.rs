@@ -8,8 +8,6 @@
 //! Until all Services are listed, a missing name proves nothing, and clients would treat
 //! NXDOMAIN as final. Queries that depend on Services therefore wait after a start, and get
 //! SERVFAIL if no master answers in time, as from CoreDNS.
-//!
-//! TCP connections use the agent's file descriptors, and their number has no limit.
 
 pub mod answer;
 mod exchange;
@@ -53,7 +51,8 @@ pub(crate) const PREFERRED_PORT: u16 = 10053;
 /// Time after the start during which queries wait for the list of Services.
 const LISTING_GRACE: Duration = Duration::from_secs(5);
 
-/// Time-out of idle TCP connections.
+/// Time-out of idle TCP connections. They use the agent's file descriptors, and their number
+/// has no limit.
 const TCP_IDLE: Duration = Duration::from_secs(10);
 
 /// Maximum number of pending responses per TCP connection; then it waits.

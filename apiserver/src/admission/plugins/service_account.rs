@@ -62,7 +62,8 @@ impl Plugin for ServiceAccount {
 }
 
 /// Checks a mirror pod. A node creates it, and must not get access to a
-/// ServiceAccount or to Secrets through it.
+/// ServiceAccount or to Secrets through it. Unlike in Kubernetes, this check does not cover
+/// Secrets in variables, projected volumes and pull secrets.
 fn check_mirror(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
     if pod["spec"]["serviceAccountName"].as_str().is_some_and(|name| !name.is_empty()) {
         return Err(request.forbidden("a mirror pod may not reference service accounts"));

@@ -1,7 +1,4 @@
 //! Creates objects: POST to a collection.
-//!
-//! If a generated name is taken, only `metadata.name` is generated again. Admission has seen the
-//! first name, and labels that derive from the name keep it.
 
 use std::time::Duration;
 

@@ -42,6 +42,7 @@ impl Registry {
             };
             match (obstacle, &name_base) {
                 (Obstacle::NameTaken, Some(base)) if names < NAME_ATTEMPTS => {
+                    // Admission does not run again, and labels made from the first name keep it.
                     names += 1;
                     object::meta_mut(&mut object)?
                         .insert("name".into(), generated_name(base).into());

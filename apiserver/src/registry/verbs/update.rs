@@ -1,8 +1,7 @@
 //! Updates objects: PUT, and the common steps of every change to an object.
 //!
 //! Unlike in Kubernetes, an update that changes nothing can call webhooks twice, and does not
-//! store the defaults that a CRD has gained. A `resourceVersion` other than `0` keeps a request
-//! from creating a missing object.
+//! store the defaults that a CRD has gained.
 
 use std::sync::Arc;
 
