@@ -47,7 +47,8 @@ pub(super) fn of_container<T>(socket: &Path, pid: i32, id: &str, read: Reader<T>
 }
 
 /// `cgroups` is the text of `/proc/PID/cgroup`. Without the memory or pids controller the
-/// processes are asked, or eviction would pick pods by name.
+/// processes are asked, or eviction would pick pods by name. Their memory leaves out tmpfs
+/// files and the page cache.
 pub(super) fn read(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
     let text = |controller: &str, file: &str| text_of(mounts, cgroups, id, controller, file);
     let number = |controller, file| text(controller, file)?.trim().parse::<u64>().ok();

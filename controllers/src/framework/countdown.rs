@@ -24,7 +24,7 @@ const STEP: Duration = Duration::from_secs(2);
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
 /// The time for which this master had watched each revision when its controllers started.
-/// By default it is zero.
+/// By default it is zero, as with etcd as the store.
 #[derive(Clone, Default)]
 pub struct Watched(Option<Arc<dyn Fn(u64) -> Duration + Send + Sync>>);
 

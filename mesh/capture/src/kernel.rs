@@ -28,7 +28,7 @@ const ROUTING: u8 = 117;
 /// The index of `lo` in every network namespace.
 const LOOPBACK: u32 = 1;
 
-/// Settings `net.netfilter.nf_conntrack_tcp_*` of the pod.
+/// Settings `net.netfilter.nf_conntrack_tcp_*` of the pod. They override the pod's own sysctls.
 const CONNTRACK: [(&str, &str); 6] = [
     // A packet without an entry is not redirected and would leave in plain. By default that
     // happens outside the expected window, and a minute after one side has closed.

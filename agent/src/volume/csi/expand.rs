@@ -1,7 +1,8 @@
 //! Node expansion: grows a published volume after the driver's resizer has grown its disk.
 //!
 //! Watches the claim and the PersistentVolume while a pod uses them, and writes the claim's
-//! status. A failure leaves the pod running with the old size.
+//! status. A failure leaves the pod running with the old size. It is retried unless the claim's
+//! status says `NodeResizeInfeasible`. A read-only mount is not expanded.
 
 use std::time::Duration;
 

@@ -2,6 +2,7 @@
 //!
 //! A full volume need not fit a new file system of its size: one that was expanded has kept its
 //! small journal and inode tables. So a copy that overflows gets more room at its next attempt.
+//! An import gets none.
 
 use std::collections::HashMap;
 

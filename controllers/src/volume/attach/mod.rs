@@ -50,7 +50,8 @@ use crate::framework::{meta, pods};
 
 /// The controller's name in events.
 const COMPONENT: &str = "attachdetach-controller";
-/// Time for which a lost node keeps a volume that no pod there needs, as upstream.
+/// Time for which a lost node keeps a volume that no pod there needs, as upstream. It starts
+/// again when the leading master restarts or changes.
 const FORCE_AFTER: Duration = Duration::from_secs(6 * 60);
 /// Time after which a warning is repeated, since Events expire.
 const REMINDER: Duration = Duration::from_secs(5 * 60);

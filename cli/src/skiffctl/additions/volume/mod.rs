@@ -1,7 +1,8 @@
 //! `volume`: lists, exports, imports and moves the volumes that Skiff keeps on nodes.
 //!
 //! Requests go through the API server to the nodes' agents, so the command requires the
-//! permission for `nodes/proxy`.
+//! permission for `nodes/proxy`. It also reads nodes, classes, claims and pods, and updates
+//! PersistentVolumes. An import into a claim without a volume updates the claim.
 
 mod archive;
 mod list;
