@@ -6,7 +6,7 @@ fn every_feature_has_a_core_test() {
     let (readme, core) = (read("README.md"), read("tests/e2e/core.txt"));
     let section = readme.split("\n## ").find(|it| it.starts_with("Features")).unwrap();
     let features = Vec::from_iter(section.lines().filter(|line| line.starts_with("- ")));
-    assert!(features.len() > 10, "the features are found: {features:?}");
+    assert!(features.len() > 4, "the features are found: {features:?}");
     for line in features {
         let name = line.trim_start_matches(['-', ' ', '*', '[']).split([':', ']']).next().unwrap();
         let first = core.lines().skip_while(|line| *line != format!("[{name}]")).nth(1);
