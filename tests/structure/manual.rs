@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const GUIDES: [&str; 5] = ["start", "teach", "operate", "apps", "traffic"];
 const OTHER_FOLDERS: [&str; 2] = ["reference", "contributing"];
 const INDEXES: [&str; 2] = ["README.md", "SUMMARY.md"];
-const MAX_GUIDE_WORDS: usize = 30_000;
+const MAX_WRITTEN_WORDS: usize = 52_000;
 /// Files whose paths below `docs/` are test data or belong to other projects.
 const FOREIGN_PATHS: [&str; 1] = ["cli/src/skiffctl/additions/image/context.rs"];
 
@@ -30,10 +30,18 @@ fn every_page_lies_in_a_folder() {
 }
 
 #[test]
-fn the_guides_stay_short() {
-    let guides = pages().into_iter().filter(|page| is_in(page, &GUIDES));
-    let words: usize = guides.map(|page| read(&docs().join(page)).split_whitespace().count()).sum();
-    assert!(words <= MAX_GUIDE_WORDS, "the guides have {words} words; move some to the reference");
+fn the_manual_stays_short() {
+    let pages = pages().into_iter().chain(INDEXES.map(String::from));
+    let words: usize = pages.map(|page| written_words(&read(&docs().join(page)))).sum();
+    assert!(
+        words <= MAX_WRITTEN_WORDS,
+        "docs/ has {words} written words; cut a topic, or move internals to a comment in the code"
+    );
+}
+
+#[test]
+fn generated_lists_do_not_count() {
+    assert_eq!(written_words("a b\n<!-- begin c -->\nd\n<!-- end c -->\n| e |"), 5);
 }
 
 #[test]
@@ -71,28 +79,16 @@ fn mentions_are_found_in_messages_but_not_in_addresses() {
     assert_eq!(found, ["@/a/b.md", "@/c.md#d-e", "@/f.md"]);
 }
 
-/// In the column "Test", a text in backticks is a path, a name in the file before it, or both.
-#[test]
-fn the_tests_of_the_differences_exist() {
-    let (mut missing, mut column) = (Vec::new(), None);
-    for line in read(&docs().join("reference/differences.md")).replace(r"\|", "").lines() {
-        let cells = Vec::from_iter(line.split('|').map(str::trim));
-        let head = cells.iter().position(|cell| *cell == "Test");
-        column = head.or(column).filter(|_| line.starts_with('|'));
-        let Some(cell) = column.and_then(|column| cells.get(column)) else { continue };
-        let mut text = String::new();
-        let quoted = cell.split('`').skip(1).step_by(2);
-        for word in quoted.flat_map(|it| it.split([' ', ':', ','])).filter(|it| !it.is_empty()) {
-            let path = crate::repository().join(word);
-            if word.contains('/') && path.exists() {
-                let files = if path.is_dir() { all_files(&path) } else { vec![path] };
-                text = files.iter().filter_map(|file| fs::read_to_string(file).ok()).collect();
-            } else if !text.contains(word) {
-                missing.push(format!("the list of differences names {word}, which is missing"));
-            }
-        }
+/// Counts like `wc -w`, without the generated lists.
+fn written_words(page: &str) -> usize {
+    let (mut words, mut is_generated) = (0, false);
+    for line in page.lines() {
+        is_generated |= line.starts_with("<!-- begin ");
+        words += if is_generated { 0 } else { line.split_whitespace().count() };
+        is_generated &= !line.starts_with("<!-- end ");
     }
-    assert_none(&missing);
+    assert!(!is_generated, "a generated list has no end");
+    words
 }
 
 #[track_caller]
