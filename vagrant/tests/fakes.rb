@@ -108,10 +108,14 @@ module Fakes
     private
 
     # Runs a script on the guest's files, with fake programs. FAKE_FAILURE makes `skiffctl` fail.
+    # `skiffctl get` finds the objects of a file that says "exists".
     def shell(script)
       programs = <<~SCRIPT
         bash() { :; }; skiff() { :; }; install() { :; }; mktemp() { command mktemp -d -p #{@disk}; }
-        skiffctl() { echo "runs: skiffctl $1" $(ls "$3"); [ -z "$FAKE_FAILURE" ]; }
+        skiffctl() {
+          [ "$1" != get ] || { grep exists "$3"; return; }
+          echo "runs: skiffctl $1" $(ls "$3"); [ -z "$FAKE_FAILURE" ]
+        }
       SCRIPT
       FileUtils.mkdir_p("#{@disk}/var/lib")
       said, status = Open3.capture2e("bash", "-c", "#{programs}\n#{script.gsub("/var/", "#{@disk}/var/")}")

@@ -134,6 +134,15 @@ class VagrantfileTest < Minitest::Test
     assert_match(/apply b.yaml$/, vagrant("provision"))
   end
 
+  def test_a_lab_without_checksums_and_upload_keeps_its_existing_objects
+    add_box("skiff")
+    vagrant("up", NODES: "0")
+    File.delete(Dir["#{@lab}/.vagrant/**/skiff.manifests"].fetch(0))
+    write("vagrant/manifests/a.yaml", "exists")
+    write("vagrant/manifests/b.yaml", "1")
+    assert_match(/apply b.yaml$/, vagrant("provision"))
+  end
+
   def test_the_newest_package_is_installed_and_at_equal_times_the_highest_version
     add_box("skiff")
     packages = %w[0.1.0 0.1.4 0.1.10].map { |version| write("vagrant/skiff_#{version}_amd64.deb", version) }
