@@ -32,7 +32,10 @@ pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<
     if role == Role::Master {
         let serving = serving(&lab)?;
         for Machine { name, .. } in lab.plan.masters() {
-            ensure!(serving.contains(name), "{name} does not serve; start or remove it first");
+            ensure!(
+                serving.contains(name),
+                "{name} does not serve; first run `skiff lab start {name}`, or if it is lost for good, `skiff lab remove {name}`"
+            );
         }
     }
     let added = lab.plan.add(role, count)?;
