@@ -1,32 +1,61 @@
 //! Generates the reference of commands and flags from clap's definitions.
+//!
+//! Commands that kubectl has too are only named.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::generated::{code_list, keep_current, plain, table};
+use super::generated::{code_list, keep_current, plain};
 
 /// Commands that appear even if the help hides them, because users set their variables.
 const IN_PODS: [&str; 2] = ["skiff gateway", "skiff mesh"];
 
 #[test]
 fn reference_is_current() {
-    let programs = [crate::skiff::args::Cli::command(), crate::skiffctl::args::Cli::command()];
+    let [skiff, skiffctl] =
+        [crate::skiff::args::Cli::command(), crate::skiffctl::args::Cli::command()].map(|it| {
+            let mut program = it.disable_help_subcommand(true);
+            program.build();
+            program
+        });
     let mut page = Page::default();
-    for program in programs {
-        let mut program = program.disable_help_subcommand(true);
-        program.build();
-        page.described_by.clear();
-        page.add(program.get_name(), &program, None);
+    page.add("skiff", &skiff, None);
+
+    let (own, shared): (Vec<_>, Vec<_>) =
+        visible(&skiffctl).partition(|verb| is_addition(verb.get_name()));
+    page.text += "## skiffctl\n\nThese commands are kubectl's:\n\n";
+    let (groups, single): (Vec<_>, Vec<_>) =
+        shared.into_iter().partition(|it| it.has_subcommands());
+    page.text += &format!("- {}\n", code_list(single.iter().map(|verb| verb.get_name())));
+    for group in &groups {
+        let below = visible(group).map(Command::get_name).filter(|name| *name != "route");
+        page.text += &format!("- `{}`: {}\n", group.get_name(), code_list(below));
+    }
+    page.text += "\n";
+    let top = skiffctl.find_subcommand("top").unwrap();
+    page.add("skiffctl top route", top.find_subcommand("route").unwrap(), Some(top));
+    for verb in own {
+        page.add(&format!("skiffctl {}", verb.get_name()), verb, Some(&skiffctl));
     }
     keep_current("commands.md", &[("commands", page.text)]);
+}
+
+fn visible(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|below| !below.is_hide_set())
+}
+
+fn is_addition(verb: &str) -> bool {
+    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/skiffctl/additions").join(verb);
+    module.is_dir() || module.with_extension("rs").is_file()
 }
 
 #[derive(Default)]
 struct Page {
     text: String,
-    /// The first command that has each row.
-    described_by: BTreeMap<[String; 4], String>,
+    /// The first command that has each entry.
+    described_by: BTreeMap<String, String>,
 }
 
 impl Page {
@@ -40,23 +69,22 @@ impl Page {
         }
         self.text += "\n\n";
 
-        let (mut rows, mut shared) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+        let (mut list, mut shared) = (String::new(), BTreeMap::<String, Vec<String>>::new());
         for argument in command.get_arguments().filter(|it| is_shown(it, parent)) {
-            let row = row(argument);
-            if let Some((first, long)) = self.described_by.get(&row).zip(argument.get_long()) {
+            let entry = entry(argument);
+            if let Some((first, long)) = self.described_by.get(&entry).zip(argument.get_long()) {
                 shared.entry(first.clone()).or_default().push(format!("--{long}"));
             } else {
-                self.described_by.insert(row.clone(), path.to_owned());
-                rows.push(row);
+                list += &format!("- {entry}\n");
+                self.described_by.insert(entry, path.to_owned());
             }
-        }
-        if !rows.is_empty() {
-            self.text += &table(["Argument", "Variable", "Default", "Description"], rows);
-            self.text += "\n";
         }
         for (first, flags) in shared {
             let link = format!("[`{first}`](#{})", first.replace(' ', "-"));
-            self.text += &format!("It shares these flags with {link}: {}.\n\n", code_list(flags));
+            list += &format!("- As in {link}: {}\n", code_list(flags));
+        }
+        if !list.is_empty() {
+            self.text += &format!("{list}\n");
         }
 
         for below in command.get_subcommands() {
@@ -75,7 +103,7 @@ fn is_shown(argument: &Arg, parent: Option<&Command>) -> bool {
     !(argument.is_hide_set() || is_inherited || argument.get_long() == Some("help"))
 }
 
-fn row(argument: &Arg) -> [String; 4] {
+fn entry(argument: &Arg) -> String {
     let short = argument.get_short().filter(|_| argument.get_long().is_some());
     let names = short.map(|short| format!("-{short}")).into_iter().chain([argument.to_string()]);
     let aliases = argument.get_visible_aliases().unwrap_or_default();
@@ -96,6 +124,10 @@ fn row(argument: &Arg) -> [String; 4] {
     if argument.is_required_set() && !argument.is_positional() {
         help += " (required)";
     }
-    let variable = argument.get_env().map(|name| name.to_string_lossy());
-    [code_list(names), code_list(variable), code_list(defaults), help]
+    let defaults = code_list(defaults);
+    if !defaults.is_empty() {
+        help += &format!(r" \[default: {defaults}]");
+    }
+    let variable = argument.get_env().map(|name| name.to_string_lossy().into_owned());
+    format!("{}: {help}", code_list(names.chain(variable)))
 }
