@@ -111,7 +111,7 @@ module Fakes
     # `skiffctl get` finds the objects of a file that says "exists".
     def shell(script)
       programs = <<~SCRIPT
-        bash() { :; }; skiff() { :; }; install() { :; }; mktemp() { command mktemp -d -p #{@disk}; }
+        bash() { :; }; skiff() { :; }; install() { mkdir -p "${@: -1}"; }; mktemp() { command mktemp -d -p #{@disk}; }
         skiffctl() {
           [ "$1" != get ] || { grep exists "$3"; return; }
           echo "runs: skiffctl $1" $(ls "$3"); [ -z "$FAKE_FAILURE" ]

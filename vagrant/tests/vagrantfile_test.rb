@@ -122,6 +122,9 @@ class VagrantfileTest < Minitest::Test
     write("vagrant/manifests/my web.yml", "1")
     assert_match(/apply b.json my web.yml$/, vagrant("provision"))
     write("vagrant/manifests/README.md", "")
+    File.delete("#{@lab}/manifests/a.yaml")
+    refute_match "skiffctl apply", vagrant("provision")
+    write("vagrant/manifests/a.yaml", "1")
     refute_match "skiffctl apply", vagrant("provision")
   end
 
@@ -129,7 +132,7 @@ class VagrantfileTest < Minitest::Test
     add_box("skiff")
     write("vagrant/manifests/a.yaml", "1")
     vagrant("up", NODES: "0")
-    File.delete(Dir["#{@lab}/.vagrant/**/skiff.manifests"].fetch(0))
+    make_lab_older
     write("vagrant/manifests/b.yaml", "1")
     assert_match(/apply b.yaml$/, vagrant("provision"))
   end
@@ -137,9 +140,10 @@ class VagrantfileTest < Minitest::Test
   def test_a_lab_without_checksums_and_upload_keeps_its_existing_objects
     add_box("skiff")
     vagrant("up", NODES: "0")
-    File.delete(Dir["#{@lab}/.vagrant/**/skiff.manifests"].fetch(0))
+    make_lab_older
     write("vagrant/manifests/a.yaml", "exists")
     write("vagrant/manifests/b.yaml", "1")
+    vagrant("provision", succeeds: false, FAKE_FAILURE: "1")
     assert_match(/apply b.yaml$/, vagrant("provision"))
   end
 
@@ -221,6 +225,11 @@ class VagrantfileTest < Minitest::Test
     FileUtils.cp("#{ROOT}/vagrant/builder.rb", @lab)
     %w[examples/guestbook/app.yaml packaging/NOTICES packaging/provision scripts/build-images].each { |path| write(path, "") }
     write("vagrant/skiff_0.1.0_amd64.deb", "old")
+  end
+
+  # Removes the guest's files that Skiff 0.1.4 did not write.
+  def make_lab_older
+    %w[skiff.manifests manifests-mark].each { |name| File.delete(Dir["#{@lab}/.vagrant/**/#{name}"].fetch(0)) }
   end
 
   def uploaded_package
