@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use k8s_openapi::jiff::Timestamp;
+
 use crate::scaled;
 
 /// Time-out of a single request.
@@ -40,7 +42,10 @@ impl Load {
                     while !stop.load(Ordering::Relaxed) {
                         match fetch_within(target, "/", timeout) {
                             Ok(_) => good += 1,
-                            Err(error) => failures.push(error),
+                            // With the time, a failure can be found in the machines' logs.
+                            Err(error) => {
+                                failures.push(format!("{} {target}: {error}", Timestamp::now()));
+                            }
                         }
                         due += period;
                         std::thread::sleep(due.saturating_duration_since(Instant::now()));
