@@ -33,7 +33,7 @@ endif
 PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "packaged" }' /proc/meminfo)
 
 # `make interface` checks against all of these. The first is the one that tests upgrade from.
-RELEASES ?= $(if $(filter undefined file,$(origin RELEASED)),0bfd10fd d33472f8,$(RELEASED))
+RELEASES ?= $(if $(filter undefined file,$(origin RELEASED)),a9bda33f 0bfd10fd d33472f8,$(RELEASED))
 RELEASED ?= $(firstword $(RELEASES))
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
