@@ -178,6 +178,19 @@ pub fn was_created(volume: &PersistentVolume) -> bool {
     annotated(volume, CREATED).is_some()
 }
 
+/// Annotation of a claim or a volume. With the value `false`, backups leave out its files.
+pub const BACKUP: &str = "skiff.dev/backup";
+
+/// Whether the annotation [`BACKUP`] of a claim or a volume excludes its files from backups.
+pub fn is_excluded_from_backups(metadata: &ObjectMeta) -> bool {
+    let value = metadata.annotations.as_ref().and_then(|annotations| annotations.get(BACKUP));
+    value.is_some_and(|value| value == "false")
+}
+
+/// Annotation of a volume that a restore or an import has given the reclaim policy `Retain`, because
+/// its claim was being deleted. `skiff restore --volume` gives this volume back to the claim.
+pub const RESCUED: &str = "skiff.dev/rescued";
+
 /// Annotation of a provisioned volume whose capacity is a limit.
 pub const SIZE_ENFORCED: &str = "skiff.dev/size-enforced";
 

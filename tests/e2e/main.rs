@@ -46,6 +46,7 @@ mod pod_errors;
 mod pods;
 mod repairs;
 mod restored_claims;
+mod scheduled_backups;
 mod single_node;
 mod skiffctl;
 mod slow_motion;

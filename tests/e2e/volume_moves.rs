@@ -268,6 +268,88 @@ fn saved_objects_find_their_files_again() {
     volume.assert_only_on("node-1");
 }
 
+/// Runs `skiff` for the lab's master.
+fn on_master(lab: &Lab, line: &str) -> Output {
+    let mut command = skiff(&words(line));
+    command.arg("--data-dir").arg(lab.path().join("master-1"));
+    run(command, None)
+}
+
+/// Backs up one volume. Other tests leave volumes behind that cannot be saved.
+fn back_up_alone(volume: &Volume<'_>) -> String {
+    let file = volume.scratch.path().join("backup").display().to_string();
+    let mut line = format!("backup --volumes {file}");
+    for name in volume.lab.kubectl_line("get pv -o jsonpath={..metadata.name}").ok().split(' ') {
+        if name != volume.name {
+            line += &format!(" --skip-volume pv/{name}");
+        }
+    }
+    on_master(volume.lab, &line).ok();
+    file
+}
+
+#[test]
+fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
+    let lab = LAB.get();
+    for claim in ["by-restore", "by-import", "created-again"] {
+        step(claim);
+        let volume = Volume::new(&lab, claim, "local");
+        let backup = back_up_alone(&volume);
+        let restore = || on_master(&lab, &format!("restore {backup} --volume default/{claim}"));
+        volume.add_pod(None);
+        volume.wait_for_pod("logs", "kept");
+        shell(&volume.dir("node-1"), "echo today > photo");
+        lab.kubectl_line(&format!("delete pvc {claim} --wait=false")).ok();
+
+        assert!(volume.ctl("move", "--to node-2").refused().contains("do not stop that pod yet"));
+        let first = if claim == "by-import" { volume.ctl("import", "in.tgz") } else { restore() };
+        assert!(first.refused().contains("The files are safe now"));
+        assert!(restore().refused().contains("is being deleted"));
+        lab.kubectl_line(&format!("delete pod {claim}")).ok();
+        lab.wait("the release", LIMIT, &["get", "pv", &volume.name], |row| {
+            row.contains("Released")
+        });
+
+        if claim == "created-again" {
+            let successor = Volume::new(&lab, claim, "local");
+            let refused = restore().refused();
+            assert!(refused.contains(&format!("volume export pv/{} |", volume.name)), "{refused}");
+            lab.kubectl_line(&format!("delete pvc {claim}")).ok();
+            lab.wait("the deletion", LIMIT, &["get", "pv"], |rows| !rows.contains(&successor.name));
+        }
+        assert!(restore().ok().contains("is back with the files"));
+        let bound = lab.kubectl(&["get", "pvc", claim, "-o=jsonpath={.spec.volumeName}"]).ok();
+        assert_eq!(bound, volume.name);
+        assert_eq!(shell(&volume.dir("node-1"), "cat photo"), "today");
+    }
+}
+
+#[test]
+fn an_empty_copy_erases_files_only_after_a_warning() {
+    let lab = LAB.get();
+    let volume = Volume::new(&lab, "emptied", "local");
+    let dir = volume.dir("node-1");
+    shell(&dir, "rm ./*; mkdir inbox");
+    let backup = back_up_alone(&volume);
+    volume.ctl("export", "empty.tgz").ok();
+
+    let restore = |flags: &str| {
+        on_master(&lab, format!("restore {backup} --volume default/emptied {flags}").trim())
+    };
+    let import = |flags: &str| volume.ctl("import", &format!("empty.tgz {flags}"));
+    for replace in [&restore as &dyn Fn(&str) -> Output, &import] {
+        shell(&dir, "echo today > photo");
+        let refused = replace("").refused();
+        assert!(refused.contains("is empty") && !refused.contains("--overwrite"), "{refused}");
+        assert!(dir.join("photo").exists());
+
+        let erased = replace("--overwrite");
+        assert!(erased.stderr.contains("erases all files"), "{}", erased.stderr);
+        erased.ok();
+        assert!(!dir.join("photo").exists());
+    }
+}
+
 #[test]
 fn archives_and_backups_bring_data_back() {
     let lab = LAB.get();

@@ -88,7 +88,7 @@ const INTERNAL: &str = "account-uid applied assignments-from boot-id bundled exp
 
 /// Skiff's own keys that users set.
 const SET_BY_USERS: &str =
-    "auth-ca-secret gateway ingress-ca ingress-ca-hosts ingress-nginx-defaults mesh tunnel";
+    "auth-ca-secret backup gateway ingress-ca ingress-ca-hosts ingress-nginx-defaults mesh tunnel";
 
 const INGRESS: &str = "gateway/control/src/ingress/";
 

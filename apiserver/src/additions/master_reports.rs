@@ -69,6 +69,9 @@ pub struct Backups {
     /// Fingerprint of the recovery key of the last backup of objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key: Option<String>,
+    /// A sentence about each old backup that stays because it has the last copy of a volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub last_copies: Vec<String>,
 }
 
 /// Makes and collects reports.

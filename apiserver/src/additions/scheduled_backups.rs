@@ -40,8 +40,15 @@ const VOLUMES: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 /// Room that a backup leaves on the disk of the data directory, for the store and the pods.
 pub const RESERVE: u64 = 256 << 20;
 
-/// Longest pause after a failure.
-const RETRY: Duration = Duration::from_secs(300);
+/// The kind of error with which [`Nodes::save`] fails if it has not copied any volume yet. Only
+/// such a backup is tried again before the next scheduled time.
+pub const NOT_STARTED: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
+/// The pause before a failed backup is tried again. It doubles with each further failure.
+const FIRST_RETRY: Duration = Duration::from_secs(300);
+
+/// The pause stops growing at this length.
+const LONGEST_RETRY: Duration = Duration::from_secs(24 * 3600);
 
 /// Least time after which a backup that outlasts the next scheduled one counts as hanging.
 const SLOW: Duration = Duration::from_secs(1800);
@@ -65,6 +72,10 @@ pub trait Nodes: Sync {
     fn saves_volumes(&self) -> bool;
     /// Writes one, and prunes the `older` ones, of which the newest is first.
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>>;
+    /// A sentence about each old backup that stays because it has the last copy of a volume.
+    fn last_copies(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// The first time of a schedule after `since`.
@@ -108,12 +119,13 @@ impl Master<'_> {
         self.reports.set_backups(has_volumes, Backups::default());
         let (mut report, mut attempt) = files.apart(Files::report).await.unwrap_or_default();
         self.reports.set_backups(has_volumes, report.clone());
-        let mut tries_early = false;
+        // The pause after which a failed backup is repeated, unless the schedule comes first.
+        let mut retry_pause = None;
         loop {
             let (timer, now) = (WallTimer::start(), skiff_clock::now());
             // An attempt in the future means that the clock has gone back.
             if let Some(last) = attempt.filter(|last| *last <= now) {
-                let retry = tries_early.then(|| skiff_clock::later(last, RETRY));
+                let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
                 let due = next(&self.schedule, last).into_iter().chain(retry).min();
                 if due.is_none_or(|due| due > now) {
                     timer.wait_until(due.unwrap_or(Timestamp::MAX)).await;
@@ -127,8 +139,8 @@ impl Master<'_> {
             });
             let period =
                 next(&self.schedule, now).unwrap_or(now).duration_since(now).unsigned_abs();
-            let (failure, newest);
-            (failure, (report, newest)) = loop {
+            let failure;
+            (failure, (report, _)) = loop {
                 if let Ok(done) = tokio::time::timeout(period.max(SLOW), &mut work).await {
                     break done;
                 }
@@ -136,11 +148,10 @@ impl Master<'_> {
                 self.announce(&file, &report, has_volumes);
                 self.reports.set_backups(has_volumes, report.clone());
             };
-            // Copying all volumes again would end the same way, and push out older generations.
-            let was_written = newest.is_some_and(|time| time.as_second() == now.as_second());
-            tries_early = failure.as_ref().is_some_and(|error| {
-                !(has_volumes && (was_written || error.kind() == io::ErrorKind::StorageFull))
-            });
+            retry_pause = plan_retry(failure.as_ref(), has_volumes, retry_pause);
+            if let Some(nodes) = self.nodes.filter(|_| has_volumes) {
+                report.last_copies = nodes.last_copies();
+            }
             attempt = Some(if has_volumes { skiff_clock::now() } else { now });
             report.error = failure.map(|error| format!("cannot write {file}: {}", chain(&error)));
             self.announce(&file, &report, has_volumes);
@@ -149,7 +160,8 @@ impl Master<'_> {
     }
 
     async fn write(&self, files: &Files, now: Timestamp) -> io::Result<()> {
-        files.apart(Files::ensure_dir).await?;
+        let not_started = |error| io::Error::new(NOT_STARTED, chain(&error));
+        files.apart(Files::ensure_dir).await.map_err(not_started)?;
         let thresholds = match self.nodes {
             Some(nodes) if files.suffix == VOLUMES => {
                 let older = files.apart(move |files| Ok(files.list(now))).await?;
@@ -194,6 +206,22 @@ impl Master<'_> {
             ),
         }
     }
+}
+
+/// The pause after which a backup is repeated, or `None` to wait for the next scheduled time.
+/// `previous` is the pause that preceded this attempt.
+fn plan_retry(
+    failure: Option<&io::Error>,
+    has_volumes: bool,
+    previous: Option<Duration>,
+) -> Option<Duration> {
+    let failure = failure?;
+    // Copying all volumes again would most likely end the same way. It would also wear the disk
+    // out, and push out the older generations.
+    if has_volumes && failure.kind() != NOT_STARTED {
+        return None;
+    }
+    Some(previous.map_or(FIRST_RETRY, |pause| pause.saturating_mul(2).min(LONGEST_RETRY)))
 }
 
 /// One series of backups of one master in one cluster.
@@ -248,6 +276,7 @@ impl Files {
             time: complete.map(|(time, _)| *time),
             error: incomplete.map(|(_, path)| format!("{} lacks a volume", path.display())),
             recovery_key: complete.and_then(|(_, path)| skiff_store::recovery_key_id(path).ok()?),
+            last_copies: Vec::new(),
         };
         Ok((report, files.last().map(|(time, _)| *time)))
     }
@@ -313,6 +342,27 @@ impl Files {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_backup_is_not_repeated_all_day() {
+        use io::ErrorKind::{FileTooLarge, Other, QuotaExceeded, StorageFull};
+        for kind in [StorageFull, QuotaExceeded, FileTooLarge, Other] {
+            assert_eq!(plan_retry(Some(&kind.into()), true, None), None, "{kind}");
+        }
+        assert_eq!(plan_retry(None, false, Some(FIRST_RETRY)), None, "it has succeeded");
+
+        // A backup that costs little is repeated, but ever more rarely.
+        for (kind, has_volumes) in [(NOT_STARTED, true), (StorageFull, false)] {
+            let failure = io::Error::from(kind);
+            let mut pause = None;
+            let mut minutes = Vec::new();
+            for _ in 0..11 {
+                pause = plan_retry(Some(&failure), has_volumes, pause);
+                minutes.push(pause.unwrap().as_secs() / 60);
+            }
+            assert_eq!(minutes, [5, 10, 20, 40, 80, 160, 320, 640, 1280, 1440, 1440]);
+        }
+    }
 
     #[tokio::test]
     async fn only_the_oldest_own_backups_are_deleted() {

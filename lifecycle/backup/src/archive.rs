@@ -5,6 +5,7 @@
 //! | member | content |
 //! |---|---|
 //! | `volumes/NAME.tar.gz` | the files of a PersistentVolume; gzip has the checksum; no bytes mean no files |
+//! | `volumes/removed` | nothing of use; it takes the place of a volume that was removed from an old backup |
 //! | `objects` | a plain backup; it comes last, so a truncated file lacks it |
 
 use std::collections::BTreeMap;
@@ -20,12 +21,22 @@ use skiff_files::room::Thresholds;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::either::Either;
 
+use crate::volumes::replacement::tar_has_files;
+
 pub(crate) const OBJECTS: &str = "objects";
 /// End of the name of a volume's archive.
 pub(crate) const SUFFIX: &str = ".tar.gz";
 /// A tar without members: the archive of a volume that has no directory.
 pub(crate) const EMPTY_TAR: &[u8] = &[0; 1024];
-const BLOCK: u64 = 512;
+/// The name of a member whose content was removed.
+pub(crate) const REMOVED: &str = "volumes/removed";
+/// The size of a tar's blocks, and of the header before each member.
+pub(crate) const BLOCK: u64 = 512;
+
+/// The name of the member that has the files of a volume.
+pub(crate) fn member_name(volume: &str) -> String {
+    format!("volumes/{volume}{SUFFIX}")
+}
 
 /// Whether a file is a backup with volumes, and no plain one.
 pub fn has_volumes(file: &Path) -> bool {
@@ -77,6 +88,11 @@ impl Archive {
     /// The archive of a volume, unless it is empty: that replaces no older copy.
     pub(crate) fn files_of(&self, volume: &str) -> Option<&Member> {
         self.volumes.get(volume).filter(|member| !member.lacks_files().unwrap_or(false))
+    }
+
+    /// The member that has the plain backup, unless the file is truncated.
+    pub(crate) fn objects_member(&self) -> Option<&Member> {
+        self.objects.as_ref()
     }
 
     /// The plain backup in the file `path`. It has no name, so no interruption leaves it behind.
@@ -133,6 +149,11 @@ impl Member {
             progress(self.length - tar.get_ref().limit());
         }
         Ok(size)
+    }
+
+    /// Whether a volume's archive contains anything but directories.
+    pub(crate) fn has_files(&self) -> io::Result<bool> {
+        Ok(self.length > 0 && tar_has_files(GzDecoder::new(self.open()?)))
     }
 
     /// Whether a volume's archive has no member besides the volume's own directory.

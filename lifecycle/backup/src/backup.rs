@@ -4,7 +4,7 @@
 //! last copy of a volume.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use tempfile::NamedTempFile;
 
 use crate::archive::{Archive, has_volumes};
 use crate::catalog::Catalog;
-use crate::writer::Writer;
+use crate::writer::{Rotation, Writer};
 use crate::{Messages, volumes};
 
 /// Time for a node on this machine to name its thresholds.
@@ -37,6 +37,8 @@ pub struct Backup {
     objects: NamedTempFile,
     /// The tar, and the volumes to leave out of it.
     volumes: Option<(NamedTempFile, Vec<String>)>,
+    /// Set for a scheduled backup; see [`Rotation::missing_generations`].
+    missing_generations: Option<u64>,
     messages: Messages,
 }
 
@@ -59,7 +61,8 @@ impl Backup {
     /// Prepares a backup of the objects.
     pub fn open(client: Client, file: &Path, messages: Messages) -> io::Result<Self> {
         let output = Output::open(file)?;
-        Ok(Self { client, objects: output.part()?, output, volumes: None, messages })
+        let objects = output.part()?;
+        Ok(Self { client, objects, output, volumes: None, missing_generations: None, messages })
     }
 
     /// Includes the files of all volumes but these, given as `NAMESPACE/CLAIM` or `pv/NAME`.
@@ -67,6 +70,12 @@ impl Backup {
         // It waits for a long time, and no later run would remove an empty part after a kill.
         self.objects.as_file().set_len(1)?;
         Ok(Self { volumes: Some((self.output.part()?, skipped)), ..self })
+    }
+
+    /// Makes this a scheduled backup. No user is there to react to a full disk, so it leaves out
+    /// the volumes that do not fit, and saves the others.
+    pub(crate) fn scheduled(self, missing_generations: u64) -> Self {
+        Self { missing_generations: Some(missing_generations), ..self }
     }
 
     /// The temporary files, for a process that a signal ends.
@@ -108,16 +117,30 @@ impl Backup {
     async fn fill(&self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let Some((tar, skipped)) = &self.volumes else { return self.fetch(thresholds).await };
         let room = thresholds.room(tar.path())?;
+        let rotation = match self.missing_generations {
+            Some(missing_generations) => {
+                Some(Rotation { room: thresholds.room(tar.path())?, missing_generations })
+            }
+            None => None,
+        };
+        let part = tar.as_file();
         let mut writer =
-            Writer::new(&self.client, tar.as_file(), room, &self.output, skipped, self.messages);
+            Writer::new(&self.client, part, room, &self.output, skipped, rotation, self.messages);
         // The objects follow the files, so they know of the moves and deletions meanwhile.
         if !writer.add_volumes().await?.is_empty() {
             writer.wait_for_restore().await?;
         }
-        let written = self.fetch(thresholds).await?;
+        let written = loop {
+            match self.fetch(thresholds).await {
+                Ok(written) => break written,
+                Err(error) => writer.make_room(error)?,
+            }
+        };
         // They may also have new volumes. Those that failed get another try.
-        let failures = writer.add_volumes().await?;
-        Ok(Written { bytes: writer.finish(self.objects.reopen()?)?, failures, ..written })
+        let mut failures = writer.add_volumes().await?;
+        let (bytes, too_large) = writer.finish(self.objects.reopen()?)?;
+        failures.extend(too_large);
+        Ok(Written { bytes, failures, ..written })
     }
 
     /// Writes the server's backup of the objects, and verifies it.
@@ -125,13 +148,17 @@ impl Backup {
         let request = http::Request::get(skiff_apiserver::backup::PATH).body(Vec::new())?;
         let answer = self.client.request_stream(request).await;
         let mut answer = answer.context("the master gave no backup")?;
-        let mut out =
-            thresholds.room_for_objects(self.objects.path())?.guard(self.objects.as_file());
+        // An earlier attempt may have run out of room in the middle.
+        let mut part = self.objects.as_file();
+        part.rewind()?;
+        let mut out = thresholds.room_for_objects(self.objects.path())?.guard(part);
         let mut buffer = vec![0; 64 << 10];
         let broke = "the connection to the master broke";
         while let count @ 1.. = answer.read(&mut buffer).await.context(broke)? {
             out.write_all(&buffer[..count])?;
         }
+        let length = part.stream_position()?;
+        part.set_len(length)?;
         let file = readable(&self.objects);
         let contents = skiff_store::inspect(file).context("the backup did not arrive whole")?;
         let recovery_key = skiff_store::recovery_key_id(file)?;

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use crate::stage::{self, dirs};
+use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, argument, home_among, relocate, unmark, update};
 
 /// Time for nodes that joined after the backup to register again. They may have newer files.
@@ -98,17 +99,8 @@ impl Sender {
         let volume = Api::<PersistentVolume>::all(self.objects.clone()).get_opt(name).await?;
         if let Some(volume) = volume.filter(|it| Transfer::of(it) == Some(Transfer::Restore)) {
             let sent = self.send(&volume).await;
-            let replace =
-                format!("`skiff restore BACKUP --volume {} --overwrite`", argument(&volume));
             let (severity, reason, message) = match &sent {
-                Ok(true) => {
-                    (Severity::Normal, "VolumeRestored", "has its data from the backup".into())
-                }
-                Ok(false) => (
-                    Severity::Warning,
-                    "VolumeKept",
-                    format!("keeps its files; {replace} replaces them"),
-                ),
+                Ok(facts) => describe_result(*facts, &volume),
                 Err(error) => {
                     (Severity::Warning, "VolumeRestoreFailed", format!("waits: {error:#}"))
                 }
@@ -123,8 +115,9 @@ impl Sender {
         Ok(stage::remove(&self.dir, name)?)
     }
 
-    /// Returns whether the node took the archive.
-    async fn send(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
+    /// Sends the archive if the plan allows that, and releases the volume. Returns the facts that
+    /// decided.
+    async fn send(&self, volume: &PersistentVolume) -> anyhow::Result<Facts> {
         sleep_until(self.start + REGISTRATION).await;
         let look = self.looks.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
@@ -137,10 +130,23 @@ impl Sender {
         let on_disk = volumes::names(&self.tunnels, home_among(volume, &nodes)?).await;
         drop(look);
         let was_lost = on_disk.is_some_and(|names| !names.contains(&volume.name_any()));
-        if !has_files && !was_lost {
-            volumes::wait_for_removed_pods(&self.objects, volume).await?;
+        let mut facts = Facts {
+            archive_has_files: self.archive_has_files(volume).await?,
+            volume_has_files: has_files,
+            overwrite: false,
+            // No pod has to stop for this delivery. And if the backup shows a claim as deleted,
+            // `hold` has already given its volume the reclaim policy `Retain`.
+            stopping_pods_erases_files: false,
+        };
+        let mut is_taken = false;
+        if matches!(plan_replacement(facts), Plan::Write | Plan::WriteEmpty) {
+            if !was_lost {
+                volumes::wait_for_removed_pods(&self.objects, volume).await?;
+            }
+            is_taken = self.fill(volume).await?;
+            // The node refuses the archive if a pod has written files in the meantime.
+            facts.volume_has_files = !is_taken;
         }
-        let is_taken = !has_files && self.fill(volume).await?;
         // The node may have registered another data directory than that of the backup.
         let nodes = volumes::nodes(&self.objects).await?;
         let home = home_among(volume, &nodes)?;
@@ -153,9 +159,18 @@ impl Sender {
             unmark(now, &Transfer::Restore).and_then(|()| relocate(now, home))
         };
         update(&self.objects, &volume.name_any(), release).await?;
-        Ok(is_taken)
+        Ok(facts)
     }
 
+    /// An archive that cannot be read does not count as empty. `fill` reports its error.
+    async fn archive_has_files(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
+        let dir = self.dir.clone();
+        let name = volume.name_any();
+        let read = move || anyhow::Ok(stage::find(&dir, &name)?.has_files()?);
+        Ok(tokio::task::spawn_blocking(read).await?.unwrap_or(true))
+    }
+
+    /// Returns whether the node took the archive.
     async fn fill(&self, volume: &PersistentVolume) -> anyhow::Result<bool> {
         let look = self.looks.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
@@ -206,5 +221,22 @@ impl Sender {
 
     fn agent(&self, volume: &PersistentVolume, nodes: &[Node]) -> anyhow::Result<Agent> {
         Agent::new(&self.tunnels, home_among(volume, nodes)?, volume)
+    }
+}
+
+/// The severity, the reason and the message of the Event about a volume that was released.
+fn describe_result(facts: Facts, volume: &PersistentVolume) -> (Severity, &'static str, String) {
+    match plan_replacement(facts) {
+        Plan::Write => (Severity::Normal, "VolumeRestored", "has its data from the backup".into()),
+        Plan::WriteEmpty | Plan::Erase => {
+            let message = "has no files, because its copy in the backup is empty";
+            (Severity::Warning, "VolumeRestored", message.into())
+        }
+        Plan::Keep | Plan::Rescue => {
+            let command =
+                format!("`skiff restore BACKUP --volume {} --overwrite`", argument(volume));
+            let advice = facts.advice_about_kept_files(&command);
+            (Severity::Warning, "VolumeKept", format!("still has files on its node; {advice}"))
+        }
     }
 }

@@ -1,14 +1,17 @@
 //! Scheduled backups with volumes. The API server keeps the schedule and names the files.
 
 use std::collections::HashSet;
+use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use futures::future::BoxFuture;
 use kube::{Client, ResourceExt};
-use skiff_apiserver::scheduled_backups::Nodes;
+use parking_lot::Mutex;
+use skiff_apiserver::scheduled_backups::{NOT_STARTED, Nodes};
 use skiff_client::Delays;
 use skiff_files::room::Thresholds;
 use tokio::runtime::Handle;
@@ -17,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::backup::{Backup, kind, thresholds};
-use crate::prune::prune;
+use crate::prune::Pruning;
 use crate::{Messages, deliver, stage, volumes};
 
 /// Time after a master's start in which a backup waits for nodes, which may be starting too.
@@ -34,12 +37,14 @@ pub struct Generations {
     data_dir: PathBuf,
     keep: u16,
     start: Instant,
+    /// A sentence about each old generation that the last pruning has kept.
+    last_copies: Arc<Mutex<Vec<String>>>,
 }
 
 impl Generations {
     /// With `keep` zero, the master saves only objects.
     pub fn new(client: Client, data_dir: PathBuf, keep: u16) -> Self {
-        Self { client, data_dir, keep, start: Instant::now() }
+        Self { client, data_dir, keep, start: Instant::now(), last_copies: Arc::default() }
     }
 
     async fn add(&self, file: PathBuf, mut older: Vec<PathBuf>) -> anyhow::Result<()> {
@@ -47,35 +52,19 @@ impl Generations {
         while deliver::is_due(&self.data_dir) && self.start.elapsed() < DELIVERY {
             sleep(pauses.next().unwrap_or(START)).await;
         }
-        let [_, staged] = stage::dirs(&self.data_dir);
         let _ = timeout_at(self.start + START, self.wait_for_nodes()).await;
-        let (client, keep, thresholds) = (self.client.clone(), self.keep, self.thresholds().await);
-        let mut work = async move || {
-            // A restore may still read from one.
-            let source = staged
-                .read_dir()
-                .into_iter()
-                .flatten()
-                .flatten()
-                .find_map(|it| it.path().read_link().ok());
+        let [_, staged] = stage::dirs(&self.data_dir);
+        let run = Run {
+            client: self.client.clone(),
+            keep: self.keep,
+            thresholds: self.thresholds().await,
+            last_copies: self.last_copies.clone(),
+        };
+        let work = move || async move {
+            // A restore may still read from one of the older generations.
+            let source = source_of_restore(&staged);
             older.retain(|file| file.canonicalize().ok() != source);
-            let existing = async || {
-                let all = volumes::list(&client).await?;
-                anyhow::Ok(
-                    all.iter()
-                        .flat_map(|it| [it.name_any(), volumes::argument(it)])
-                        .collect::<HashSet<_>>(),
-                )
-            };
-            prune(&mut older, keep, &existing().await?, None);
-            let backup = Backup::open(client.clone(), &file, LOG)?.with_volumes(Vec::new())?;
-            let written = backup.write(&thresholds).await?;
-            older.splice(..0, written.file.clone());
-            prune(&mut older, keep, &existing().await?, written.file.as_deref());
-            let failures =
-                Vec::from_iter(written.failures.iter().map(|error| format!("{error:#}")));
-            ensure!(failures.is_empty(), "it is incomplete: {}", failures.join("; "));
-            Ok(())
+            run.write_and_prune(&file, older).await
         };
         // Compression and a slow disk must not take a thread from the API server.
         let stop = CancellationToken::new();
@@ -107,15 +96,112 @@ impl Nodes for Generations {
     }
 
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>> {
-        let failed = |error| {
-            let is_full = kind(&error) == io::ErrorKind::StorageFull;
-            let hint = if is_full {
-                "; --backup-volumes N needs room for N + 1 files, and for older ones that hold the last copy of a volume"
-            } else {
-                ""
-            };
-            io::Error::new(kind(&error), format!("{error:#}{hint}"))
+        Box::pin(async move { self.add(file, older).await.map_err(explain_failure) })
+    }
+
+    fn last_copies(&self) -> Vec<String> {
+        self.last_copies.lock().clone()
+    }
+}
+
+/// The work for one generation. It runs on a thread of its own.
+struct Run {
+    client: Client,
+    keep: u16,
+    thresholds: Thresholds,
+    last_copies: Arc<Mutex<Vec<String>>>,
+}
+
+impl Run {
+    /// `generations` has the older files, of which the newest is first.
+    async fn write_and_prune(
+        &self,
+        file: &Path,
+        mut generations: Vec<PathBuf>,
+    ) -> anyhow::Result<()> {
+        let backup = self.prepare(file, &mut generations).await.context(NotStarted)?;
+        let written = backup.write(&self.thresholds).await?;
+        generations.splice(..0, written.file.clone());
+        self.prune(&mut generations, written.file.as_deref()).await?;
+
+        let failures: Vec<String> =
+            written.failures.iter().map(|error| format!("{error:#}")).collect();
+        ensure!(
+            failures.is_empty(),
+            "it is incomplete, but has all other volumes: {}",
+            failures.join("; ")
+        );
+        Ok(())
+    }
+
+    /// Makes room for the new generation, and opens its file.
+    async fn prepare(&self, file: &Path, older: &mut Vec<PathBuf>) -> anyhow::Result<Backup> {
+        self.prune(older, None).await?;
+        let missing_generations = u64::from(self.keep).saturating_sub(older.len() as u64);
+        let backup = Backup::open(self.client.clone(), file, LOG)?.with_volumes(Vec::new())?;
+        Ok(backup.scheduled(missing_generations))
+    }
+
+    async fn prune(
+        &self,
+        generations: &mut Vec<PathBuf>,
+        verified: Option<&Path>,
+    ) -> anyhow::Result<()> {
+        let mut existing = HashSet::new();
+        for volume in volumes::list(&self.client).await? {
+            existing.insert(volume.name_any());
+            existing.insert(volumes::argument(&volume));
+        }
+        let pruning = Pruning {
+            keep: self.keep,
+            existing: &existing,
+            verified,
+            thresholds: &self.thresholds,
         };
-        Box::pin(async move { self.add(file, older).await.map_err(failed) })
+        let last_copies = pruning.run(generations);
+        *self.last_copies.lock() = last_copies;
+        Ok(())
+    }
+}
+
+/// Marks the failure of a backup that has not copied any volume yet.
+#[derive(Debug)]
+struct NotStarted;
+
+impl fmt::Display for NotStarted {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("the backup could not start")
+    }
+}
+
+/// Turns a failure into the error that the schedule reports.
+fn explain_failure(error: anyhow::Error) -> io::Error {
+    let mut message = format!("{error:#}");
+    if kind(&error) == io::ErrorKind::StorageFull {
+        message += "; --backup-volumes N needs room for N + 1 files, and for the last copies of \
+                    volumes that those files lack";
+    }
+    let kind = if error.is::<NotStarted>() { NOT_STARTED } else { io::ErrorKind::Other };
+    io::Error::new(kind, message)
+}
+
+/// The backup from which a restore still has to deliver volumes, because it had no room for copies.
+fn source_of_restore(staged: &Path) -> Option<PathBuf> {
+    let mut entries = staged.read_dir().ok()?.flatten();
+    entries.find_map(|entry| entry.path().read_link().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_backup_that_has_copied_nothing_may_be_repeated_early() {
+        let kinds = [io::ErrorKind::QuotaExceeded, io::ErrorKind::FileTooLarge, NOT_STARTED];
+        for kind in kinds {
+            let failure = || anyhow::Error::from(io::Error::from(kind));
+            assert_ne!(explain_failure(failure()).kind(), NOT_STARTED);
+            assert_eq!(explain_failure(failure().context(NotStarted)).kind(), NOT_STARTED);
+        }
     }
 }

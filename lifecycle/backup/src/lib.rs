@@ -12,6 +12,8 @@ mod catalog;
 mod backup;
 mod generations;
 mod prune;
+mod selection;
+mod trim;
 mod writer;
 
 pub mod claim;
@@ -19,6 +21,9 @@ pub mod deliver;
 mod stage;
 
 pub mod volumes;
+
+#[cfg(test)]
+mod testing;
 
 pub use archive::has_volumes;
 pub use backup::{Backup, Written, thresholds};
@@ -33,6 +38,6 @@ pub struct Messages {
     pub say: fn(&str),
     /// The result is less than the user may expect.
     pub warn: fn(&str),
-    /// Whether a terminal shows the progress of transfers.
+    /// Whether a user watches at a terminal, which then shows the progress of transfers.
     pub shows_progress: bool,
 }

@@ -1,122 +1,239 @@
 //! Deletes old generations of backups, but no volume's last copy.
+//!
+//! A volume can be missing from the recent generations for a long time: it may be empty, too large,
+//! excluded, or on a node that is switched off. Its last copy is then in an older generation. That
+//! generation is [trimmed](crate::trim), so that it does not also keep all the other volumes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use kube::ResourceExt;
 use skiff_api::restore::is_leap;
-use skiff_apiserver::scheduled_backups::INCOMPLETE;
+use skiff_files::room::Thresholds;
 use tracing::{info, warn};
 
 use crate::archive::{Archive, path_of};
 use crate::catalog::Catalog;
+use crate::trim::trim;
 use crate::volumes;
 
-/// Keeps the first `keep` files, as many complete ones, and the newest copy of each volume or claim
-/// that is `existing` or was dropped by a restore. Deletes the others.
-pub(crate) fn prune(
-    files: &mut Vec<PathBuf>,
-    keep: u16,
-    existing: &HashSet<String>,
-    verified: Option<&Path>,
-) {
-    if files.len() <= keep.into() {
-        return;
-    }
-    let (mut unsaved, mut all, mut complete) = (existing.clone(), 0..keep, 0..keep);
-    // Without a new file, a restore may have followed the newest one.
-    let mut later = if verified.is_some() { 0 } else { u64::MAX };
-    let mut later_written = SystemTime::now();
-    files.retain(|path| {
-        let is_complete = !path.to_string_lossy().ends_with(INCOMPLETE);
-        let is_recent = all.next().is_some() | (is_complete && complete.next().is_some());
-        let (file, catalog, mut is_last) = (path.display(), Catalog::open(path).ok(), false);
-        let contents =
-            catalog.as_ref().and_then(|it| skiff_store::inspect(&path_of(&it.objects)).ok());
-        let revision = contents.map_or(later, |contents| contents.revision.0);
-        let written = path.metadata().and_then(|it| it.modified()).unwrap_or(later_written);
-        let time = later_written.duration_since(written).unwrap_or_default();
-        let precedes_restore = is_leap(later.saturating_sub(revision), time);
-        (later, later_written) = (revision, written);
-        // The files of a dropped volume may be in an older backup. This one stays to tell of it.
-        for volume in catalog.iter().filter(|_| precedes_restore).flat_map(|it| &it.volumes) {
-            if !existing.contains(&volume.name_any()) {
-                unsaved.insert(volume.name_any());
-                is_last = true;
-            }
+/// The settings of one round of pruning.
+pub(crate) struct Pruning<'a> {
+    /// The number of recent generations, which stay as they are.
+    pub(crate) keep: u16,
+    /// The names of the cluster's volumes, and of their claims as `NAMESPACE/CLAIM`.
+    pub(crate) existing: &'a HashSet<String>,
+    /// The generation that has just been written and verified, if there is one.
+    pub(crate) verified: Option<&'a Path>,
+    pub(crate) thresholds: &'a Thresholds,
+}
+
+impl Pruning<'_> {
+    /// Prunes `files`, of which the newest is first, and leaves those that remain in the list.
+    ///
+    /// It keeps the newest intact copy of each volume that exists or was dropped by a restore.
+    /// Returns a sentence for each old file that stays for that reason.
+    pub(crate) fn run(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
+        let keep = usize::from(self.keep);
+        if files.len() <= keep {
+            return Vec::new();
         }
-        let pruned = Archive::open(path).and_then(|archive| {
-            for (name, member) in
-                archive.volumes.keys().filter_map(|it| Some((it, archive.files_of(it)?)))
-            {
-                let claim = catalog.as_ref().and_then(|it| it.volume(name)).map(volumes::argument);
-                let names = [name, claim.as_ref().unwrap_or(name)];
-                if names.iter().any(|it| unsaved.contains(*it))
-                    && (verified == Some(path.as_path()) || member.verify(&|_| {}).is_ok())
-                {
-                    is_last = true;
-                    // No command restores from a file with damaged objects.
-                    unsaved.retain(|it| catalog.is_none() || !names.contains(&it));
+
+        // The volumes and claims for which none of the newer generations has a copy.
+        let mut unsaved = self.existing.clone();
+        let mut restores = RestoreFinder::new(self.verified.is_some());
+        let mut notes = Vec::new();
+        for (position, mut path) in std::mem::take(files).into_iter().enumerate() {
+            let catalog = Catalog::open(&path).ok();
+
+            // The files of a volume that a restore has dropped may be in an even older generation.
+            // This generation's objects stay, because only they tell that the volume was dropped.
+            let mut dropped = Vec::new();
+            if restores.follows(&path, catalog.as_ref()) {
+                let known = catalog.iter().flat_map(|catalog| &catalog.volumes);
+                dropped.extend(known.map(ResourceExt::name_any));
+                dropped.retain(|volume| !self.existing.contains(volume));
+                unsaved.extend(dropped.iter().cloned());
+            }
+
+            let last_copies = match self.find_last_copies(&path, catalog.as_ref(), &mut unsaved) {
+                Ok(last_copies) => last_copies,
+                Err(error) => {
+                    warn!(%error, file = %path.display(), "cannot read an old backup, so it stays");
+                    files.push(path);
+                    continue;
                 }
+            };
+            if position < keep {
+                files.push(path);
+            } else if last_copies.is_empty() && dropped.is_empty() {
+                if let Err(error) = std::fs::remove_file(&path) {
+                    warn!(%error, file = %path.display(), "cannot delete an old backup");
+                }
+            } else {
+                if let Err(error) = trim(&mut path, &last_copies, self.thresholds) {
+                    warn!(%error, file = %path.display(), "cannot make an old backup smaller");
+                }
+                let note = describe(&path, catalog.as_ref(), &last_copies);
+                info!("an old backup stays: {note}");
+                notes.push(note);
+                files.push(path);
             }
-            match (is_recent, is_last) {
-                (true, _) => {}
-                (_, true) => info!(%file, "an old backup stays: it has the last copy of a volume"),
-                _ => std::fs::remove_file(path)?,
-            }
-            Ok(())
-        });
-        if let Err(error) = pruned {
-            warn!(%error, %file, "cannot delete an old backup");
         }
-        is_recent || is_last
-    });
+        notes
+    }
+
+    /// Returns the `unsaved` volumes of which this generation has an intact copy that is not empty,
+    /// and takes them out of `unsaved`.
+    fn find_last_copies(
+        &self,
+        path: &Path,
+        catalog: Option<&Catalog>,
+        unsaved: &mut HashSet<String>,
+    ) -> io::Result<BTreeSet<String>> {
+        let archive = Archive::open(path)?;
+        let mut last_copies = BTreeSet::new();
+        for volume in archive.volumes.keys() {
+            // A claim that was restored has a new volume, so a copy counts for both names.
+            let claim = claim_of(volume, catalog);
+            if !unsaved.contains(volume) && !unsaved.contains(&claim) {
+                continue;
+            }
+            let Some(member) = archive.files_of(volume) else { continue };
+            let is_intact = self.verified == Some(path) || member.verify(&|_| {}).is_ok();
+            if !is_intact {
+                continue;
+            }
+            last_copies.insert(volume.clone());
+            // No command restores from a file with damaged objects, so an older copy stays too.
+            if catalog.is_some() {
+                unsaved.remove(volume);
+                unsaved.remove(&claim);
+            }
+        }
+        Ok(last_copies)
+    }
+}
+
+/// Visits the generations from the newest to the oldest, and finds the restores between them.
+/// A restore shows as a leap of the store's revision.
+struct RestoreFinder {
+    later_revision: u64,
+    later_time: SystemTime,
+}
+
+impl RestoreFinder {
+    fn new(is_newest_just_written: bool) -> Self {
+        // Without a new file, a restore may have followed the newest one.
+        let later_revision = if is_newest_just_written { 0 } else { u64::MAX };
+        Self { later_revision, later_time: SystemTime::now() }
+    }
+
+    /// Whether a restore lies between this generation and the one that was visited before it.
+    fn follows(&mut self, path: &Path, catalog: Option<&Catalog>) -> bool {
+        let objects = catalog.map(|catalog| path_of(&catalog.objects));
+        let contents = objects.and_then(|objects| skiff_store::inspect(&objects).ok());
+        let revision = contents.map_or(self.later_revision, |contents| contents.revision.0);
+        let time = path.metadata().and_then(|file| file.modified()).unwrap_or(self.later_time);
+
+        let revisions_between = self.later_revision.saturating_sub(revision);
+        let time_between = self.later_time.duration_since(time).unwrap_or_default();
+        self.later_revision = revision;
+        self.later_time = time;
+        is_leap(revisions_between, time_between)
+    }
+}
+
+/// The name that `skiff restore --volume` takes for a volume of this generation.
+fn claim_of(volume: &str, catalog: Option<&Catalog>) -> String {
+    let object = catalog.and_then(|catalog| catalog.volume(volume));
+    object.map_or_else(|| format!("pv/{volume}"), volumes::argument)
+}
+
+/// Says why an old generation stays.
+fn describe(path: &Path, catalog: Option<&Catalog>, last_copies: &BTreeSet<String>) -> String {
+    let file = path.display();
+    if last_copies.is_empty() {
+        return format!("{file} records the volumes that a restore has dropped");
+    }
+    let claims: Vec<String> = last_copies.iter().map(|volume| claim_of(volume, catalog)).collect();
+    format!("{file} has the last copy of {}", claims.join(", "))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
     use super::*;
+    use crate::testing::{Generation, volume_names};
 
-    fn tar(members: &[(&str, &[u8])]) -> Vec<u8> {
-        let mut tar = tar::Builder::new(Vec::new());
-        for (name, content) in members {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(content.len() as u64);
-            tar.append_data(&mut header, name, *content).unwrap();
-        }
-        tar.into_inner().unwrap()
+    fn prune(files: &mut Vec<PathBuf>, keep: u16, existing: &[&str]) -> Vec<String> {
+        let existing = existing.iter().map(|name| (*name).to_owned()).collect();
+        let thresholds = Thresholds::default();
+        let verified = files[0].clone();
+        Pruning { keep, existing: &existing, verified: Some(&verified), thresholds: &thresholds }
+            .run(files)
     }
 
     #[tokio::test]
     async fn pruning_spares_the_last_intact_copy_of_an_existing_volume() {
-        let (dir, store) =
-            (tempfile::tempdir().unwrap(), skiff_store::Store::memory().await.unwrap());
-        let objects = Vec::from_iter(store.backup().await.unwrap().flat_map(Result::unwrap));
-        let (plain, mut files) = (tar(&[("table", b"orders")]), Vec::new());
-        flate2::read::GzEncoder::new(&plain[..], flate2::Compression::fast())
-            .read_to_end(&mut files)
-            .unwrap();
-        let generations: [(_, _, &[u8], &[u8], _); 9] = [
-            ("new.incomplete", "healthy", &files, &objects, true),
-            ("old.incomplete", "healthy", &files, &objects, false),
-            ("complete", "healthy", &files, &objects, true),
-            ("unwanted", "deleted", &files, &objects, false),
-            ("empty", "lost", b"", &objects, false),
-            ("decayed", "lost", b"no gzip", &objects, false),
-            ("without objects", "lost", &files, b"", true),
-            ("last", "lost", &files, &objects, true),
-            ("older", "lost", &files, &objects, false),
+        let dir = tempfile::tempdir().unwrap();
+        let with_files = |volume| Generation::default().volume(volume, 10);
+        let with_archive = |archive| Generation::default().raw_volume("lost", archive);
+        // The file's name, its content, whether its objects are intact, and whether it stays.
+        let generations = [
+            ("new.incomplete", with_files("healthy"), true, true),
+            ("old.incomplete", with_files("healthy"), true, false),
+            ("complete", with_files("healthy"), true, false),
+            ("unwanted", with_files("deleted"), true, false),
+            ("empty", with_archive(b""), true, false),
+            ("decayed", with_archive(b"no gzip"), true, false),
+            ("without objects", with_files("lost"), false, true),
+            ("last", with_files("lost"), true, true),
+            ("older", with_files("lost"), true, false),
         ];
-        let paths = generations.map(|(name, volume, files, objects, _)| {
-            let content =
-                tar(&[(&format!("volumes/{volume}.tar.gz"), files), ("objects", objects)]);
-            std::fs::write(dir.path().join(name), content).unwrap();
-            dir.path().join(name)
-        });
-        prune(&mut paths.to_vec(), 1, &["healthy".into(), "lost".into()].into(), None);
-        assert_eq!(paths.map(|path| path.exists()), generations.map(|one| one.4));
+        let mut files = Vec::new();
+        for (name, generation, has_objects, _) in &generations {
+            let objects = if *has_objects { generation.objects().await } else { Vec::new() };
+            generation.write_with_objects(&dir.path().join(name), objects);
+            files.push(dir.path().join(name));
+        }
+
+        prune(&mut files, 1, &["healthy", "lost"]);
+
+        for (name, _, _, stays) in generations {
+            assert_eq!(dir.path().join(name).exists(), stays, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_emptied_volume_keeps_its_last_copy_but_not_the_other_volumes() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = Vec::new();
+        let mut notes = Vec::new();
+        for day in ["monday", "tuesday", "wednesday", "thursday", "friday"] {
+            let generation = Generation::default().volume("db", 1000);
+            let generation = match day {
+                "monday" | "tuesday" => generation.volume("inbox", 10),
+                _ => generation.raw_volume("inbox", b""),
+            };
+            generation.write(&dir.path().join(day)).await;
+            files.insert(0, dir.path().join(day));
+            notes = prune(&mut files, 2, &["db", "inbox"]);
+        }
+
+        let remaining = ["friday", "thursday", "tuesday.incomplete"];
+        assert_eq!(files, remaining.map(|name| dir.path().join(name)));
+        assert_eq!(dir.path().read_dir().unwrap().count(), 3);
+        assert_eq!(volume_names(&files[1]), ["db", "inbox"]);
+        assert_eq!(volume_names(&files[2]), ["inbox"]);
+        assert_eq!(notes, [format!("{} has the last copy of pv/inbox", files[2].display())]);
+
+        // A new copy makes the old one unnecessary.
+        let saturday = dir.path().join("saturday");
+        Generation::default().volume("db", 1000).volume("inbox", 10).write(&saturday).await;
+        files.insert(0, saturday);
+        assert!(prune(&mut files, 2, &["db", "inbox"]).is_empty());
+        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }
 }

@@ -41,23 +41,52 @@ impl Verified {
         let catalog = Catalog::open(&file)?;
         let progress =
             Progress::on_terminal(catalog.archive.volumes.values().map(|it| it.length).sum());
-        let (mut volumes, mut warnings, mut read, mut unpacked_bytes) = (vec![], vec![], 0, 0);
-        for row in catalog.rows().into_iter().filter(|row| row.node.is_some() && has_volumes(&file))
-        {
-            let (name, volume) = (row.name, row.volume.unwrap_or_default());
+        let mut volumes = Vec::new();
+        let mut warnings = Vec::new();
+        let mut without_files = Vec::new();
+        let mut read = 0;
+        let mut unpacked_bytes = 0;
+
+        // Skiff keeps only the files of volumes that are on a node.
+        let mut rows = catalog.rows();
+        rows.retain(|row| row.node.is_some());
+        if !has_volumes(&file) {
+            let claims: Vec<String> = rows.drain(..).map(|row| row.name).collect();
+            warnings.extend(warning_about_plain_backup(&claims));
+        }
+        for row in rows {
+            let name = row.name;
+            let volume = row.volume.unwrap_or_default();
             let member = catalog.archive.volumes.get(&volume);
-            let size = member.and_then(|it| it.verify(&|bytes| progress.show(read + bytes)).ok());
+            let show_progress = |bytes| progress.show(read + bytes);
+            let size = member.and_then(|member| member.verify(&show_progress).ok());
             read += row.bytes.unwrap_or(0);
             unpacked_bytes += size.unwrap_or(0);
+
+            let intact = member.filter(|_| size.is_some());
             let is_saved = member.is_some() || catalog.archive.has_gap;
-            if size.is_none() {
-                let state = if is_saved { "damaged" } else { "not" };
-                warnings.push(format!(
-                    "the files of {name} are {state} in this backup; if its node has lost them, \
-                     take another one: `skiff restore BACKUP --volume {name}`"
-                ));
+            match intact {
+                Some(member) if member.has_files()? => {}
+                Some(_) => without_files.push(name),
+                None => {
+                    let state = if is_saved { "damaged" } else { "not" };
+                    warnings.push(format!(
+                        "the files of {name} are {state} in this backup; if its node has lost \
+                         them, take another one: `skiff restore BACKUP --volume {name}`"
+                    ));
+                }
             }
-            volumes.extend(is_saved.then(|| (volume, size.and(member.cloned()))));
+            if is_saved {
+                volumes.push((volume, intact.cloned()));
+            }
+        }
+        if !without_files.is_empty() {
+            warnings.push(format!(
+                "this backup brings no files for {}, because the saved copies are empty; if you \
+                 expected files, take an older backup: `skiff restore BACKUP --volume \
+                 NAMESPACE/CLAIM`",
+                without_files.join(", ")
+            ));
         }
         let objects = path_of(&catalog.objects);
         Ok(Self { file, objects, _catalog: catalog, volumes, unpacked_bytes, warnings })
@@ -122,6 +151,19 @@ impl Verified {
     }
 }
 
+/// Tells the user that a backup without volumes brings no files for these claims.
+fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
+    if claims.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "this backup has only objects, so it brings no files for the volumes of {}. They keep the \
+         files that their nodes still have. If files are lost, take a backup that was made with \
+         --volumes, or a scheduled .volumes.tar: `skiff restore BACKUP --volume NAMESPACE/CLAIM`",
+        claims.join(", ")
+    ))
+}
+
 /// Removes the volumes that a restore has left in a data directory.
 fn unstage(data_dir: &Path) -> io::Result<()> {
     dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
@@ -161,35 +203,37 @@ pub(crate) fn remove(dir: &Path, name: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
-    use serde_json::json;
-    use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
-    use skiff_store::{Draft, Store, Txn};
-
     use super::*;
+    use crate::testing::Generation;
+
+    /// The unpacked size of a volume's archive: a header, a file of four blocks, and the tar's end.
+    const UNPACKED: u64 = 7 * 512;
 
     /// A backup of the volumes `a` and `b`.
     async fn backup() -> Vec<u8> {
-        let (store, mut tar) = (Store::memory().await.unwrap(), tar::Builder::new(Vec::new()));
-        let mut add = |name: &str, content: Vec<u8>| {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(content.len() as u64);
-            tar.append_data(&mut header, name, &content[..]).unwrap();
-        };
-        for name in ["a", "b"] {
-            let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "node"});
-            let volume = json!({"metadata": {"name": name, "annotations": annotations}});
-            let draft =
-                Draft { bytes: volume.to_string().into(), revision_at: None, encrypted: false };
-            let key = format!("/core/persistentvolumes/{name}").as_str().into();
-            store.commit(Txn::default().write(skiff_store::Write::Put(key, draft))).await.unwrap();
-            let mut files = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
-            files.write_all(&[7; 2000]).unwrap();
-            add(&format!("volumes/{name}{SUFFIX}"), files.finish().unwrap());
-        }
-        add("objects", store.backup().await.unwrap().flat_map(|piece| piece.unwrap()).collect());
-        tar.into_inner().unwrap()
+        let file = tempfile::NamedTempFile::new().unwrap();
+        Generation::default().volume("a", 2048).volume("b", 2048).write(file.path()).await;
+        std::fs::read(file.path()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_restore_that_brings_no_files_says_so() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("backup");
+        let generation = Generation::default().volume("full", 10).raw_volume("inbox", b"");
+
+        generation.write(&file).await;
+        let warnings = Verified::open(&file).unwrap().warnings;
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].contains("no files for pv/inbox, because"), "{warnings:?}");
+
+        std::fs::write(&file, generation.objects().await).unwrap();
+        let warnings = Verified::open(&file).unwrap().warnings;
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].contains("no files for the volumes of pv/full, pv/inbox"));
+
+        std::fs::write(&file, Generation::default().objects().await).unwrap();
+        assert!(Verified::open(&file).unwrap().warnings.is_empty(), "there are no volumes");
     }
 
     #[tokio::test]
@@ -208,7 +252,7 @@ mod tests {
             assert_eq!(skiff_store::inspect(backup.objects()).unwrap().keys, 2);
             assert_eq!(names(&staged).unwrap().len(), 2, "both are held");
             assert!(find(&staged, "a").is_err());
-            assert_eq!(find(&staged, "b").unwrap().verify(&|_| {}).unwrap(), 2000);
+            assert_eq!(find(&staged, "b").unwrap().verify(&|_| {}).unwrap(), UNPACKED);
         }
     }
 
@@ -221,7 +265,7 @@ mod tests {
         let lines = backup.stage(dir.path(), &Thresholds::default()).unwrap();
         assert!(lines[1].contains("in place"), "{lines:?}");
         let archive = find(&staged, "b").unwrap();
-        assert_eq!((archive.verify(&|_| {}).unwrap(), &archive.path), (2000, &backup.file));
+        assert_eq!((archive.verify(&|_| {}).unwrap(), &archive.path), (UNPACKED, &backup.file));
         remove(&staged, "b").unwrap();
         assert!(file.exists() && names(&staged).unwrap() == ["a"]);
     }

@@ -1,8 +1,11 @@
 //! Writes the tar of a backup with volumes, which may be moved, replaced or deleted meanwhile.
+//!
+//! A volume that cannot be read is cut from the end of the file, and the backup goes on without it.
+//! A scheduled backup does the same with a volume that does not fit on the disk.
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{self, Seek, SeekFrom};
+use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
@@ -11,7 +14,7 @@ use flate2::write::GzEncoder;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
-use skiff_api::volume::{home, was_created};
+use skiff_api::volume::{BACKUP, home, is_excluded_from_backups, was_created};
 use skiff_api::volume_transfer::{Transfer, blocked};
 use skiff_client::Api;
 use skiff_client::Delays;
@@ -20,13 +23,30 @@ use skiff_files::progress::Progress;
 use skiff_files::room::{Guarded, Room};
 
 use crate::Messages;
-use crate::archive::{EMPTY_TAR, OBJECTS, SUFFIX};
+use crate::archive::{EMPTY_TAR, OBJECTS, member_name};
+use crate::selection::{excluded_claims, exclusion_command, smallest_first};
 use crate::volumes::{self, Agent, argument, home_among, shown};
 
 /// Tries for a volume whose object changes during each of them.
 const ATTEMPTS: usize = 4;
 /// Time in which a restored master releases the volumes that have kept their files.
 const RELEASE: Duration = Duration::from_secs(20);
+
+/// Whether a write has failed because of a full disk, a quota, or a limit on the size of a file.
+pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
+    )
+}
+
+/// What a scheduled backup has to know in order to share its disk with later generations.
+pub(crate) struct Rotation {
+    /// The room on the backup disk.
+    pub(crate) room: Room,
+    /// The number of generations that will be written before pruning frees any room.
+    pub(crate) missing_generations: u64,
+}
 
 pub(crate) struct Writer<'a> {
     client: &'a Client,
@@ -39,6 +59,12 @@ pub(crate) struct Writer<'a> {
     skipped: &'a [String],
     /// The names of the volumes that need no further try.
     done: HashSet<String>,
+    /// The volumes that are in the file, in their order, each with the position of its member.
+    saved: Vec<(PersistentVolume, u64)>,
+    /// The failures of the volumes that did not fit.
+    too_large: Vec<anyhow::Error>,
+    /// Set for a scheduled backup. Any other backup fails as a whole if a volume does not fit.
+    rotation: Option<Rotation>,
     nodes: Vec<Node>,
     messages: Messages,
 }
@@ -50,16 +76,44 @@ impl<'a> Writer<'a> {
         room: Room,
         output: &'a Output,
         skipped: &'a [String],
+        rotation: Option<Rotation>,
         messages: Messages,
     ) -> Self {
-        let (tar, done, nodes) = (tar::Builder::new(room.guard(part)), HashSet::new(), Vec::new());
-        Self { client, part, tar, output, streamed: 0, skipped, done, nodes, messages }
+        Self {
+            client,
+            part,
+            tar: tar::Builder::new(room.guard(part)),
+            output,
+            streamed: 0,
+            skipped,
+            done: HashSet::new(),
+            saved: Vec::new(),
+            too_large: Vec::new(),
+            rotation,
+            nodes: Vec::new(),
+            messages,
+        }
     }
 
-    /// Adds the volumes that the file lacks. Returns the failures of bound ones.
+    /// Adds the volumes that the file lacks. Returns the failures of bound volumes that could not
+    /// be read. The next call tries those again.
     pub(crate) async fn add_volumes(&mut self) -> anyhow::Result<Vec<anyhow::Error>> {
         self.nodes = volumes::nodes(self.client).await?;
+        let mut pending = self.pending_volumes().await?;
+        if self.rotation.is_some() {
+            pending = smallest_first(self.client, pending, &self.nodes).await;
+        }
         let mut failures = Vec::new();
+        for volume in pending {
+            failures.extend(self.add_if_it_fits(volume).await?);
+            self.pass_on()?;
+        }
+        Ok(failures)
+    }
+
+    /// Lists the volumes that still have to be saved, and tells the user about those left out.
+    async fn pending_volumes(&mut self) -> anyhow::Result<Vec<PersistentVolume>> {
+        let excluded_claims = excluded_claims(self.client).await?;
         let api = Api::<PersistentVolume>::all(self.client.clone());
         let all = api.list(&ListParams::default()).await?;
         let names = |it: &PersistentVolume| [argument(it), format!("pv/{}", it.name_any())];
@@ -72,17 +126,22 @@ impl<'a> Writer<'a> {
                 ));
             }
         }
+        let mut pending = Vec::new();
         for volume in all {
             let (name, shown) = (volume.name_any(), shown(&volume));
             if self.done.contains(&name) {
                 continue;
             }
-            if names(&volume).iter().any(|it| self.skipped.contains(it)) {
+            let is_excluded = is_excluded_from_backups(&volume.metadata)
+                || excluded_claims.contains(&argument(&volume));
+            if names(&volume).iter().any(|name| self.skipped.contains(name)) {
                 (self.messages.say)(&format!("skipped {shown}"));
                 self.done.insert(name);
+            } else if is_excluded {
+                (self.messages.say)(&format!("skipped {shown}, which has {BACKUP}=false"));
+                self.done.insert(name);
             } else if home(&volume).is_some() {
-                failures.extend(self.follow(volume).await?);
-                self.pass_on()?;
+                pending.push(volume);
             } else if volumes::claim(&volume).is_some() {
                 (self.messages.warn)(&format!(
                     "{shown} is left out: a static, NAS or CSI volume needs a backup of its own"
@@ -90,7 +149,63 @@ impl<'a> Writer<'a> {
                 self.done.insert(name);
             }
         }
-        Ok(failures)
+        Ok(pending)
+    }
+
+    /// Adds one volume. Returns its failure if it cannot be read.
+    async fn add_if_it_fits(
+        &mut self,
+        volume: PersistentVolume,
+    ) -> anyhow::Result<Option<anyhow::Error>> {
+        let start = self.part.stream_position()?;
+        let mut result = self.follow(volume.clone()).await;
+        let has_member = self.part.stream_position()? > start;
+        if result.is_ok() && !has_member {
+            return result;
+        }
+        if result.is_ok()
+            && let Err(error) = self.check_room_for_later_generations(start)
+        {
+            result = Err(error.into());
+        }
+        self.saved.push((volume, start));
+        result.or_else(|error| self.make_room(error).map(|()| None))
+    }
+
+    /// Fails if the volume whose member begins at `start` has taken the room that the smaller
+    /// volumes need in the next generations.
+    fn check_room_for_later_generations(&mut self, start: u64) -> io::Result<()> {
+        let Some(rotation) = &self.rotation else { return Ok(()) };
+        // A network file system may report an exceeded quota only now.
+        self.part.sync_data()?;
+        let needed_by_smaller_volumes = start.saturating_mul(rotation.missing_generations);
+        // Leaving this volume out would not free more than its own size.
+        let own_size = self.part.stream_position()? - start;
+        rotation.room.check(needed_by_smaller_volumes.min(own_size))
+    }
+
+    /// Handles a failed write. If a scheduled backup has run out of room, this removes the volume
+    /// that was added last, which is the largest one. In any other case, it returns the error.
+    pub(crate) fn make_room(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+        let is_full = error.downcast_ref().is_some_and(is_out_of_room);
+        if !is_full || self.rotation.is_none() {
+            return Err(error);
+        }
+        let Some((volume, start)) = self.saved.pop() else { return Err(error) };
+        self.truncate(start)?;
+        self.done.insert(volume.name_any());
+        self.too_large.push(anyhow!(
+            "{} does not fit on the backup disk ({}); make room there, or exclude it with {}",
+            shown(&volume),
+            error.root_cause(),
+            exclusion_command(&volume)
+        ));
+        Ok(())
+    }
+
+    fn truncate(&mut self, length: u64) -> io::Result<()> {
+        self.part.set_len(length)?;
+        self.part.seek(SeekFrom::Start(length)).map(drop)
     }
 
     /// Gives a restore that has just begun the time to release its volumes.
@@ -106,10 +221,15 @@ impl<'a> Writer<'a> {
         tokio::time::timeout(RELEASE, released).await.unwrap_or(Ok(()))
     }
 
-    /// Ends the file with the plain backup `objects`. Returns the bytes that a stream has already.
-    pub(crate) fn finish(mut self, mut objects: File) -> io::Result<u64> {
-        self.tar.append_file(OBJECTS, &mut objects)?;
-        self.tar.finish().map(|()| self.streamed)
+    /// Ends the file with the plain backup `objects`. Returns the bytes that a stream has already,
+    /// and the failures of the volumes that did not fit.
+    pub(crate) fn finish(mut self, mut objects: File) -> anyhow::Result<(u64, Vec<anyhow::Error>)> {
+        while let Err(error) = self.tar.append_file(OBJECTS, &mut objects) {
+            self.make_room(error.into())?;
+            objects.rewind()?;
+        }
+        self.tar.finish()?;
+        Ok((self.streamed, self.too_large))
     }
 
     /// Gives a stream the finished volume, so that `$TMPDIR` needs room for only one.
@@ -127,16 +247,15 @@ impl<'a> Writer<'a> {
         mut volume: PersistentVolume,
     ) -> anyhow::Result<Option<anyhow::Error>> {
         let api = Api::<PersistentVolume>::all(self.client.clone());
-        let mut out = self.part;
-        let (start, mut attempts) = (out.stream_position()?, 0_usize);
+        let start = self.part.stream_position()?;
+        let mut attempts = 0_usize;
         let error = loop {
             let Err(error) = self.add(&volume).await else { return Ok(None) };
             // The backup's own disk has failed.
             if error.is::<io::Error>() {
-                return Err(error);
+                return Err(error.context(format!("cannot write the files of {}", shown(&volume))));
             }
-            out.set_len(start)?;
-            out.seek(SeekFrom::Start(start))?;
+            self.truncate(start)?;
             let Some(now) = api.get_opt(&volume.name_any()).await? else { return Ok(None) };
             self.nodes = volumes::nodes(self.client).await?;
             attempts += 1;
@@ -173,7 +292,7 @@ impl<'a> Writer<'a> {
         let agent = Agent::new(self.client, home, volume)?;
         let mut header = tar::Header::new_gnu();
         header.set_metadata(&self.part.metadata()?);
-        let member = self.tar.append_writer(&mut header, format!("volumes/{name}{SUFFIX}"))?;
+        let member = self.tar.append_writer(&mut header, member_name(&name))?;
         let mut member = GzEncoder::new(member, Compression::fast());
         let progress = match self.messages.shows_progress {
             true => Some(Progress::on_terminal(agent.usage().await.unwrap_or(0))),

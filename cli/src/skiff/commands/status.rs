@@ -102,7 +102,7 @@ async fn reports(client: &Client) -> Vec<Report> {
     tokio::time::timeout(TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
-/// A line for each slow disk, last backup and failed backup.
+/// A line for each slow disk, last backup, kept copy of a volume, and failed backup.
 fn report_lines(masters: &[Report], now: Timestamp) -> String {
     let mut text = String::new();
     for Report { name, slow_sync, backups, volume_backups, .. } in masters {
@@ -111,13 +111,16 @@ fn report_lines(masters: &[Report], now: Timestamp) -> String {
                 "warning   {name} has a slow disk: a sync took {seconds:.1}s, {seconds_ago}s ago\n"
             );
         }
-        for Backups { file, time, error, .. } in backups.iter().chain(volume_backups) {
+        for Backups { file, time, error, last_copies, .. } in backups.iter().chain(volume_backups) {
             text += &match file.as_ref().zip(*time) {
                 Some((file, time)) => {
                     format!("backup    {name}: {} ago, {file}\n", span(time, now))
                 }
                 None => format!("backup    {name}: none yet\n"),
             };
+            for last_copy in last_copies {
+                text += &format!("kept      {name}: {last_copy}\n");
+            }
             if let Some(error) = error {
                 text += &format!("warning   {name} has failed to make a backup: {error}\n");
             }

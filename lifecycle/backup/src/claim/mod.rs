@@ -24,14 +24,13 @@ use skiff_files::progress::{Progress, size};
 use crate::Messages;
 use crate::archive::Member;
 use crate::catalog::Catalog;
-use crate::volumes::{Agent, attempt, relocate, unmark, update};
+use crate::volumes::replacement::{Facts, Plan, plan_replacement};
+use crate::volumes::{Agent, Endangered, attempt, relocate, unmark, update};
 use objects::Objects;
 use place::Place;
 
 /// Time for a controller or a node to react.
 const REACTION: Duration = Duration::from_secs(60);
-
-const HAS_FILES: &str = "has files of it; --overwrite replaces them with those of the backup";
 
 /// Restores `NAMESPACE/CLAIM` or `pv/NAME`: on `node`, else on its own node if that is ready.
 pub async fn restore(
@@ -50,6 +49,20 @@ pub async fn restore(
         bytes.map_err(|error| anyhow!("its files are damaged ({error}): use another backup"))?;
     let mut objects =
         Objects::read(client, backup, saved, name == format!("pv/{}", saved.name_any())).await?;
+    let endangered = Endangered::find(client, &objects.volume).await?;
+    let facts = Facts {
+        archive_has_files: archive.has_files()?,
+        // This is the safe assumption until `Place::find` has asked the nodes.
+        volume_has_files: true,
+        overwrite,
+        stopping_pods_erases_files: !endangered.is_empty(),
+    };
+    // The rescue precedes the other checks, because their advice may make the user stop a pod.
+    if plan_replacement(facts) == Plan::Rescue {
+        return Err(endangered.rescue(client).await);
+    }
+    objects.check_not_being_deleted()?;
+    objects.check_no_newer_files(facts, messages)?;
     let (limit, needed) =
         (size_limit(&objects.volume), bytes.min(size_limit(saved).unwrap_or(bytes)));
     ensure!(
@@ -57,12 +70,13 @@ pub async fn restore(
         "its files need {}; expand the claim first",
         size(needed)
     );
-    let place = Place::find(client, &objects, node, overwrite, bytes).await?;
+    let place = Place::find(client, &objects, node, facts, bytes).await?;
     crate::volumes::wait_for_removed_pods(client, &objects.volume).await?;
     pods::in_the_way(client, &objects.volume, &place).await?;
     if place.former.is_some() && !is_shared(&objects.volume) {
         place.warn(client, &objects.volume, messages).await?;
     }
+    place.plan.warn_if_empty(name, messages).await;
 
     // With this prefix, the agent widens a file system for files that had fitted their limit.
     let prefix = if size_limit(saved).is_some() { "backup-" } else { "" };
@@ -87,7 +101,7 @@ pub async fn restore(
         let agent = Agent::new(client, &place.node, &update(client, &volume, switch).await?)?;
         send(&agent, &transfer, overwrite, archive)
             .await?
-            .with_context(|| format!("node {to} {HAS_FILES}"))?;
+            .with_context(|| has_files_message(&to, facts))?;
         anyhow::Ok(true)
     };
     let is_filled = is_filled.await;
@@ -109,12 +123,15 @@ pub async fn restore(
         unmark(now, &transfer)
     };
     update(client, &volume, release).await?;
-    (messages.say)(&match is_filled {
-        true => format!("restored {name} on node {to}"),
-        false => {
-            format!("{name} is back with the files that node {to} has; --overwrite replaces them")
-        }
-    });
+    let result = if !is_filled {
+        let advice = facts.advice_about_kept_files("--overwrite");
+        format!("{name} is back with the files that node {to} has; {advice}")
+    } else if facts.archive_has_files {
+        format!("restored {name} on node {to}")
+    } else {
+        format!("restored {name} on node {to} with no files, because its saved copy is empty")
+    };
+    (messages.say)(&result);
     if let Some(former) = place.former.as_ref().filter(|_| objects.existed)
         && place.remove_former(client, &objects.volume).await.is_err()
     {
@@ -124,6 +141,11 @@ pub async fn restore(
         ));
     }
     Ok(())
+}
+
+/// Explains that the restore does not replace the files that a node has.
+fn has_files_message(node: &str, facts: Facts) -> String {
+    format!("node {node} has files of it; {}", facts.advice_about_kept_files("--overwrite"))
 }
 
 fn find<'a>(backup: &'a Catalog, name: &str) -> anyhow::Result<(&'a PersistentVolume, &'a Member)> {

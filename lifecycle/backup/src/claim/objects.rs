@@ -11,7 +11,7 @@ use kube::{Client, Resource, ResourceExt};
 use serde_json::json;
 use skiff_api::restore::HELD_BY;
 use skiff_api::volume::{
-    BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, class_of_claim, home, is_bound_to,
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, RESCUED, SELECTED_NODE, class_of_claim, home, is_bound_to,
     is_built_in, mismatch,
 };
 use skiff_api::volume_transfer::{COPIES, RESTORE_ON, TRANSFER, Transfer, blocked};
@@ -20,10 +20,12 @@ use skiff_client::Api;
 use super::{REACTION, wait};
 use crate::Messages;
 use crate::catalog::{Catalog, name_of, volume_of};
-use crate::volumes::{relocate, update};
+use crate::volumes::replacement::Facts;
+use crate::volumes::{is_rescued, reclaim_policy, relocate, update};
 
-const FOREIGN: &str = "Skiff does not keep the claim's present volume on a node; without that \
-                       claim, this command creates the one of the backup";
+const FOREIGN: &str = "Skiff does not keep the claim's present volume on a node, so it cannot \
+                       fill that volume. Without that claim, this command would create the claim \
+                       of the backup, but deleting a claim can erase its files, so save them first";
 
 /// The objects of a claim. Those without a uid have to be created.
 pub(super) struct Objects {
@@ -32,6 +34,8 @@ pub(super) struct Objects {
     pub(super) volume: PersistentVolume,
     /// Whether the cluster had the volume.
     pub(super) existed: bool,
+    /// The rescued volume of an earlier claim of this name, if the present claim has another volume.
+    rescued: Option<String>,
 }
 
 impl Objects {
@@ -45,6 +49,7 @@ impl Objects {
         let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
         let named = |name: &str| all.iter().find(|volume| volume.name_any() == name);
         let (mut name, mut namespace, mut claim) = (saved.name_any(), None, None);
+        let mut rescued = None;
         if let Some(former) = backup.claims.iter().find(|claim| volume_of(claim) == Some(&name)) {
             let space = former.namespace().unwrap_or_default();
             namespace =
@@ -59,7 +64,16 @@ impl Objects {
                     name_of(former)
                 );
                 let volume = named(&name).context(gone)?.clone();
-                return Ok(Self { namespace: None, claim: None, volume, existed: true });
+                return Ok(Self {
+                    namespace: None,
+                    claim: None,
+                    volume,
+                    existed: true,
+                    rescued: None,
+                });
+            }
+            if !is_named {
+                rescued = find_rescued(former, &all, backup);
             }
             let claim = claim.insert(present.unwrap_or_else(|| new_claim(former)));
             name = match (claim.uid(), volume_of(claim)) {
@@ -68,7 +82,7 @@ impl Objects {
                     check_class(client, claim).await.map(|()| format!("pvc-{uid}"))?
                 }
                 (None, _) => {
-                    let name = plan_name(claim, name, &all);
+                    let name = plan_name(claim, rescued.clone().unwrap_or(name), &all);
                     claim.spec.get_or_insert_default().volume_name.insert(name).clone()
                 }
             };
@@ -93,13 +107,50 @@ impl Objects {
             }
             None => {}
         }
-        let mut metadata =
-            namespace.iter().map(Resource::meta).chain(claim.iter().map(Resource::meta));
-        if let Some(ending) = metadata.find(|meta| meta.deletion_timestamp.is_some()) {
-            let name = ending.name.as_deref().unwrap_or_default();
-            bail!("{name} is being deleted, which waits for its pods; repeat this when it is gone");
+        let rescued = rescued.filter(|rescued| *rescued != volume.name_any());
+        Ok(Self { namespace, claim, volume, existed, rescued })
+    }
+
+    /// Refuses a claim or a namespace that is being deleted, because it cannot be created again
+    /// until it is gone. Call this only when no files are [endangered](crate::volumes::Endangered).
+    pub(super) fn check_not_being_deleted(&self) -> anyhow::Result<()> {
+        let namespace = self.namespace.iter().map(|namespace| ("namespace", namespace.meta()));
+        let claim = self.claim.iter().map(|claim| ("claim", claim.meta()));
+        for (kind, metadata) in namespace.chain(claim) {
+            ensure!(
+                metadata.deletion_timestamp.is_none(),
+                "{kind} {} is being deleted, which waits for its pods. Scale their workload to 0, \
+                 and repeat this command when the {kind} is gone",
+                metadata.name.as_deref().unwrap_or_default()
+            );
         }
-        Ok(Self { namespace, claim, volume, existed })
+        Ok(())
+    }
+
+    /// Makes sure that the user does not overlook the rescued files of a deleted claim. A
+    /// StatefulSet, for example, creates a new and empty claim as soon as the old one is gone.
+    pub(super) fn check_no_newer_files(
+        &self,
+        facts: Facts,
+        messages: Messages,
+    ) -> anyhow::Result<()> {
+        let Some(rescued) = &self.rescued else { return Ok(()) };
+        let Some(claim) = &self.claim else { return Ok(()) };
+        let found = format!(
+            "the claim was deleted and created again, and volume {rescued} still has the files of \
+             the deleted claim, which are newer than the backup"
+        );
+        if facts.overwrite {
+            (messages.warn)(&found);
+            return Ok(());
+        }
+        bail!(
+            "{found}. To copy those files into the new claim, stop its pods and run `skiffctl \
+             volume export pv/{rescued} | skiffctl volume import {} -n {}`. With --overwrite, \
+             this command uses the backup instead, and deletes any files of the new claim",
+            claim.name_any(),
+            claim.namespace().unwrap_or_default()
+        )
     }
 
     /// Whether the volume would be usable without this command, if it has files.
@@ -137,12 +188,16 @@ impl Objects {
             ensure!(home(&self.volume).is_some(), FOREIGN);
         }
         let seen = self.volume.clone();
+        let has_claim = self.claim.is_some();
         let mark = |now: &mut PersistentVolume| {
             ensure!(home(now) == home(&seen), "another command has moved the volume meanwhile");
             if matches!(Transfer::of(now), Some(Transfer::Clone { .. })) {
                 bail!(blocked(now).unwrap_or_default());
             }
             now.annotations_mut().insert(TRANSFER.into(), transfer.to_string());
+            if has_claim {
+                now.annotations_mut().remove(RESCUED);
+            }
             now.spec.get_or_insert_default().claim_ref =
                 seen.spec.clone().and_then(|it| it.claim_ref);
             Ok(())
@@ -162,6 +217,26 @@ impl Objects {
     }
 }
 
+/// The volume that was rescued when a claim of this name was deleted. A volume that was already
+/// rescued at the time of the backup does not count, because the backup has the newer files.
+fn find_rescued(
+    claim: &PersistentVolumeClaim,
+    all: &[PersistentVolume],
+    backup: &Catalog,
+) -> Option<String> {
+    let is_candidate = |volume: &&PersistentVolume| {
+        let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let was_of_this_claim = reference.is_some_and(|reference| {
+            reference.name == claim.metadata.name && reference.namespace == claim.metadata.namespace
+        });
+        let is_in_backup = backup.volume(&volume.name_any()).is_some_and(is_rescued);
+        is_rescued(volume) && was_of_this_claim && !is_in_backup && home(volume).is_some()
+    };
+    let candidates = all.iter().filter(is_candidate);
+    // The first claim that was deleted is the one whose files follow those of the backup.
+    candidates.min_by_key(|volume| volume.creation_timestamp()).map(ResourceExt::name_any)
+}
+
 /// The volume for a deleted claim: that of an interrupted attempt, the retained one, or a new one.
 fn plan_name(claim: &PersistentVolumeClaim, saved: String, all: &[PersistentVolume]) -> String {
     if let Some(begun) = all.iter().find(|it| is_bound_to(it, claim) && blocked(it).is_some()) {
@@ -170,7 +245,7 @@ fn plan_name(claim: &PersistentVolumeClaim, saved: String, all: &[PersistentVolu
     let is_retained = |volume: &PersistentVolume| {
         let spec = volume.spec.clone().unwrap_or_default();
         volume.metadata.deletion_timestamp.is_none()
-            && spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain")
+            && reclaim_policy(volume) == Some("Retain")
             && spec.claim_ref.is_none_or(|it| {
                 it.name == claim.metadata.name && it.namespace == claim.namespace()
             })
@@ -190,9 +265,8 @@ fn new_claim(saved: &PersistentVolumeClaim) -> PersistentVolumeClaim {
 /// Metadata without passing state, and without owners, whose absence would delete the object.
 fn anew(saved: &ObjectMeta) -> ObjectMeta {
     let ObjectMeta { name, namespace, labels, mut annotations, .. } = saved.clone();
-    for key in
-        [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE, TRANSFER, COPIES, RESTORE_ON, HELD_BY]
-    {
+    let of_binding = [BIND_COMPLETED, BOUND_BY_CONTROLLER, SELECTED_NODE];
+    for key in of_binding.into_iter().chain([TRANSFER, COPIES, RESTORE_ON, HELD_BY, RESCUED]) {
         annotations.get_or_insert_default().remove(key);
     }
     ObjectMeta { name, namespace, labels, annotations, ..ObjectMeta::default() }

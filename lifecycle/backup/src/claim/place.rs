@@ -10,8 +10,9 @@ use skiff_api::volume_transfer::{COPIES, Transfer, copies};
 use skiff_client::Api;
 
 use super::objects::Objects;
-use super::{HAS_FILES, REACTION, wait};
+use super::{REACTION, has_files_message, wait};
 use crate::Messages;
+use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, home_among, node_named, pods_of, relocate, update};
 
 pub(super) struct Place {
@@ -24,6 +25,8 @@ pub(super) struct Place {
     pub(super) is_empty: bool,
     /// Whether the node has files that stay, so that only the objects need a repair.
     pub(super) keeps_files: bool,
+    /// What happens to the volume's files.
+    pub(super) plan: Plan,
 }
 
 impl Place {
@@ -31,9 +34,10 @@ impl Place {
         client: &Client,
         objects: &Objects,
         asked: Option<&str>,
-        overwrite: bool,
+        facts: Facts,
         bytes: u64,
     ) -> anyhow::Result<Self> {
+        let overwrite = facts.overwrite;
         let (volume, mut ready) = (&objects.volume, volumes::nodes(client).await?);
         let asked = asked.map(|name| node_named(&ready, name).cloned()).transpose()?;
         let registered = home_among(volume, &ready).map(Node::name_any).ok();
@@ -75,26 +79,32 @@ impl Place {
 
         let is_empty =
             !has_files(node).await.or_else(|error| overwrite.then_some(true).ok_or(error))?;
-        let keeps_files = !overwrite && !is_empty && (stays || !objects.existed);
-        ensure!(!(keeps_files && objects.are_in_order()), "node {to} {HAS_FILES}");
+        // A restore onto another node also deletes the files on the volume's present node.
+        let plan = plan_replacement(Facts { volume_has_files: !is_empty || is_at_home, ..facts });
+        let keeps_files = plan == Plan::Keep && !is_empty && (stays || !objects.existed);
+        ensure!(!(keeps_files && objects.are_in_order()), has_files_message(&to, facts));
         // Without the volume's object, nothing says which of two nodes has the newer files.
         let is_settled = keeps_files && (objects.existed || asked.is_some());
         if !overwrite && !is_settled {
-            ensure!(stays || !is_at_home, "node {} {HAS_FILES}", home(volume).unwrap_or_default());
+            let present_node = home(volume).unwrap_or_default();
+            ensure!(stays || !is_at_home, has_files_message(present_node, facts));
             for (other, has_files) in volumes::elsewhere(client, volume, &ready).await {
                 if has_files.unwrap_or(false) && (asked.is_none() || other == to) {
                     let keep = match objects.existed {
                         true => format!("`skiffctl volume move pv/{name} --to {other} --adopt`"),
                         false => format!("--node {other}"),
                     };
-                    bail!("node {other} {HAS_FILES}, and {keep} uses them");
+                    bail!(
+                        "{}; {keep} uses the files of that node",
+                        has_files_message(&other, facts)
+                    );
                 }
             }
         }
         if !keeps_files {
             volumes::check_room(client, node, &name, size_limit(volume).unwrap_or(bytes)).await?;
         }
-        Ok(Self { node: node.clone(), ready, former, is_empty, keeps_files })
+        Ok(Self { node: node.clone(), ready, former, is_empty, keeps_files, plan })
     }
 
     /// The former node, if it is ready.

@@ -2,8 +2,10 @@
 //! objects here, and their data in `agent`.
 
 mod agent;
+mod endangered;
 mod holds;
 mod nodes;
+pub mod replacement;
 mod target;
 mod users;
 
@@ -16,6 +18,8 @@ use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
 pub use agent::{Agent, Exported};
+pub use endangered::Endangered;
+pub(crate) use endangered::{is_rescued, reclaim_policy};
 pub use holds::wait_for_removed_pods;
 pub(crate) use nodes::elsewhere;
 pub use nodes::{names, node_named};

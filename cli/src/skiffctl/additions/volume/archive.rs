@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -14,18 +14,21 @@ use kube::ResourceExt;
 use kube::api::PostParams;
 use skiff_api::volume::{SELECTED_NODE, is_built_in};
 use skiff_api::volume_transfer::Transfer;
+use skiff_backup::Messages;
 use skiff_client::Api;
 use skiff_files::output::Output;
 use skiff_files::room::Thresholds;
 
 use super::mark::{attempt, check_unused, is_running, pods_of, until_ctrl_c, with_mark};
 use super::on_disk::{in_backups, is_missing, living_home};
-use super::whole_backup::{self, Archive};
+use super::preview::{Archive, Preview};
+use super::whole_backup;
 use super::{bound_volume, claim_name, find, volume_name};
 use crate::skiffctl::advanced::wait;
 use crate::skiffctl::shared::connect::{Session, warn};
+use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{
-    self, Agent, check_room, home_among, node_named, shown, targets, unmark, update,
+    self, Agent, Endangered, check_room, home_among, node_named, shown, targets, unmark, update,
 };
 use skiff_files::progress::{Progress, size};
 
@@ -131,10 +134,24 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
     let asked = args.node.as_deref().map(|name| node_named(&nodes, name)).transpose()?;
     if volume_name(session, &args.claim).await?.is_none() {
         let name = claim_name(&args.claim);
-        archive = whole_backup::refuse(archive, &format!("{}/{name}", session.namespace)).await?;
+        let preview = Preview::read(&mut archive).await?;
+        whole_backup::refuse(&preview, &format!("{}/{name}", session.namespace))?;
         provision(session, name, asked, &nodes).await?;
     }
     let volume = find(session, &args.claim).await?;
+    // This precedes the other checks, because their advice may make the user stop a pod.
+    let endangered = Endangered::find(client, &volume).await?;
+    let mut facts = Facts {
+        // These two are the safe assumptions until the archive and the node have been read.
+        archive_has_files: false,
+        volume_has_files: true,
+        overwrite: args.overwrite,
+        stopping_pods_erases_files: !endangered.is_empty(),
+    };
+    if plan_replacement(facts) == Plan::Rescue {
+        let error = endangered.rescue(client).await;
+        return Err(error.context(format!("cannot import into {}", shown(&volume))));
+    }
     let home = living_home(client, &volume, &nodes, args.node.as_deref().unwrap_or("NODE")).await?;
     let (shown, node) = (shown(&volume), home.name_any());
     let is_as_asked = args.node.as_ref().is_none_or(|asked| *asked == node);
@@ -143,7 +160,8 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
     let transfer = Transfer::Import { attempt: attempt() };
     let work = async {
         let overwrite = if args.overwrite { " --overwrite" } else { "" };
-        let archive = whole_backup::refuse(archive, &(in_backups(&volume) + overwrite)).await?;
+        let preview = Preview::read(&mut archive).await?;
+        whole_backup::refuse(&preview, &(in_backups(&volume) + overwrite))?;
         check_room(client, home, &volume.name_any(), total).await?;
         // Pods that wait for a lost volume may stay, and start when it is back.
         if let Err(in_use) = check_unused(client, &volume).await
@@ -152,16 +170,33 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
         {
             return Err(in_use);
         }
+
+        facts.archive_has_files = preview.has_files();
+        // `tar` writes an archive without any member for a mistyped path. That never erases files.
+        facts.overwrite &= preview.has_members();
+        // An older agent cannot answer this, but it keeps its files unless it may overwrite them.
+        facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
+        let kept = format!("it has files; {}", facts.advice_about_kept_files("--overwrite"));
+        match plan_replacement(facts) {
+            Plan::Keep | Plan::Rescue => bail!(kept),
+            plan => plan.warn_if_empty(&shown, messages()).await,
+        }
+
         let progress = Progress::new(total);
-        let sent =
-            agent.import(&transfer, args.overwrite, archive, &|bytes| progress.show(bytes)).await?;
-        sent.context("it has files; --overwrite deletes them")?;
+        let show_progress = |bytes| progress.show(bytes);
+        let sent = agent.import(&transfer, facts.overwrite, archive, &show_progress).await?;
+        sent.context(kept)?;
         update(client, &volume.name_any(), |now| unmark(now, &transfer)).await
     };
     let imported = with_mark(client, &volume, &transfer, work).await;
     imported.with_context(|| format!("cannot import into {shown}"))?;
     println!("{shown} imported on node/{node}");
     Ok(())
+}
+
+fn messages() -> Messages {
+    let shows_progress = std::io::stderr().is_terminal();
+    Messages { say: |line| eprintln!("{line}"), warn, shows_progress }
 }
 
 /// Chooses the node of a claim that waits for its first pod, and waits for its volume.

@@ -11,8 +11,8 @@ use skiff_api::volume::home;
 use skiff_api::volume_transfer::{COPIES, TRANSFER, Transfer, blocked, copies};
 
 use crate::skiffctl::shared::connect::warn;
+use crate::volumes::{Endangered, shown, unmark, update, wait_for_removed_pods};
 pub(super) use crate::volumes::{attempt, is_running, pods_of};
-use crate::volumes::{shown, unmark, update, wait_for_removed_pods};
 
 /// The error after Ctrl-C.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +85,12 @@ pub(super) async fn check_unused(client: &Client, volume: &PersistentVolume) -> 
     for pod in pods_of(client, volume).await? {
         if let Some(node) = spec(&pod).node_name.as_ref().filter(|node| !node.is_empty()) {
             let pod = pod.name_any();
+            let endangered = Endangered::find(client, volume).await?;
+            ensure!(
+                endangered.is_empty(),
+                "pod {pod} on node {node} uses it, but do not stop that pod yet: {}",
+                endangered.warning()
+            );
             bail!("pod {pod} on node {node} uses it; drain the node, or scale its workload to 0");
         }
     }

@@ -9,6 +9,7 @@ mod list;
 mod mark;
 mod moving;
 mod on_disk;
+mod preview;
 mod whole_backup;
 
 use anyhow::{Context, ensure};

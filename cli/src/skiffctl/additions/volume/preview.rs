@@ -1,0 +1,112 @@
+//! Looks at the start of an archive before `volume import` sends it.
+//!
+//! The archive may come from a pipe, which can be read only once. So the bytes that were read are
+//! put back in front of the rest.
+
+use std::io::{Cursor, Read};
+
+use anyhow::Context;
+use flate2::read::MultiGzDecoder;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use crate::volumes::replacement::tar_has_files;
+
+/// A tar, which may be compressed with gzip.
+pub(super) type Archive = Box<dyn AsyncRead + Unpin>;
+
+/// The number of bytes that a preview has at most. A longer archive never counts as empty.
+const LIMIT: u64 = 256 << 10;
+/// The size of a tar's header, and of each of its blocks.
+const BLOCK: usize = 512;
+/// The first bytes of every file that gzip writes.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+
+/// The first bytes of an archive.
+pub(super) struct Preview(Vec<u8>);
+
+impl Preview {
+    /// Reads the start of the archive. Afterwards, `archive` still yields all its bytes.
+    pub(super) async fn read(archive: &mut Archive) -> anyhow::Result<Self> {
+        let mut start = Vec::new();
+        let read = (&mut *archive).take(LIMIT).read_to_end(&mut start).await;
+        read.context("cannot read the archive")?;
+
+        let rest = std::mem::replace(archive, Box::new(tokio::io::empty()));
+        *archive = Box::new(AsyncReadExt::chain(Cursor::new(start.clone()), rest));
+        Ok(Self(start))
+    }
+
+    pub(super) fn is_compressed(&self) -> bool {
+        self.0.starts_with(&GZIP_MAGIC)
+    }
+
+    /// The uncompressed header of the first member, and the block after it.
+    pub(super) fn first_blocks(&self) -> Vec<u8> {
+        let mut blocks = Vec::new();
+        // The node reports a damaged archive, so an error only shortens the result here.
+        let _ = self.uncompressed().take(2 * BLOCK as u64).read_to_end(&mut blocks);
+        blocks
+    }
+
+    /// Whether the archive begins with a member, and not with the zeros that end a tar.
+    pub(super) fn has_members(&self) -> bool {
+        self.first_blocks().iter().take(BLOCK).any(|byte| *byte != 0)
+    }
+
+    /// Whether the archive contains anything but directories.
+    pub(super) fn has_files(&self) -> bool {
+        let is_whole_archive = (self.0.len() as u64) < LIMIT;
+        !is_whole_archive || tar_has_files(self.uncompressed())
+    }
+
+    fn uncompressed(&self) -> Box<dyn Read + '_> {
+        let start = self.0.as_slice();
+        if self.is_compressed() { Box::new(MultiGzDecoder::new(start)) } else { Box::new(start) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::read::GzEncoder;
+
+    use super::*;
+
+    /// A tar with a directory, and with a file if `file_size` is given.
+    fn tar_of_directory(file_size: Option<usize>) -> Vec<u8> {
+        let dir = tempfile::tempdir().unwrap();
+        if let Some(size) = file_size {
+            std::fs::write(dir.path().join("file"), vec![7; size]).unwrap();
+        }
+        let mut tar = tar::Builder::new(Vec::new());
+        tar.append_dir_all("data", dir.path()).unwrap();
+        tar.into_inner().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_preview_finds_an_empty_archive_and_consumes_nothing() {
+        // The case, the tar, whether it has members, and whether it has files.
+        let cases = [
+            ("no members", vec![0; 10240], false, false),
+            ("a directory", tar_of_directory(None), true, false),
+            ("a small file", tar_of_directory(Some(1)), true, true),
+            ("a large file", tar_of_directory(Some(1 << 20)), true, true),
+        ];
+        for (name, plain, has_members, has_files) in cases {
+            let mut compressed = Vec::new();
+            let mut encoder = GzEncoder::new(plain.as_slice(), Compression::none());
+            encoder.read_to_end(&mut compressed).unwrap();
+
+            for sent in [plain, compressed] {
+                let mut archive: Archive = Box::new(Cursor::new(sent.clone()));
+                let preview = Preview::read(&mut archive).await.unwrap();
+                assert_eq!(preview.has_members(), has_members, "{name}");
+                assert_eq!(preview.has_files(), has_files, "{name}");
+
+                let mut passed = Vec::new();
+                archive.read_to_end(&mut passed).await.unwrap();
+                assert!(passed == sent, "{name}");
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Chooses the volumes that a backup saves, and their order.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
+use skiff_api::volume::{BACKUP, is_excluded_from_backups};
+use skiff_client::Api;
+
+use crate::catalog::name_of;
+use crate::volumes::{self, Agent, home_among};
+
+/// The time in which a node has to measure a volume. A volume that takes longer counts as large.
+const MEASURING_TIME: Duration = Duration::from_secs(30);
+/// The number of volumes that are measured at the same time.
+const MEASURED_AT_ONCE: usize = 8;
+
+/// The claims whose annotation excludes their files from backups, as `NAMESPACE/CLAIM`.
+pub(crate) async fn excluded_claims(client: &Client) -> anyhow::Result<HashSet<String>> {
+    let api = Api::<PersistentVolumeClaim>::all(client.clone());
+    let claims = api.list(&ListParams::default()).await?;
+    let excluded = claims.iter().filter(|claim| is_excluded_from_backups(&claim.metadata));
+    Ok(excluded.map(name_of).collect())
+}
+
+/// The command that excludes a volume from all later backups.
+pub(crate) fn exclusion_command(volume: &PersistentVolume) -> String {
+    let object = match volumes::claim(volume) {
+        Some((namespace, name)) => format!("pvc {name} -n {namespace}"),
+        None => format!("pv {}", volume.name_any()),
+    };
+    format!("`skiffctl annotate {object} {BACKUP}=false --overwrite`")
+}
+
+/// Sorts volumes by their size, so that a large volume cannot take the room of the small ones.
+/// A volume whose size is unknown comes last.
+pub(crate) async fn smallest_first(
+    client: &Client,
+    volumes: Vec<PersistentVolume>,
+    nodes: &[Node],
+) -> Vec<PersistentVolume> {
+    let mut measurements = Vec::new();
+    for volume in volumes {
+        measurements.push(async move {
+            let bytes = measure(client, &volume, nodes).await.unwrap_or(u64::MAX);
+            (bytes, volume)
+        });
+    }
+    let measurements = futures::stream::iter(measurements).buffered(MEASURED_AT_ONCE);
+    let mut measured: Vec<(u64, PersistentVolume)> = measurements.collect().await;
+    measured.sort_by_key(|(bytes, _)| *bytes);
+    measured.into_iter().map(|(_, volume)| volume).collect()
+}
+
+async fn measure(client: &Client, volume: &PersistentVolume, nodes: &[Node]) -> Option<u64> {
+    let home = home_among(volume, nodes).ok()?;
+    let agent = Agent::new(client, home, volume).ok()?;
+    tokio::time::timeout(MEASURING_TIME, agent.usage()).await.ok()?.ok()
+}

@@ -1,0 +1,75 @@
+//! Writes backups with volumes for the tests of this crate.
+
+use std::io::Write;
+use std::path::Path;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::json;
+use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
+use skiff_store::{Draft, Store, Txn};
+
+use crate::archive::{Archive, OBJECTS, member_name};
+
+/// The content of a backup: the names of its volumes, each with its compressed archive.
+#[derive(Default)]
+pub(crate) struct Generation {
+    volumes: Vec<(String, Vec<u8>)>,
+}
+
+impl Generation {
+    /// Adds a volume with one file of this size.
+    pub(crate) fn volume(self, name: &str, bytes: usize) -> Self {
+        let mut archive = GzEncoder::new(Vec::new(), Compression::none());
+        archive.write_all(&tar_of(&[("table".to_owned(), vec![7; bytes])])).unwrap();
+        self.raw_volume(name, &archive.finish().unwrap())
+    }
+
+    /// Adds a volume whose archive has exactly these bytes.
+    pub(crate) fn raw_volume(mut self, name: &str, archive: &[u8]) -> Self {
+        self.volumes.push((name.to_owned(), archive.to_vec()));
+        self
+    }
+
+    /// The plain backup, which has a PersistentVolume for each volume.
+    pub(crate) async fn objects(&self) -> Vec<u8> {
+        let store = Store::memory().await.unwrap();
+        for (name, _) in &self.volumes {
+            let annotations = json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: "node"});
+            let volume = json!({"metadata": {"name": name, "annotations": annotations}});
+            let bytes = volume.to_string().into();
+            let draft = Draft { bytes, revision_at: None, encrypted: false };
+            let key = format!("/core/persistentvolumes/{name}").as_str().into();
+            store.commit(Txn::default().write(skiff_store::Write::Put(key, draft))).await.unwrap();
+        }
+        store.backup().await.unwrap().flat_map(Result::unwrap).collect()
+    }
+
+    pub(crate) async fn write(&self, path: &Path) {
+        self.write_with_objects(path, self.objects().await);
+    }
+
+    pub(crate) fn write_with_objects(&self, path: &Path, objects: Vec<u8>) {
+        let mut members = Vec::new();
+        for (name, archive) in &self.volumes {
+            members.push((member_name(name), archive.clone()));
+        }
+        members.push((OBJECTS.to_owned(), objects));
+        std::fs::write(path, tar_of(&members)).unwrap();
+    }
+}
+
+/// The volumes that have an archive in the backup at `path`.
+pub(crate) fn volume_names(path: &Path) -> Vec<String> {
+    Archive::open(path).unwrap().volumes.into_keys().collect()
+}
+
+fn tar_of(members: &[(String, Vec<u8>)]) -> Vec<u8> {
+    let mut tar = tar::Builder::new(Vec::new());
+    for (name, content) in members {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        tar.append_data(&mut header, name, content.as_slice()).unwrap();
+    }
+    tar.into_inner().unwrap()
+}

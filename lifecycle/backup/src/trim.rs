@@ -1,0 +1,160 @@
+//! Reduces an old generation of backups to the volumes whose last copy it has.
+//!
+//! The result is an ordinary backup that lacks some volumes, so its name ends with `.incomplete`.
+//! It keeps its objects, because `skiff restore --volume` needs them to create a deleted claim.
+//! After a crash at any step, the file still has the objects and the last copies.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate};
+use skiff_apiserver::scheduled_backups::INCOMPLETE;
+use skiff_files::output::{Output, readable};
+use skiff_files::room::Thresholds;
+
+use crate::archive::{Archive, BLOCK, Member, OBJECTS, REMOVED, member_name};
+use crate::writer::is_out_of_room;
+
+/// Removes all volumes but those in `kept` from the backup at `path`, and updates that path.
+pub(crate) fn trim(
+    path: &mut PathBuf,
+    kept: &BTreeSet<String>,
+    thresholds: &Thresholds,
+) -> io::Result<()> {
+    if Archive::open(path)?.volumes.keys().all(|volume| kept.contains(volume)) {
+        return Ok(());
+    }
+
+    // The name changes first, so that no file ever looks complete when it is not.
+    if !path.to_string_lossy().ends_with(INCOMPLETE) {
+        let mut new_path = path.clone();
+        new_path.as_mut_os_string().push(INCOMPLETE);
+        skiff_files::rename(path, &new_path)?;
+        *path = new_path;
+    }
+
+    let archive = Archive::open(path)?;
+    match replace_with_copy(path, &archive, kept, thresholds) {
+        // The volume that has outgrown the disk is the one that does not fit a second time.
+        Err(error) if is_out_of_room(&error) => free_in_place(path, &archive, kept),
+        result => result,
+    }
+}
+
+/// Writes a new file with the members that stay, and replaces the old file with it.
+fn replace_with_copy(
+    path: &Path,
+    archive: &Archive,
+    kept: &BTreeSet<String>,
+    thresholds: &Thresholds,
+) -> io::Result<()> {
+    let mut members: Vec<(String, &Member)> = Vec::new();
+    for (volume, member) in &archive.volumes {
+        if kept.contains(volume) {
+            members.push((member_name(volume), member));
+        }
+    }
+    members.extend(archive.objects_member().map(|member| (OBJECTS.to_owned(), member)));
+    let room = thresholds.room(path)?;
+    room.check(members.iter().map(|(_, member)| member.length).sum())?;
+
+    let original = path.metadata()?;
+    let output = Output::open(path)?;
+    let part = output.part()?;
+    let mut tar = tar::Builder::new(room.guard(part.as_file()));
+    for (name, member) in members {
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata(&original);
+        header.set_size(member.length);
+        tar.append_data(&mut header, name, member.open()?)?;
+    }
+    tar.into_inner()?.flush()?;
+
+    // Pruning compares the times of the files to find out whether a restore lies between them.
+    part.as_file().set_modified(original.modified()?)?;
+    part.as_file().sync_all()?;
+    for member in Archive::open(readable(&part))?.volumes.values() {
+        member.verify(&|_| {})?;
+    }
+    output.publish(part)
+}
+
+/// Gives the disk space of the other volumes back without a copy. The file keeps its length, but
+/// becomes a sparse file. Some file systems, such as FAT, do not support that.
+fn free_in_place(path: &Path, archive: &Archive, kept: &BTreeSet<String>) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let original = file.metadata()?;
+    if original.nlink() > 1 {
+        return Err(io::Error::other("it has another hard link, and the disk cannot take a copy"));
+    }
+
+    let mut unwanted = archive.volumes.iter().filter(|(volume, _)| !kept.contains(*volume));
+    let freed = unwanted.try_for_each(|(volume, member)| free_member(&file, volume, member));
+    file.set_modified(original.modified()?)?;
+    freed
+}
+
+fn free_member(file: &File, volume: &str, member: &Member) -> io::Result<()> {
+    let header_start = member.start - BLOCK;
+    let mut header = tar::Header::new_gnu();
+    file.read_exact_at(header.as_mut_bytes(), header_start)?;
+    // A very long name is stored outside the header, where it cannot be changed in one write.
+    if *header.path_bytes() != *member_name(volume).as_bytes() {
+        return Ok(());
+    }
+
+    // The member gets a name that no restore reads, and only then loses its content.
+    header.as_old_mut().name.fill(0);
+    header.set_path(REMOVED)?;
+    header.set_cksum();
+    file.write_all_at(header.as_bytes(), header_start)?;
+    file.sync_data()?;
+    if member.length > 0 {
+        let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(file, punch_hole, member.start, member.length)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+    use crate::testing::{Generation, volume_names};
+
+    const MIB: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn only_the_last_copies_stay_even_without_room_for_a_second_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let full_disk = Thresholds::default().with(dir.path(), u64::MAX / 2);
+        let written = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let kept = BTreeSet::from(["films".to_owned()]);
+
+        for (name, thresholds) in [("roomy", Thresholds::default()), ("full", full_disk)] {
+            let mut path = dir.path().join(name);
+            let generation = Generation::default().volume("db", 4 * MIB).volume("films", 2 * MIB);
+            generation.write(&path).await;
+            File::open(&path).unwrap().set_modified(written).unwrap();
+
+            // The second time has nothing left to do.
+            for _ in 0..2 {
+                trim(&mut path, &kept, &thresholds).unwrap();
+                assert_eq!(path, dir.path().join(format!("{name}.incomplete")));
+                assert_eq!(volume_names(&path), ["films"], "{name}");
+                let catalog = crate::Catalog::open(&path).unwrap();
+                catalog.archive.volumes["films"].verify(&|_| {}).unwrap();
+                assert!(!catalog.archive.has_gap, "{name}");
+
+                let metadata = path.metadata().unwrap();
+                assert_eq!(metadata.modified().unwrap(), written, "{name}");
+                assert!(metadata.blocks() * 512 < 3 * MIB as u64, "{name}");
+            }
+        }
+        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
+    }
+}

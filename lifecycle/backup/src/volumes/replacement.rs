@@ -1,0 +1,165 @@
+//! Decides whether, and how, an archive may replace the files of a volume.
+//!
+//! Three commands put an archive into a volume: the restore of a whole cluster,
+//! `skiff restore --volume` and `skiffctl volume import`. A wrong decision destroys a user's files,
+//! so all three collect the same [`Facts`] and ask [`plan_replacement`].
+//!
+//! The volume's node has the last word. It checks again, under a lock, that it replaces no files
+//! unless the user has asked for that.
+
+use std::io::Read;
+use std::time::Duration;
+
+use crate::Messages;
+
+/// The time in which a user at a terminal can stop an empty archive from erasing files.
+const TIME_TO_CANCEL: Duration = Duration::from_secs(10);
+
+/// What a command knows before it stops a pod or changes a file.
+#[derive(Debug, Clone, Copy)]
+pub struct Facts {
+    /// Whether the archive contains anything but directories.
+    pub archive_has_files: bool,
+    /// Whether the volume has files now.
+    pub volume_has_files: bool,
+    /// Whether the user has passed `--overwrite`.
+    pub overwrite: bool,
+    /// Whether a claim that is being deleted loses its files when the volume's pods stop.
+    /// See [`Endangered`](super::Endangered).
+    pub stopping_pods_erases_files: bool,
+}
+
+/// What a command has to do with an archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Plan {
+    /// Protect the files of the claims that are being deleted, and do nothing else.
+    Rescue,
+    /// Leave the volume's files as they are.
+    Keep,
+    /// Make the archive's files the content of the volume.
+    Write,
+    /// Write the archive, but tell the user that it brings no files.
+    WriteEmpty,
+    /// Warn the user first, because an archive without files replaces the volume's files.
+    Erase,
+}
+
+/// Decides whether, and how, an archive may replace the files of a volume.
+pub fn plan_replacement(facts: Facts) -> Plan {
+    // A replacement stops the volume's pods, or tells the user to stop them. Neither may happen
+    // while those pods are all that keeps a deleted claim's files.
+    if facts.stopping_pods_erases_files {
+        return Plan::Rescue;
+    }
+    if facts.volume_has_files && !facts.overwrite {
+        return Plan::Keep;
+    }
+    if facts.archive_has_files {
+        return Plan::Write;
+    }
+    if facts.volume_has_files { Plan::Erase } else { Plan::WriteEmpty }
+}
+
+impl Facts {
+    /// Tells the user how to replace files that were kept. `overwrite` is the flag or the command
+    /// that does so. It is not suggested for an empty archive, because it would only erase files.
+    pub fn advice_about_kept_files(&self, overwrite: &str) -> String {
+        if self.archive_has_files {
+            format!("{overwrite} deletes these files and replaces them with the saved copy")
+        } else {
+            "the saved copy is empty, so the volume keeps its files; use another copy".to_owned()
+        }
+    }
+}
+
+impl Plan {
+    /// Warns the user if the archive brings no files. Call this before anything is stopped.
+    /// `volume` is the volume's name for the user.
+    pub async fn warn_if_empty(self, volume: &str, messages: Messages) {
+        match self {
+            Self::WriteEmpty => (messages.warn)(&format!(
+                "the saved copy is empty, so {volume} gets no files; if you expected files, use \
+                 an older copy"
+            )),
+            Self::Erase => {
+                (messages.warn)(&format!(
+                    "the saved copy is empty, so --overwrite erases all files of {volume} and \
+                     brings none back"
+                ));
+                // A warning is of no use if the files are gone before the user has read it.
+                if messages.shows_progress {
+                    let seconds = TIME_TO_CANCEL.as_secs();
+                    (messages.warn)(&format!("to keep the files, press Ctrl-C within {seconds} s"));
+                    tokio::time::sleep(TIME_TO_CANCEL).await;
+                }
+            }
+            Self::Rescue | Self::Keep | Self::Write => {}
+        }
+    }
+}
+
+/// Whether an uncompressed tar contains anything but directories. It reads only up to the first
+/// file. A tar that cannot be read does not count as empty, and is refused when it is unpacked.
+pub fn tar_has_files(tar: impl Read) -> bool {
+    let mut archive = tar::Archive::new(tar);
+    let Ok(mut entries) = archive.entries() else { return true };
+    let has_only_directories =
+        entries.all(|entry| entry.is_ok_and(|entry| entry.header().entry_type().is_dir()));
+    !has_only_directories
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ORDINARY: Facts = Facts {
+        archive_has_files: true,
+        volume_has_files: true,
+        overwrite: false,
+        stopping_pods_erases_files: false,
+    };
+    const EMPTY_ARCHIVE: Facts = Facts { archive_has_files: false, ..ORDINARY };
+
+    #[test]
+    fn files_are_replaced_only_on_request_and_erased_only_with_a_warning() {
+        let deleted_claim = Facts { stopping_pods_erases_files: true, ..ORDINARY };
+        let cases = [
+            ("the volume has files", ORDINARY, Plan::Keep),
+            ("the volume is empty", Facts { volume_has_files: false, ..ORDINARY }, Plan::Write),
+            ("--overwrite", Facts { overwrite: true, ..ORDINARY }, Plan::Write),
+            ("an empty archive", EMPTY_ARCHIVE, Plan::Keep),
+            ("both empty", Facts { volume_has_files: false, ..EMPTY_ARCHIVE }, Plan::WriteEmpty),
+            ("empty with --overwrite", Facts { overwrite: true, ..EMPTY_ARCHIVE }, Plan::Erase),
+            ("a deleted claim", deleted_claim, Plan::Rescue),
+            ("deleted with --overwrite", Facts { overwrite: true, ..deleted_claim }, Plan::Rescue),
+        ];
+        for (name, facts, expected) in cases {
+            assert_eq!(plan_replacement(facts), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn nobody_is_advised_to_overwrite_files_with_an_empty_archive() {
+        assert!(ORDINARY.advice_about_kept_files("--overwrite").contains("--overwrite"));
+        assert!(!EMPTY_ARCHIVE.advice_about_kept_files("--overwrite").contains("--overwrite"));
+    }
+
+    #[test]
+    fn directories_alone_are_no_files() {
+        let tar_of = |kinds: &[tar::EntryType]| {
+            let mut builder = tar::Builder::new(Vec::new());
+            for kind in kinds {
+                let mut header = tar::Header::new_gnu();
+                header.set_entry_type(*kind);
+                header.set_size(0);
+                builder.append_data(&mut header, "name", std::io::empty()).unwrap();
+            }
+            builder.into_inner().unwrap()
+        };
+        let directory = tar::EntryType::Directory;
+        assert!(!tar_has_files(tar_of(&[]).as_slice()));
+        assert!(!tar_has_files(tar_of(&[directory, directory]).as_slice()));
+        assert!(tar_has_files(tar_of(&[directory, tar::EntryType::Regular]).as_slice()));
+        assert!(tar_has_files([7; 2000].as_slice()), "this is no tar");
+    }
+}
