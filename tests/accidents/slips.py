@@ -3,7 +3,7 @@
 import dataclasses
 import re
 
-from cluster import DATA, INSTALL, Cluster, members, secrets_on, serves
+from cluster import DATA, DEFAULT, INSTALL, KEY, Cluster, members, request, secrets_on, serves
 from machines import Machine, each, eventually
 from user import User, advice_in
 
@@ -158,6 +158,48 @@ def cut_link(cluster: Cluster, user: User) -> None:
     user.mend(user.dice.choice(cluster.others(machine)), "skiff member rejoin")
 
 
+def delete_claim_in_use(cluster: Cluster, user: User) -> None:
+    """The database's claim is deleted, and waits for its pod. Skiff's advice keeps the files that the backup lacks."""
+    master = user.pick()
+    backup = cluster.back_up(master)
+    cluster.write()
+    master.type("skiffctl delete pvc data --wait=false")
+    restore = f"skiff restore {backup.path} --volume default/data"
+    first_try = user.dice.choice([restore, f"{restore} --overwrite", "tar -C /etc -c hosts | skiffctl volume import data"])
+    advice = advice_in(master.refused(first_try))
+    assert advice, "the refusal does not say how to get the claim back"
+
+    cluster.stop_database()
+    eventually("the claim's end", lambda: not request(master, f"{DEFAULT}/persistentvolumeclaims")["items"])
+    master.type(user.fill(master, advice[0]))
+    # The volume keeps the policy Retain, but the other steps expect that of its class.
+    volume = request(master, f"{DEFAULT}/persistentvolumeclaims/data")["spec"]["volumeName"]
+    master.type(f"""skiffctl patch pv {volume} -p '{{"spec": {{"persistentVolumeReclaimPolicy": "Delete"}}}}'""")
+    cluster.start_database()
+
+
+def down_after_restore(cluster: Cluster, user: User) -> None:
+    """A machine with another host name takes the place of the claim's node. Later the user runs a plain `skiff down` there."""
+    master = cluster.home
+    others = user.shrink_to(master)
+    backup = cluster.back_up(master)
+    master.renew()
+    master.type("hostname spare; echo 127.0.1.1 spare >>/etc/hosts")
+    user.may_reboot = False
+    user.mend(master, f"skiff restore {backup.path} --recovery-key {KEY} --install")
+    cluster.write()
+
+    master.type("skiff down")
+    master.type("systemctl start skiff")
+    cluster.write()
+    nodes = [node["metadata"]["name"] for node in request(master, "/api/v1/nodes")["items"]]
+    assert "spare" not in nodes, f"the node has lost its name, and the cluster has {nodes}"
+    master.type(f"hostname {master}")
+    for machine in others:
+        cluster.join(machine)
+
+
 SLIPS = [uninstall_in_turn, purge_copy, force_beside_quorum, skip_last_copy, failed_join]
 SLIPS += [uninstall_at_once, uninstall_cut_off, founders_image, old_image, backup_on_full_disk]
+SLIPS += [delete_claim_in_use, down_after_restore]
 EVENTS = [rotate_key, change_release, cut_link]
