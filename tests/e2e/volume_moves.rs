@@ -313,7 +313,7 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
         if claim == "created-again" {
             let successor = Volume::new(&lab, claim, "local");
             let refused = restore().refused();
-            assert!(refused.contains(&format!("volume export pv/{} |", volume.name)), "{refused}");
+            assert!(refused.contains(&format!("volume export pv/{} ", volume.name)), "{refused}");
             lab.kubectl_line(&format!("delete pvc {claim}")).ok();
             lab.wait("the deletion", LIMIT, &["get", "pv"], |rows| !rows.contains(&successor.name));
         }
@@ -322,6 +322,56 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
         assert_eq!(bound, volume.name);
         assert_eq!(shell(&volume.dir("node-1"), "cat photo"), "today");
     }
+}
+
+#[test]
+fn the_advice_for_a_deleted_claim_spares_the_claims_of_other_replicas() {
+    let lab = LAB.get();
+    let volumes = ["data-db-0", "data-db-1"].map(|claim| Volume::new(&lab, claim, "local"));
+    let container = json!({
+        "name": "c", "image": "skiff-example/busybox", "imagePullPolicy": "Never",
+        "command": ["sleep", "3600"], "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    });
+    lab.apply(&[json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"},
+        "spec": {
+            "replicas": 2, "podManagementPolicy": "Parallel", "selector": {"matchLabels": {"app": "db"}},
+            "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+            "template": {
+                "metadata": {"labels": {"app": "db"}},
+                "spec": {"terminationGracePeriodSeconds": 0, "containers": [container]},
+            },
+            "volumeClaimTemplates": [{
+                "metadata": {"name": "data"},
+                "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+            }],
+        },
+    })]);
+    lab.wait("the replicas", LIMIT, &["get", "statefulset", "db"], |row| row.contains("2/2"));
+    assert!(volumes[1].ctl("move", "--to node-2").refused().contains("do not stop that pod yet"));
+
+    step("a backup without files still rescues them");
+    let backup = volumes[0].scratch.path().join("plain").display().to_string();
+    on_master(&lab, &format!("backup {backup}")).ok();
+    lab.kubectl_line("delete pvc data-db-0 --wait=false").ok();
+    let advice = on_master(&lab, &format!("restore {backup} --volume default/data-db-0")).refused();
+    lab.kubectl_line("scale statefulset db --replicas 0").ok();
+    for volume in &volumes {
+        lab.wait("the release", LIMIT, &["get", "pv", &volume.name], |row| {
+            row.contains("Released")
+        });
+    }
+
+    step("the advice for a user without a backup brings both claims back");
+    let patch = advice.split('`').find(|part| part.contains("skiffctl patch")).unwrap();
+    shell(&lab.path(), patch);
+    lab.kubectl_line("scale statefulset db --replicas 2").ok();
+    for pod in ["db-0", "db-1"] {
+        lab.wait("the files", LIMIT, &["exec", pod, "--", "cat", "/data/file"], |text| {
+            text == "kept"
+        });
+    }
+    lab.kubectl_line("delete statefulset db --cascade=foreground").ok();
 }
 
 #[test]

@@ -51,6 +51,8 @@ pub fn has_volumes(file: &Path) -> bool {
 pub(crate) struct Archive {
     pub(crate) volumes: BTreeMap<String, Member>,
     objects: Option<Member>,
+    /// The members named [`REMOVED`].
+    pub(crate) removed: Vec<Member>,
     /// Whether a damaged header hides a member.
     pub(crate) has_gap: bool,
 }
@@ -74,20 +76,23 @@ impl Archive {
                 break;
             }
             let (member, name) = (Member { path: path.into(), start, length }, entry.path()?);
+            let is_removed = name == Path::new(REMOVED);
             let name = name.file_name().unwrap_or_default().to_string_lossy();
             if let Some(volume) = name.strip_suffix(SUFFIX) {
                 found.volumes.insert(volume.into(), member);
             } else if name == OBJECTS {
                 found.objects = Some(member);
+            } else if is_removed {
+                found.removed.push(member);
             }
             at = start + length.next_multiple_of(BLOCK);
         }
         Ok(found)
     }
 
-    /// The archive of a volume, unless it is empty: that replaces no older copy.
+    /// The archive of a volume, unless it has no files, because such an archive replaces no older copy.
     pub(crate) fn files_of(&self, volume: &str) -> Option<&Member> {
-        self.volumes.get(volume).filter(|member| !member.lacks_files().unwrap_or(false))
+        self.volumes.get(volume).filter(|member| member.has_files().unwrap_or(true))
     }
 
     /// The member that has the plain backup, unless the file is truncated.

@@ -135,7 +135,7 @@ impl Sender {
             volume_has_files: has_files,
             overwrite: false,
             // No pod has to stop for this delivery. And if the backup shows a claim as deleted,
-            // `hold` has already given its volume the reclaim policy `Retain`.
+            // its volume got the reclaim policy `Retain` before the master began to serve.
             stopping_pods_erases_files: false,
         };
         let mut is_taken = false;

@@ -48,14 +48,18 @@ impl Pruning<'_> {
         for (position, mut path) in std::mem::take(files).into_iter().enumerate() {
             let catalog = Catalog::open(&path).ok();
 
-            // The files of a volume that a restore has dropped may be in an even older generation.
-            // This generation's objects stay, because only they tell that the volume was dropped.
-            let mut dropped = Vec::new();
-            if restores.follows(&path, catalog.as_ref()) {
-                let known = catalog.iter().flat_map(|catalog| &catalog.volumes);
-                dropped.extend(known.map(ResourceExt::name_any));
-                dropped.retain(|volume| !self.existing.contains(volume));
-                unsaved.extend(dropped.iter().cloned());
+            let known = catalog.iter().flat_map(|catalog| &catalog.volumes);
+            let mut gone: Vec<String> = known.map(ResourceExt::name_any).collect();
+            gone.retain(|volume| !self.existing.contains(volume));
+
+            // A deleted volume keeps its last copy while a recent generation knows the volume, so
+            // that the user has time to notice a mistake. A volume that a restore has dropped keeps
+            // it for good. In that case this generation's objects stay too, because only they tell
+            // that the volume was dropped.
+            let precedes_restore = restores.follows(&path, catalog.as_ref());
+            let tells_of_dropped_volumes = precedes_restore && !gone.is_empty();
+            if position < keep || precedes_restore {
+                unsaved.extend(gone);
             }
 
             let last_copies = match self.find_last_copies(&path, catalog.as_ref(), &mut unsaved) {
@@ -68,7 +72,7 @@ impl Pruning<'_> {
             };
             if position < keep {
                 files.push(path);
-            } else if last_copies.is_empty() && dropped.is_empty() {
+            } else if last_copies.is_empty() && !tells_of_dropped_volumes {
                 if let Err(error) = std::fs::remove_file(&path) {
                     warn!(%error, file = %path.display(), "cannot delete an old backup");
                 }
@@ -203,6 +207,29 @@ mod tests {
 
         for (name, _, _, stays) in generations {
             assert_eq!(dir.path().join(name).exists(), stays, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_last_copy_of_a_deleted_volume_stays_as_long_as_any_other_copy_would() {
+        let dir = tempfile::tempdir().unwrap();
+        let saved = Generation::default().volume("db", 10);
+        let emptied = Generation::default().raw_volume("db", b"");
+        let deleted = Generation::default();
+        let mut files = Vec::new();
+        // The day, its backup, the existing volumes, and whether Monday's copy stays.
+        let days = [
+            ("monday", &saved, &["db"][..], true),
+            ("tuesday", &emptied, &["db"], true),
+            ("wednesday", &emptied, &["db"], true),
+            ("thursday", &deleted, &[], true),
+            ("friday", &deleted, &[], false),
+        ];
+        for (day, generation, existing, has_copy) in days {
+            generation.write(&dir.path().join(day)).await;
+            files.insert(0, dir.path().join(day));
+            prune(&mut files, 2, existing);
+            assert_eq!(dir.path().join("monday").exists(), has_copy, "{day}");
         }
     }
 

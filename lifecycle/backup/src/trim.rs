@@ -24,7 +24,10 @@ pub(crate) fn trim(
     kept: &BTreeSet<String>,
     thresholds: &Thresholds,
 ) -> io::Result<()> {
-    if Archive::open(path)?.volumes.keys().all(|volume| kept.contains(volume)) {
+    // A file that was trimmed in place becomes a compact one as soon as there is room for that.
+    let archive = Archive::open(path)?;
+    let has_only_kept_volumes = archive.volumes.keys().all(|volume| kept.contains(volume));
+    if has_only_kept_volumes && archive.removed.is_empty() {
         return Ok(());
     }
 
@@ -91,13 +94,26 @@ fn free_in_place(path: &Path, archive: &Archive, kept: &BTreeSet<String>) -> io:
         return Err(io::Error::other("it has another hard link, and the disk cannot take a copy"));
     }
 
-    let mut unwanted = archive.volumes.iter().filter(|(volume, _)| !kept.contains(*volume));
-    let freed = unwanted.try_for_each(|(volume, member)| free_member(&file, volume, member));
+    let free_members = || {
+        // A hole behind the end changes nothing, but shows whether the file system supports holes.
+        punch_hole(&file, original.len(), BLOCK)?;
+        for (volume, member) in &archive.volumes {
+            if !kept.contains(volume) {
+                rename_member(&file, volume, member)?;
+            }
+        }
+        // A member loses its content only when it has a name that no restore reads.
+        file.sync_data()?;
+        let removed = Archive::open(path)?.removed;
+        removed.iter().try_for_each(|member| punch_hole(&file, member.start, member.length))
+    };
+    let freed = free_members();
     file.set_modified(original.modified()?)?;
     freed
 }
 
-fn free_member(file: &File, volume: &str, member: &Member) -> io::Result<()> {
+/// Gives the member of a volume the name [`REMOVED`].
+fn rename_member(file: &File, volume: &str, member: &Member) -> io::Result<()> {
     let header_start = member.start - BLOCK;
     let mut header = tar::Header::new_gnu();
     file.read_exact_at(header.as_mut_bytes(), header_start)?;
@@ -106,15 +122,16 @@ fn free_member(file: &File, volume: &str, member: &Member) -> io::Result<()> {
         return Ok(());
     }
 
-    // The member gets a name that no restore reads, and only then loses its content.
     header.as_old_mut().name.fill(0);
     header.set_path(REMOVED)?;
     header.set_cksum();
-    file.write_all_at(header.as_bytes(), header_start)?;
-    file.sync_data()?;
-    if member.length > 0 {
-        let punch_hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        fallocate(file, punch_hole, member.start, member.length)?;
+    file.write_all_at(header.as_bytes(), header_start)
+}
+
+/// Gives the disk space of a range back. The range then reads as zeros.
+fn punch_hole(file: &File, start: u64, length: u64) -> io::Result<()> {
+    if length > 0 {
+        fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, length)?;
     }
     Ok(())
 }
@@ -154,6 +171,9 @@ mod tests {
                 assert_eq!(metadata.modified().unwrap(), written, "{name}");
                 assert!(metadata.blocks() * 512 < 3 * MIB as u64, "{name}");
             }
+
+            trim(&mut path, &kept, &Thresholds::default()).unwrap();
+            assert!(path.metadata().unwrap().len() < 3 * MIB as u64, "{name}: there is room now");
         }
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }

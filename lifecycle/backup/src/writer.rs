@@ -185,7 +185,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Handles a failed write. If a scheduled backup has run out of room, this removes the volume
-    /// that was added last, which is the largest one. In any other case, it returns the error.
+    /// that was added last, which is normally the largest one. In any other case, it returns the error.
     pub(crate) fn make_room(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         let is_full = error.downcast_ref().is_some_and(is_out_of_room);
         if !is_full || self.rotation.is_none() {
@@ -195,7 +195,7 @@ impl<'a> Writer<'a> {
         self.truncate(start)?;
         self.done.insert(volume.name_any());
         self.too_large.push(anyhow!(
-            "{} does not fit on the backup disk ({}); make room there, or exclude it with {}",
+            "{} does not fit on the backup disk ({}); use a disk that can take it, or exclude it with {}",
             shown(&volume),
             error.root_cause(),
             exclusion_command(&volume)

@@ -116,6 +116,7 @@ fn report_lines(masters: &[Report], now: Timestamp) -> String {
                 Some((file, time)) => {
                     format!("backup    {name}: {} ago, {file}\n", span(time, now))
                 }
+                None if error.is_some() => format!("backup    {name}: no complete one\n"),
                 None => format!("backup    {name}: none yet\n"),
             };
             for last_copy in last_copies {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::api::ListParams;
 use kube::runtime::watcher::Config;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
@@ -25,7 +26,7 @@ use crate::Messages;
 use crate::archive::Member;
 use crate::catalog::Catalog;
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
-use crate::volumes::{Agent, Endangered, attempt, relocate, unmark, update};
+use crate::volumes::{Agent, Endangered, argument, attempt, relocate, unmark, update};
 use objects::Objects;
 use place::Place;
 
@@ -41,6 +42,23 @@ pub async fn restore(
     overwrite: bool,
     messages: Messages,
 ) -> anyhow::Result<()> {
+    // The rescue of a deleted claim comes first. It must not wait for the check of a large archive,
+    // nor depend on a good one, and the advice of other checks may make the user stop a pod.
+    let endangered = match find_present_volume(client, name).await? {
+        Some(volume) => Endangered::find(client, &volume).await?,
+        None => Endangered::default(),
+    };
+    let mut facts = Facts {
+        // These two are the safe assumptions until the archive and the nodes have been read.
+        archive_has_files: false,
+        volume_has_files: true,
+        overwrite,
+        stopping_pods_erases_files: !endangered.is_empty(),
+    };
+    if plan_replacement(facts) == Plan::Rescue {
+        return Err(endangered.rescue(client).await);
+    }
+
     // Check the backup, the objects, the nodes and the pods.
     let (saved, archive) = find(backup, name)?;
     let progress = Progress::on_terminal(archive.length);
@@ -49,19 +67,8 @@ pub async fn restore(
         bytes.map_err(|error| anyhow!("its files are damaged ({error}): use another backup"))?;
     let mut objects =
         Objects::read(client, backup, saved, name == format!("pv/{}", saved.name_any())).await?;
-    let endangered = Endangered::find(client, &objects.volume).await?;
-    let facts = Facts {
-        archive_has_files: archive.has_files()?,
-        // This is the safe assumption until `Place::find` has asked the nodes.
-        volume_has_files: true,
-        overwrite,
-        stopping_pods_erases_files: !endangered.is_empty(),
-    };
-    // The rescue precedes the other checks, because their advice may make the user stop a pod.
-    if plan_replacement(facts) == Plan::Rescue {
-        return Err(endangered.rescue(client).await);
-    }
-    objects.check_not_being_deleted()?;
+    facts.archive_has_files = archive.has_files()?;
+    objects.check_not_being_deleted(name)?;
     objects.check_no_newer_files(facts, messages)?;
     let (limit, needed) =
         (size_limit(&objects.volume), bytes.min(size_limit(saved).unwrap_or(bytes)));
@@ -129,7 +136,7 @@ pub async fn restore(
     } else if facts.archive_has_files {
         format!("restored {name} on node {to}")
     } else {
-        format!("restored {name} on node {to} with no files, because its saved copy is empty")
+        format!("restored {name} on node {to} with no files, because its archive is empty")
     };
     (messages.say)(&result);
     if let Some(former) = place.former.as_ref().filter(|_| objects.existed)
@@ -141,6 +148,18 @@ pub async fn restore(
         ));
     }
     Ok(())
+}
+
+/// The volume that `NAMESPACE/CLAIM` or `pv/NAME` refers to in the running cluster.
+async fn find_present_volume(
+    client: &Client,
+    name: &str,
+) -> anyhow::Result<Option<PersistentVolume>> {
+    let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
+    let is_named = |volume: &PersistentVolume| {
+        argument(volume) == name || format!("pv/{}", volume.name_any()) == name
+    };
+    Ok(all.into_iter().find(is_named))
 }
 
 /// Explains that the restore does not replace the files that a node has.

@@ -113,14 +113,14 @@ impl Objects {
 
     /// Refuses a claim or a namespace that is being deleted, because it cannot be created again
     /// until it is gone. Call this only when no files are [endangered](crate::volumes::Endangered).
-    pub(super) fn check_not_being_deleted(&self) -> anyhow::Result<()> {
+    pub(super) fn check_not_being_deleted(&self, argument: &str) -> anyhow::Result<()> {
         let namespace = self.namespace.iter().map(|namespace| ("namespace", namespace.meta()));
         let claim = self.claim.iter().map(|claim| ("claim", claim.meta()));
         for (kind, metadata) in namespace.chain(claim) {
             ensure!(
                 metadata.deletion_timestamp.is_none(),
                 "{kind} {} is being deleted, which waits for its pods. Scale their workload to 0, \
-                 and repeat this command when the {kind} is gone",
+                 wait until the {kind} is gone, and run `skiff restore BACKUP --volume {argument}`",
                 metadata.name.as_deref().unwrap_or_default()
             );
         }
@@ -134,8 +134,14 @@ impl Objects {
         facts: Facts,
         messages: Messages,
     ) -> anyhow::Result<()> {
-        let Some(rescued) = &self.rescued else { return Ok(()) };
         let Some(claim) = &self.claim else { return Ok(()) };
+        let gets_rescued_volume = claim.uid().is_none() && is_rescued(&self.volume);
+        if gets_rescued_volume && facts.overwrite {
+            (messages.warn)(
+                "--overwrite replaces the files that were rescued from the deleted claim",
+            );
+        }
+        let Some(rescued) = &self.rescued else { return Ok(()) };
         let found = format!(
             "the claim was deleted and created again, and volume {rescued} still has the files of \
              the deleted claim, which are newer than the backup"
@@ -145,9 +151,10 @@ impl Objects {
             return Ok(());
         }
         bail!(
-            "{found}. To copy those files into the new claim, stop its pods and run `skiffctl \
-             volume export pv/{rescued} | skiffctl volume import {} -n {}`. With --overwrite, \
-             this command uses the backup instead, and deletes any files of the new claim",
+            "{found}. To copy those files into the new claim, stop its pods, and run `skiffctl \
+             volume export pv/{rescued} {rescued}.tar.gz` and then `skiffctl volume import {} \
+             {rescued}.tar.gz -n {}`. With --overwrite, this command uses the backup instead, and \
+             deletes any files of the new claim",
             claim.name_any(),
             claim.namespace().unwrap_or_default()
         )
@@ -217,8 +224,8 @@ impl Objects {
     }
 }
 
-/// The volume that was rescued when a claim of this name was deleted. A volume that was already
-/// rescued at the time of the backup does not count, because the backup has the newer files.
+/// The volume that was rescued when the backup's `claim`, or a later one of its name, was deleted.
+/// The volume of an even earlier claim does not count, because the backup has the newer files.
 fn find_rescued(
     claim: &PersistentVolumeClaim,
     all: &[PersistentVolume],
@@ -229,8 +236,10 @@ fn find_rescued(
         let was_of_this_claim = reference.is_some_and(|reference| {
             reference.name == claim.metadata.name && reference.namespace == claim.metadata.namespace
         });
-        let is_in_backup = backup.volume(&volume.name_any()).is_some_and(is_rescued);
-        is_rescued(volume) && was_of_this_claim && !is_in_backup && home(volume).is_some()
+        let name = volume.name_any();
+        let is_of_earlier_claim =
+            volume_of(claim) != Some(&name) && backup.volume(&name).is_some_and(is_rescued);
+        is_rescued(volume) && was_of_this_claim && !is_of_earlier_claim && home(volume).is_some()
     };
     let candidates = all.iter().filter(is_candidate);
     // The first claim that was deleted is the one whose files follow those of the backup.

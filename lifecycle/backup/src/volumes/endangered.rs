@@ -4,8 +4,12 @@
 //! When that pod stops, the reclaim policy `Delete` erases the files. A user who has deleted a claim
 //! by mistake often turns to a restore at this very moment, and a restore needs the pods to stop.
 //! So the volume first gets the policy `Retain`, with which it outlives its claim.
+//!
+//! The usual way to stop pods is to scale their workload to 0. That has a danger of its own: a
+//! StatefulSet with `whenScaled: Delete` then deletes the claims of all its replicas.
 
 use anyhow::{Context, anyhow};
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
@@ -15,25 +19,60 @@ use skiff_client::Api;
 
 use super::{argument, claim, pods_of, update};
 
-/// The volumes whose claims are being deleted, and whose files will be erased with those claims.
+/// The patch that lets a volume outlive its claim.
+const RETAIN_PATCH: &str = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+/// The patch that reserves a released volume for the next claim with the same name.
+const RESERVE_PATCH: &str = r#"{"spec":{"claimRef":{"uid":null}}}"#;
+
+/// The volumes whose files will be erased with their claims when certain pods stop.
+#[derive(Default)]
 pub struct Endangered(Vec<PersistentVolume>);
 
 impl Endangered {
-    /// Finds the volumes that are in danger if the user stops the pods of `volume`.
+    /// Finds the volumes that are in danger if a restore or an import into `volume` goes on.
     pub async fn find(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Self> {
+        Self::find_with(client, volume, false).await
+    }
+
+    /// Finds the volumes that are in danger if the user scales the workload of `volume` to 0.
+    pub async fn by_scaling_down(
+        client: &Client,
+        volume: &PersistentVolume,
+    ) -> anyhow::Result<Self> {
+        Self::find_with(client, volume, true).await
+    }
+
+    async fn find_with(
+        client: &Client,
+        volume: &PersistentVolume,
+        scales_down: bool,
+    ) -> anyhow::Result<Self> {
         let Some((namespace, own_claim)) = claim(volume) else { return Ok(Self(Vec::new())) };
-        let mut claims = claims_being_deleted(client, namespace).await?;
+        let is_namespace_deleted = is_namespace_deleted(client, namespace).await?;
+        let is_deleted = |claim: &PersistentVolumeClaim| {
+            is_namespace_deleted || claim.metadata.deletion_timestamp.is_some()
+        };
+        let claims_api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace);
+        let listed = claims_api.list(&ListParams::default()).await;
+        let mut claims = unless_forbidden(listed).context("cannot list the claims")?;
+        let pods = pods_of(client, volume).await?;
+
+        // If the volume's own claim is being deleted, the user has to scale its workload to 0, and
+        // the same accident may have hit the claims of other pods. Otherwise only the volume's own
+        // pods stop, but they may use further claims.
+        let is_own_claim_deleted =
+            claims.iter().any(|claim| claim.name_any() == own_claim && is_deleted(claim));
+        let mut sets = Vec::new();
+        if scales_down || is_own_claim_deleted {
+            sets = sets_that_delete_claims(client, namespace, &pods).await?;
+        }
+        claims.retain(|claim| {
+            let loses_its_pods = is_own_claim_deleted || pods.iter().any(|pod| uses(pod, claim));
+            let goes_with_its_replica = sets.iter().any(|set| is_claim_of_replica(claim, set));
+            (is_deleted(claim) && loses_its_pods) || goes_with_its_replica
+        });
         if claims.is_empty() {
             return Ok(Self(Vec::new()));
-        }
-
-        // If the volume's own claim is being deleted, the same accident may have hit the claims of
-        // other pods, and the user will stop the whole workload. Otherwise only the volume's own
-        // pods stop, but they may use further claims.
-        let is_own_claim_deleted = claims.iter().any(|claim| claim.name_any() == own_claim);
-        if !is_own_claim_deleted {
-            let pods = pods_of(client, volume).await?;
-            claims.retain(|claim| pods.iter().any(|pod| uses_claim(pod, claim)));
         }
 
         let api = Api::<PersistentVolume>::all(client.clone());
@@ -56,8 +95,8 @@ impl Endangered {
     pub fn warning(&self) -> String {
         let names: Vec<String> = self.0.iter().map(ResourceExt::name_any).collect();
         format!(
-            "the deletion of claim {} erases files as soon as the pods stop. To keep those files, \
-             first run `skiffctl patch pv {} -p '{{\"spec\":{{\"persistentVolumeReclaimPolicy\":\"Retain\"}}}}'`",
+            "claim {} is being deleted, or will be deleted by a scale-down, which erases its \
+             files. To keep the files, first run `skiffctl patch pv {} -p '{RETAIN_PATCH}'`",
             self.claim_names(),
             names.join(" ")
         )
@@ -79,13 +118,17 @@ impl Endangered {
             }
             commands.push(format!("`skiff restore BACKUP --volume {}`", argument(volume)));
         }
+        let names: Vec<String> = self.0.iter().map(ResourceExt::name_any).collect();
         anyhow!(
-            "the deletion of claim {} would have erased its files as soon as its pods stopped. \
-             The files are safe now, because Skiff has changed the reclaim policy to Retain. To \
-             get the claim back with these files, scale its workload to 0, wait until the claim \
-             is gone, and run {}",
+            "a claim is being deleted, so stopping the pods would have erased the files of {}. \
+             The files are safe now, because Skiff has changed their reclaim policy to Retain.\n\
+             To get them back, scale the workload to 0, wait until the claims are gone, and run \
+             {}.\n\
+             If no backup has these files, run `skiffctl patch pv {} -p '{RESERVE_PATCH}'` \
+             instead of the restore, and create the claims again",
             self.claim_names(),
-            commands.join(" and ")
+            commands.join(" and "),
+            names.join(" ")
         )
     }
 
@@ -104,31 +147,52 @@ pub(crate) fn reclaim_policy(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref()
 }
 
-/// The claims of a namespace that are being deleted, either by themselves or with the namespace.
-async fn claims_being_deleted(
-    client: &Client,
-    namespace: &str,
-) -> anyhow::Result<Vec<PersistentVolumeClaim>> {
+async fn is_namespace_deleted(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let found = Api::<Namespace>::all(client.clone()).get_opt(namespace).await;
-    let is_namespace_deleted = match found {
-        Ok(found) => found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()),
-        // An import needs no permission to read namespaces. The claims still show their deletion.
-        Err(kube::Error::Api(status)) if status.code == 403 => false,
-        Err(error) => return Err(error).context("cannot read the claim's namespace"),
-    };
-
-    let api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace);
-    let mut claims = match api.list(&ListParams::default()).await {
-        Ok(claims) => claims,
-        // An import into `pv/NAME` needs no permission to list claims either.
-        Err(kube::Error::Api(status)) if status.code == 403 => Vec::new(),
-        Err(error) => return Err(error).context("cannot list the claims"),
-    };
-    claims.retain(|claim| is_namespace_deleted || claim.metadata.deletion_timestamp.is_some());
-    Ok(claims)
+    let found = unless_forbidden(found).context("cannot read the claim's namespace")?;
+    Ok(found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()))
 }
 
-fn uses_claim(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+/// The StatefulSets that own one of these pods, and delete their claims when they are scaled down.
+async fn sets_that_delete_claims(
+    client: &Client,
+    namespace: &str,
+    pods: &[Pod],
+) -> anyhow::Result<Vec<StatefulSet>> {
+    let api = Api::<StatefulSet>::namespaced(client.clone(), namespace);
+    let listed = api.list(&ListParams::default()).await;
+    let mut sets = unless_forbidden(listed).context("cannot list the StatefulSets")?;
+    sets.retain(|set| {
+        let mut owners = pods.iter().flat_map(|pod| pod.owner_references());
+        let owns_a_pod = owners.any(|owner| set.metadata.uid.as_ref() == Some(&owner.uid));
+        owns_a_pod && policy_when_scaled(set) == Some("Delete")
+    });
+    Ok(sets)
+}
+
+fn policy_when_scaled(set: &StatefulSet) -> Option<&str> {
+    let policy = set.spec.as_ref()?.persistent_volume_claim_retention_policy.as_ref()?;
+    policy.when_scaled.as_deref()
+}
+
+/// Whether the claim has the name `TEMPLATE-SET-ORDINAL`, which the StatefulSet gives its claims.
+fn is_claim_of_replica(claim: &PersistentVolumeClaim, set: &StatefulSet) -> bool {
+    let name = claim.name_any();
+    let templates = set.spec.iter().flat_map(|spec| spec.volume_claim_templates.iter().flatten());
+    let prefixes = templates.map(|template| format!("{}-{}-", template.name_any(), set.name_any()));
+    let mut ordinals = prefixes.filter_map(|prefix| name.strip_prefix(&prefix));
+    ordinals.any(|ordinal| ordinal.parse::<u32>().is_ok())
+}
+
+/// An import needs no permission for these look-ups, so a refusal counts as an empty answer.
+fn unless_forbidden<T: Default>(answer: kube::Result<T>) -> kube::Result<T> {
+    match answer {
+        Err(kube::Error::Api(status)) if status.code == 403 => Ok(T::default()),
+        answer => answer,
+    }
+}
+
+fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let mut volumes = spec(pod).volumes.iter().flatten();
     volumes.any(|volume| claim_name(&pod.name_any(), volume) == claim.metadata.name)
 }

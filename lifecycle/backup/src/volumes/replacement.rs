@@ -65,9 +65,9 @@ impl Facts {
     /// that does so. It is not suggested for an empty archive, because it would only erase files.
     pub fn advice_about_kept_files(&self, overwrite: &str) -> String {
         if self.archive_has_files {
-            format!("{overwrite} deletes these files and replaces them with the saved copy")
+            format!("{overwrite} deletes these files and replaces them with those of the archive")
         } else {
-            "the saved copy is empty, so the volume keeps its files; use another copy".to_owned()
+            "the archive is empty, so the volume keeps its files; use another one".to_owned()
         }
     }
 }
@@ -78,13 +78,13 @@ impl Plan {
     pub async fn warn_if_empty(self, volume: &str, messages: Messages) {
         match self {
             Self::WriteEmpty => (messages.warn)(&format!(
-                "the saved copy is empty, so {volume} gets no files; if you expected files, use \
-                 an older copy"
+                "the archive of {volume} is empty, so it brings no files; if you expected files, \
+                 use an older one"
             )),
             Self::Erase => {
                 (messages.warn)(&format!(
-                    "the saved copy is empty, so --overwrite erases all files of {volume} and \
-                     brings none back"
+                    "the archive of {volume} is empty, so --overwrite erases all files of that \
+                     volume and brings none back"
                 ));
                 // A warning is of no use if the files are gone before the user has read it.
                 if messages.shows_progress {

@@ -162,14 +162,6 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
         let overwrite = if args.overwrite { " --overwrite" } else { "" };
         let preview = Preview::read(&mut archive).await?;
         whole_backup::refuse(&preview, &(in_backups(&volume) + overwrite))?;
-        check_room(client, home, &volume.name_any(), total).await?;
-        // Pods that wait for a lost volume may stay, and start when it is back.
-        if let Err(in_use) = check_unused(client, &volume).await
-            && (pods_of(client, &volume).await?.iter().any(is_running)
-                || !is_missing(client, &volume, &nodes).await)
-        {
-            return Err(in_use);
-        }
 
         facts.archive_has_files = preview.has_files();
         // `tar` writes an archive without any member for a mistyped path. That never erases files.
@@ -182,6 +174,14 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
             plan => plan.warn_if_empty(&shown, messages()).await,
         }
 
+        check_room(client, home, &volume.name_any(), total).await?;
+        // Pods that wait for a lost volume may stay, and start when it is back.
+        if let Err(in_use) = check_unused(client, &volume).await
+            && (pods_of(client, &volume).await?.iter().any(is_running)
+                || !is_missing(client, &volume, &nodes).await)
+        {
+            return Err(in_use);
+        }
         let progress = Progress::new(total);
         let show_progress = |bytes| progress.show(bytes);
         let sent = agent.import(&transfer, facts.overwrite, archive, &show_progress).await?;

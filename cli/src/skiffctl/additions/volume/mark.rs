@@ -85,7 +85,7 @@ pub(super) async fn check_unused(client: &Client, volume: &PersistentVolume) -> 
     for pod in pods_of(client, volume).await? {
         if let Some(node) = spec(&pod).node_name.as_ref().filter(|node| !node.is_empty()) {
             let pod = pod.name_any();
-            let endangered = Endangered::find(client, volume).await?;
+            let endangered = Endangered::by_scaling_down(client, volume).await?;
             ensure!(
                 endangered.is_empty(),
                 "pod {pod} on node {node} uses it, but do not stop that pod yet: {}",
