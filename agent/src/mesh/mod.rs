@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skiff_api::mesh::{self, CONDITION, ENABLED, LEAVING};
 use skiff_api::pod::{condition, is_static, spec, uid};
 use skiff_client::{Api, Delays, Reflector, watch_with};
@@ -82,9 +81,6 @@ impl Mesh {
     /// Serves the link once it is needed, and calls `wake` when a namespace's label changes.
     pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
         self.needed.notified().await;
-        // A member takes up to nine descriptors, and a shell's default limit is 1,024.
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let follow = async {
             let events =
                 watch_with(Api::all(self.client.clone()), Default::default(), Delays::ONE_SECOND);

@@ -20,6 +20,7 @@ mod cluster_dir;
 mod files;
 mod guidance;
 mod log;
+mod open_files;
 mod scopes;
 
 pub use args::{config_file, etcd_url, resources as resource_args, shutdown as shutdown_args};
@@ -228,6 +229,9 @@ fn daemon(
     }?;
     if let Err(error) = skiff_agent::oom_score::protect() {
         tracing::debug!(%error, "not protected from the OOM killer, which needs CAP_SYS_RESOURCE");
+    }
+    if let Err(error) = open_files::raise_limit() {
+        tracing::warn!(%error, "cannot raise the limit of open files; a busy node may run out");
     }
     match block_on(command) {
         Ok(Next::Exit) => Ok(()),

@@ -114,6 +114,8 @@ async fn send(server: SocketAddr, query: &Message) -> anyhow::Result<Message> {
             return Ok(message);
         }
     }
+    // The caller has counted one open file for this exchange.
+    drop(socket);
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(&[&u16::try_from(bytes.len())?.to_be_bytes()[..], &bytes].concat()).await?;
     buffer.resize(stream.read_u16().await?.into(), 0);

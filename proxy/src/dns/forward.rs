@@ -4,7 +4,7 @@
 //! The servers are those in the host's `/etc/resolv.conf`, which is read again when it
 //! changes. If there is none other than this one, the response is SERVFAIL at once, so
 //! that clients in a cluster without network do not wait for a time-out. The same
-//! applies when too many queries are pending.
+//! applies when too many queries are pending, or when they have too many sockets open.
 //!
 //! A resolver on the host's loopback also serves `/etc/hosts`, whose loopback addresses would
 //! lead a pod to itself. For such a name the servers behind systemd-resolved decide.
@@ -25,7 +25,7 @@ use tracing::debug;
 use super::answer::lower_case;
 use super::exchange::{Question, Response};
 use super::own_names::{self, Known};
-use super::places::Places;
+use super::places::{Places, Share};
 use super::upstream::{Server, ask_any};
 
 /// The servers behind systemd-resolved.
@@ -54,6 +54,8 @@ pub struct Forwarder {
     /// Locked for look-ups and updates, never across an await.
     upstream: Mutex<Upstream>,
     places: Places,
+    /// The sockets to other name servers. A query has one for each server that it waits for.
+    sockets: Places,
     names_tx: watch::Sender<Known>,
 }
 
@@ -76,6 +78,7 @@ impl Forwarder {
             own: own.collect(),
             upstream: Mutex::default(),
             places: Places::default(),
+            sockets: Places::for_sockets(),
             names_tx: watch::Sender::new(Known::Names(Arc::default())),
         }
     }
@@ -108,9 +111,10 @@ impl Forwarder {
         if let Some(reply) = names.answer(&question.name, question.kind) {
             return reply.into();
         }
+        let sockets = self.sockets.share_of(client);
         match names.servers(&question.name) {
-            Some(servers) => ask_any(&servers, question).await,
-            None => ask_host(&self.servers(), || self.uplinks(), question).await,
+            Some(servers) => ask_any(&servers, question, &sockets).await,
+            None => ask_host(&self.servers(), || self.uplinks(), question, &sockets).await,
         }
     }
 
@@ -144,9 +148,10 @@ async fn ask_host(
     servers: &[Arc<Server>],
     uplinks: impl FnOnce() -> Vec<Arc<Server>>,
     question: &Question,
+    sockets: &Share,
 ) -> Response {
     let loopback = |record: &Record| record.data.ip_addr().filter(IpAddr::is_loopback);
-    let mut response = ask_any(servers, question).await;
+    let mut response = ask_any(servers, question, sockets).await;
     if response.reply.answers.iter().all(|record| loopback(record).is_none()) {
         return response;
     }
@@ -158,7 +163,7 @@ async fn ask_host(
     let has_real = response.reply.answers.iter().any(is_real);
     let uplinks = if is_local && !has_real { uplinks() } else { Vec::new() };
     if !uplinks.is_empty() {
-        response = ask_any(&uplinks, question).await;
+        response = ask_any(&uplinks, question, sockets).await;
     }
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = lower_case(&question.name);
@@ -190,6 +195,7 @@ fn plan_upstream(resolv_conf: &str, own: &[SocketAddr]) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dns::upstream::tests::sockets;
 
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 244, 0, 7));
 
@@ -231,14 +237,16 @@ mod tests {
             (machine, None, None),
         ] {
             let uplinks = futures::future::join_all(uplink.map(fake)).await;
-            let reply = ask_host(&[fake(stub).await], || uplinks, &question).await.reply;
+            let reply =
+                ask_host(&[fake(stub).await], || uplinks, &question, &sockets()).await.reply;
             let found = reply.answers.first().and_then(|record| record.data.ip_addr());
             assert_eq!(found, expected.map(IpAddr::from), "{stub:?} {uplink:?}");
         }
         let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
         let question = Question::plain(Name::from_ascii(host + ".lan.").unwrap(), RecordType::A);
         let dnsmasq = fake(machine).await;
-        let reply = ask_host(&[fake(machine).await], || vec![dnsmasq], &question).await.reply;
+        let reply =
+            ask_host(&[fake(machine).await], || vec![dnsmasq], &question, &sockets()).await.reply;
         assert_eq!((reply.code, reply.answers), (ResponseCode::NXDomain, vec![]));
     }
 

@@ -14,6 +14,7 @@ mod exchange;
 pub mod forward;
 mod own_names;
 mod places;
+mod tcp;
 mod upstream;
 mod wire;
 
@@ -50,13 +51,6 @@ pub(crate) const PREFERRED_PORT: u16 = 10053;
 
 /// Time after the start during which queries wait for the list of Services.
 const LISTING_GRACE: Duration = Duration::from_secs(5);
-
-/// Time-out of idle TCP connections. They use the agent's file descriptors, and their number
-/// has no limit.
-const TCP_IDLE: Duration = Duration::from_secs(10);
-
-/// Maximum number of pending responses per TCP connection; then it waits.
-const TCP_RESPONSES: usize = 32;
 
 /// A server that is bound to its port, and answers once `serve` runs.
 pub struct DnsServer {
@@ -129,12 +123,13 @@ impl DnsServer {
 
     /// Answers queries until cancelled.
     pub async fn serve(self, cancel: CancellationToken) -> anyhow::Result<()> {
-        let mut server = Server::new(self.handler);
+        let handler = Arc::new(self.handler);
+        let mut server = Server::new(UdpHandler(Arc::clone(&handler)));
         server.register_socket(self.udp);
-        server.register_listener(self.tcp, TCP_IDLE, TCP_RESPONSES);
         tokio::select! {
             () = cancel.cancelled() => server.shutdown_gracefully().await?,
             ended = server.block_until_done() => ended?,
+            never = tcp::serve(self.tcp, handler, Places::for_sockets()) => match never {},
         }
         Ok(())
     }
@@ -175,6 +170,21 @@ impl Handler {
     fn admits(&self, client: IpAddr) -> bool {
         self.machines.as_ref().is_none_or(|machines| machines.borrow().contains(&client))
             || self.zone.cluster_cidr.iter().any(|pods| pods.contains(&client))
+    }
+
+    /// Checks a request, and sends its response.
+    async fn handle(&self, request: &Request, responses: impl ResponseHandler) -> ResponseInfo {
+        let reply = match wire::question(request) {
+            Ok(_) if !self.admits(request.src().ip()) => ResponseCode::Refused.into(),
+            Ok(question) => {
+                let name = &question.name;
+                let reply = self.respond(request.src().ip(), &question);
+                let reply = guard(Work::Request, || format!("DNS query for {name}"), reply).await;
+                reply.unwrap_or_else(|_| ResponseCode::ServFail.into())
+            }
+            Err(code) => code.into(),
+        };
+        wire::send(request, reply, responses).await
     }
 
     /// The complete response to a query.
@@ -224,24 +234,17 @@ impl Handler {
     }
 }
 
+/// Passes the queries that hickory receives over UDP to the handler, which [`tcp`] uses too.
+struct UdpHandler(Arc<Handler>);
+
 #[async_trait::async_trait]
-impl RequestHandler for Handler {
+impl RequestHandler for UdpHandler {
     async fn handle_request<R: ResponseHandler, T: Time>(
         &self,
         request: &Request,
         responses: R,
     ) -> ResponseInfo {
-        let reply = match wire::question(request) {
-            Ok(_) if !self.admits(request.src().ip()) => ResponseCode::Refused.into(),
-            Ok(question) => {
-                let name = &question.name;
-                let reply = self.respond(request.src().ip(), &question);
-                let reply = guard(Work::Request, || format!("DNS query for {name}"), reply).await;
-                reply.unwrap_or_else(|_| ResponseCode::ServFail.into())
-            }
-            Err(code) => code.into(),
-        };
-        wire::send(request, reply, responses).await
+        self.0.handle(request, responses).await
     }
 }
 

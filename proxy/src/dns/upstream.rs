@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::exchange::{Question, Response, exchange};
+use super::places::Share;
 
 /// Time after which the next server is asked as well.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -35,11 +36,16 @@ const CACHED: usize = 256;
 const CACHED_RECORDS: usize = 32;
 
 /// Asks the servers until one knows the name, or knows that it does not exist.
-pub(super) async fn ask_any(servers: &[Arc<Server>], question: &Question) -> Response {
+/// Each server that is being asked takes one of the client's `sockets`.
+pub(super) async fn ask_any(
+    servers: &[Arc<Server>],
+    question: &Question,
+    sockets: &Share,
+) -> Response {
     let (silent, healthy): (Vec<_>, Vec<_>) =
         servers.iter().partition(|server| server.silent_at.lock().is_some());
     if !healthy.is_empty() {
-        silent.iter().for_each(|server| server.try_again(question));
+        silent.iter().for_each(|server| server.try_again(question, sockets));
     }
     let mut order = healthy.into_iter().chain(silent);
     let mut asked = FuturesUnordered::new();
@@ -47,7 +53,7 @@ pub(super) async fn ask_any(servers: &[Arc<Server>], question: &Question) -> Res
     loop {
         let latest = order.next();
         if let Some(server) = latest {
-            asked.push(server.ask(question));
+            asked.push(server.ask(question, sockets));
         }
         tokio::select! {
             biased;
@@ -75,10 +81,14 @@ impl Server {
         Arc::new(Self { address, cache: Mutex::default(), silent_at: Mutex::default() })
     }
 
-    async fn ask(&self, question: &Question) -> Response {
+    async fn ask(&self, question: &Question, sockets: &Share) -> Response {
         if let Some(response) = self.cached(question) {
             return response;
         }
+        let Some(_socket) = sockets.take() else {
+            debug!(address = %self.address, "too many sockets are open to ask a name server");
+            return ResponseCode::ServFail.into();
+        };
         let answered = timeout(TIMEOUT, exchange(self.address, question)).await;
         let Ok(Ok(mut response)) = answered else {
             debug!(address = %self.address, "a name server does not answer");
@@ -107,7 +117,7 @@ impl Server {
     }
 
     /// Sends a copy of a query, if a trial is due. Its task ends within `TIMEOUT`.
-    fn try_again(self: &Arc<Self>, question: &Question) {
+    fn try_again(self: &Arc<Self>, question: &Question, sockets: &Share) {
         if self.silent_at.lock().is_none_or(|at| at.elapsed() < TRIAL_PAUSE) {
             return;
         }
@@ -115,7 +125,8 @@ impl Server {
         // A cached answer would prove nothing.
         self.cache.lock().clear();
         let (server, question) = (self.clone(), question.clone());
-        let trial = async move { server.ask(&question).await };
+        let sockets = sockets.clone();
+        let trial = async move { server.ask(&question, &sockets).await };
         let trial = guard(Work::Request, || "trial of a name server".into(), trial);
         tokio::spawn(trial.map(drop).boxed());
     }
@@ -135,6 +146,12 @@ pub(super) mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::dns::places::Places;
+
+    /// More sockets than any test needs.
+    pub(in super::super) fn sockets() -> Share {
+        Places::default().share_of([10, 244, 0, 7].into())
+    }
 
     /// A server that gives every name this address. `None` silences it.
     pub(in super::super) async fn fake(
@@ -168,7 +185,7 @@ pub(super) mod tests {
 
     async fn resolve(servers: &[Arc<Server>]) -> Result<String, ResponseCode> {
         let question = Question::plain(Name::from_ascii("example.org.").unwrap(), RecordType::A);
-        let reply = ask_any(servers, &question).await.reply;
+        let reply = ask_any(servers, &question, &sockets()).await.reply;
         assert!(reply.answers.iter().all(|record| record.ttl <= MAX_TTL));
         reply.answers.first().map(|record| record.data.to_string()).ok_or(reply.code)
     }
@@ -219,5 +236,23 @@ pub(super) mod tests {
             }
         };
         tokio::time::timeout(scaled(Duration::from_secs(60)), back).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_client_whose_sockets_wait_for_a_silent_server_does_not_block_others() {
+        let silent = [fake([192, 0, 2, 1], None).await.0];
+        let healthy = [fake([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
+        let question = Question::plain(Name::from_ascii("example.org.").unwrap(), RecordType::A);
+        let places = Places::new(4, 1);
+        let greedy = places.share_of([10, 244, 0, 1].into());
+        let other = places.share_of([10, 244, 0, 2].into());
+
+        let mut waiting = Box::pin(ask_any(&silent, &question, &greedy));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert_eq!(ask_any(&healthy, &question, &greedy).await.reply.code, ResponseCode::ServFail);
+        assert!(healthy[0].silent_at.lock().is_none(), "the server is not to blame");
+        assert_eq!(ask_any(&healthy, &question, &other).await.reply.code, ResponseCode::NoError);
+        drop(waiting);
+        assert!(greedy.take().is_some(), "the socket was given back");
     }
 }
