@@ -8,10 +8,12 @@
 //!
 //! When the runtime's disk is short of space, ended containers that are kept for their
 //! logs and unused images that Skiff pulled are removed before any pod is evicted.
+//! Loaded images are kept, so the messages tell the user how to remove them.
 
 mod dead_containers;
 mod limit_monitor;
 pub mod limits;
+mod loaded_images;
 mod measure;
 pub mod rank;
 
@@ -158,7 +160,12 @@ impl Evictor {
             return Ok(());
         }
         let node = About::node(&self.config.node_name);
-        let message = format!("Attempting to reclaim {}", kind.resource());
+        let advice = if place.containers { self.advice_on_loaded_images().await } else { None };
+        // The node's Event has the advice too, because there may be no pod left to evict.
+        let mut message = format!("Attempting to reclaim {}", kind.resource());
+        if let Some(advice) = &advice {
+            message = format!("{message}. {advice}");
+        }
         self.recorder.about(node, Severity::Warning, "EvictionThresholdMet", message);
         let mut pods = self.workers.pods();
         pods.retain(|pod| !self.evicted.contains(uid(pod)));
@@ -170,9 +177,23 @@ impl Evictor {
         if let Some(pod) = rank::victim(kind, &pods, &uses) {
             let used = uses.get(uid(pod)).cloned().unwrap_or_default();
             let grace = self.config.thresholds.pod_grace(short.is_hard, spec_grace(pod));
-            self.evict(pod, short.signal.name(), rank::message(short, pod, &used), grace);
+            let mut message = rank::message(short, pod, &used);
+            message.extend(advice);
+            self.evict(pod, short.signal.name(), message, grace);
         }
         Ok(())
+    }
+
+    /// Tells how to remove the unused loaded images, if there are any. An error only leaves the
+    /// advice out, because it must not prevent an eviction.
+    async fn advice_on_loaded_images(&self) -> Option<String> {
+        match self.images.unused_loaded().await {
+            Ok(unused) => loaded_images::advice(&self.config.node_name, &unused),
+            Err(error) => {
+                warn!(%error, "cannot list the unused loaded images");
+                None
+            }
+        }
     }
 
     /// Parts of a pod that are on the disk of a signal: volumes are on the agent's

@@ -10,6 +10,7 @@
 pub mod access;
 mod credentials;
 pub mod garbage_collection;
+mod loaded;
 mod name;
 pub mod peers;
 pub mod pull_records;

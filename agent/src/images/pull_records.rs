@@ -161,12 +161,15 @@ impl PullRecords {
         origin.map_or(!image.digests.is_empty(), |origin| origin >= Origin::Registry)
     }
 
+    /// Whether garbage collection treats the image with this id as a loaded one.
+    pub(super) fn is_loaded(&self, id: &str) -> bool {
+        matches!(self.origins.lock().get(id), Some(Origin::Loaded | Origin::NodeOrLoaded))
+    }
+
     /// The records without those of a loaded image's tags, since it may have no other copy.
     pub(super) fn collectable(&self) -> BTreeMap<String, PullRecord> {
-        let (mut all, origins) = (self.all(), self.origins.lock());
-        all.retain(|name, PullRecord { id, .. }| {
-            name == id || !matches!(origins.get(id), Some(Origin::Loaded | Origin::NodeOrLoaded))
-        });
+        let mut all = self.all();
+        all.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
         all
     }
 

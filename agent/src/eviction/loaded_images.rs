@@ -1,0 +1,47 @@
+//! Words the advice about loaded images for the messages of a node under disk pressure. Pure.
+
+use super::rank::bytes;
+use crate::runtime::Image;
+
+/// Number of images that the advice names.
+const NAMED: usize = 3;
+
+/// The advice for the `unused` loaded images of a node, which are sorted with the largest first.
+///
+/// The command has a placeholder instead of the images' names. An image without a container may
+/// be the only copy of what a CronJob or an evicted pod needs next, and the agent cannot know that.
+/// No image can have the name `IMAGE`, so the command removes nothing until the user has chosen.
+pub(super) fn advice(node: &str, unused: &[Image]) -> Option<String> {
+    if unused.is_empty() {
+        return None;
+    }
+    // Images may share layers, so the sum is an upper bound.
+    let size = unused.iter().map(|image| u64::try_from(image.size).unwrap_or(0)).sum::<u64>();
+    let size = bytes(size.next_multiple_of(1 << 20));
+    let names = unused.iter().filter_map(|image| image.tags.first());
+    let largest = names.take(NAMED).cloned().collect::<Vec<_>>().join(", ");
+    Some(format!(
+        "Loaded images that no container uses take up to {size} on this node (largest: {largest}). \
+         Skiff never removes loaded images by itself. Remove each image that you no longer need \
+         with `skiffctl image rm --node {node} IMAGE`."
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_names_the_size_and_a_command_that_leaves_the_choice_to_the_user() {
+        let image = |number: i64| Image {
+            tags: vec![format!("web:{number}")],
+            size: number * 100_000_000,
+            ..Image::default()
+        };
+        let text = advice("node-1", &[4, 3, 2, 1].map(image)).unwrap();
+        assert!(text.contains("954Mi on this node (largest: web:4, web:3, web:2)"), "{text}");
+        assert!(text.contains("`skiffctl image rm --node node-1 IMAGE`"), "{text}");
+        assert_eq!(crate::images::normalized("IMAGE"), None, "the placeholder is no image");
+        assert_eq!(advice("node-1", &[]), None);
+    }
+}
