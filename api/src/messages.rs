@@ -69,6 +69,13 @@ pub fn missing_in(message: &str) -> Option<(&str, &str)> {
     message.split_once(&format!("\" {NOT_FOUND}"))?.0.rsplit_once(" \"")
 }
 
+/// Whether a pod's message says that a ConfigMap, a Secret or one of their keys is missing.
+pub fn lacks_configuration(message: &str) -> bool {
+    let lacks_object = missing_in(message)
+        .is_some_and(|(kind, _)| kind.ends_with("configmap") || kind.ends_with("secret"));
+    lacks_object || message.contains(NO_KEY_FOR_VARIABLE) || message.contains(NO_KEY_FOR_VOLUME)
+}
+
 /// An object in the gateway's messages: `Secret shop/tls`.
 pub fn object(kind: &str, namespace: &str, name: &str) -> String {
     format!("{kind} {namespace}/{name}")

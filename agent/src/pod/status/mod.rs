@@ -21,7 +21,7 @@ use skiff_api::pod::{
     condition, ephemeral_as_container, is_sidecar, is_terminal, is_terminal_phase, mirrored_uid,
     spec,
 };
-use skiff_api::reasons;
+use skiff_api::{messages, reasons};
 
 use super::model::{
     Attempt, DEADLINE_EXCEEDED, Disruption, Failure, Observed, PULL_ERROR_SHOWN, Work, known_end,
@@ -424,7 +424,15 @@ impl View<'_> {
         let inits = spec(self.pod).init_containers.as_deref().unwrap_or_default();
         let reason =
             if inits.is_empty() { reasons::CONTAINER_CREATING } else { reasons::POD_INITIALIZING };
-        waiting(reason, String::new())
+        // The kubelet reports a volume's missing ConfigMap or Secret only in an Event. The
+        // StatefulSet controller needs it in the status, to tell this pod from a slow one.
+        let message = match &self.observed.setup_failure {
+            Some(failure) if messages::lacks_configuration(&failure.message) => {
+                failure.message.clone()
+            }
+            _ => String::new(),
+        };
+        waiting(reason, message)
     }
 
     /// The waiting state for a failure. `image` is the container's; `None` for a

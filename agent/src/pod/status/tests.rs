@@ -340,7 +340,10 @@ fn missing_volume_images_show_in_container_statuses() {
         (waiting.reason.unwrap(), waiting.message.unwrap_or_default())
     };
     found.setup_failure = Some(failed("FailedMount"));
-    assert_eq!(shown(&found, 1000).0, "ContainerCreating");
+    assert_eq!(shown(&found, 1000), ("ContainerCreating".into(), String::new()));
+    let message = messages::not_found("configmap", "old");
+    found.setup_failure = Some(Failure { message: message.clone(), ..failed("FailedMount") });
+    assert_eq!(shown(&found, 1000), ("ContainerCreating".into(), message));
     found.setup_failure = Some(failed("ErrImagePull"));
     assert_eq!(shown(&found, 1000), ("ErrImagePull".into(), "why".into()));
     let waits = "Back-off pulling the image of a volume: ErrImagePull: why";

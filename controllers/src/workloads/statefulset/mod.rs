@@ -15,6 +15,7 @@
 mod identity;
 mod plan;
 mod retention;
+mod stuck;
 
 #[cfg(test)]
 mod tests;

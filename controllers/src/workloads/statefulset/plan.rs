@@ -10,6 +10,9 @@
 //! the same bound: in a parallel set they would never become available by waiting.
 //! An ordered set waits for such a pod, unless none of its containers has ever started.
 //!
+//! An unready pod may be waiting for another pod of the set, as a replica waits for its primary.
+//! So a pod that is known to be broken does not wait for its turn behind such a pod.
+//!
 //! Without `rollingUpdate`, a pod that the update has not reached comes back with the old
 //! template only while an updated pod is unavailable. Kubernetes uses it during the whole update.
 
@@ -27,6 +30,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use super::identity::{claim_name, claim_templates, has_identity, pod_name};
 use super::retention::{is_stale, plan_owners};
+use super::stuck::{cannot_start, has_never_run, is_crashing};
 use crate::framework::meta;
 use crate::framework::pods::{self, Availability};
 use crate::workloads::deployment::{Rounding, scaled};
@@ -128,7 +132,8 @@ impl View<'_> {
     /// Whether an ordered set replaces this pod instead of waiting for it, as after a mistyped
     /// image. A pod that has never run has nothing to lose.
     fn gives_up_on(&self, ordinal: i32, pod: &Pod) -> bool {
-        // A pod of the current revision may only be slow, so it waits for its turn.
+        // A pod of the current revision may only be slow, so it waits for its turn, unless its
+        // status shows an error.
         let has_turn = || {
             let mut above = self.pods.range(ordinal + 1..self.ordinals().end);
             above.all(|(_, pod)| !self.is_outdated(pod) && self.is_available(pod))
@@ -138,7 +143,40 @@ impl View<'_> {
             && has_never_run(pod)
             && self.rolling_update().is_some()
             && self.updated_ordinals().contains(&ordinal)
-            && (revision_of(pod) != self.current || has_turn())
+            && (revision_of(pod) != self.current
+                || has_turn()
+                || self.update_may_help(ordinal, pod))
+    }
+
+    /// Whether this pod cannot start, and a pod with the new template might.
+    fn update_may_help(&self, ordinal: i32, pod: &Pod) -> bool {
+        // While an updated pod has not started either, the new template may be the broken one.
+        let mut others = self.pods.range(self.ordinals()).map(|(_, other)| other);
+        let is_update_in_doubt =
+            others.any(|other| !self.is_outdated(other) && has_never_run(other));
+        // A pod that comes back with its old template would be deleted again and again.
+        let keeps_old_template = self.spares(ordinal + 1);
+        cannot_start(pod, self.spec.template.spec.as_ref())
+            && !is_update_in_doubt
+            && !keeps_old_template
+    }
+
+    /// Whether the unavailable ordinal `ahead` delays the replacement of `pod`, which is outdated
+    /// and unready.
+    fn delays(&self, ahead: i32, pod: &Pod) -> bool {
+        let Some(other) = self.pods.get(&ahead) else { return true };
+        if self.is_outdated(other) || !pods::is_active(other) {
+            return true;
+        }
+        // The other pod has the right template, and may be unready only because it needs `pod`.
+        // If it is newer than `pod`, it may instead be a replacement that is still starting.
+        let is_rollback = self.current == self.update;
+        let is_newer = other.metadata.creation_timestamp > pod.metadata.creation_timestamp;
+        let was_never_reached = is_rollback && !is_newer;
+        // The user has given up the template of a failed update, by a rollback or a correction.
+        let is_abandoned = revision_of(pod) != self.current;
+        let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
+        !(was_never_reached || (is_abandoned && is_broken))
     }
 
     fn availability(&self, pod: &Pod) -> Availability {
@@ -164,14 +202,6 @@ impl View<'_> {
 /// Name of the revision from which the pod was made.
 pub(super) fn revision_of(pod: &Pod) -> &str {
     meta::label(&pod.metadata, REVISION_LABEL).unwrap_or_default()
-}
-
-fn has_never_run(pod: &Pod) -> bool {
-    let lists =
-        pod.status.iter().flat_map(|it| [&it.init_container_statuses, &it.container_statuses]);
-    let mut states = lists.flatten().flatten().flat_map(|it| it.state.iter().chain(&it.last_state));
-    pods::phase(pod) == "Pending"
-        && states.all(|it| it.running.is_none() && it.terminated.is_none())
 }
 
 impl Plan {
@@ -291,8 +321,12 @@ impl Plan {
             unavailable.sort_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_untouched));
         }
         // A pod that is ready serves, even before `minReadySeconds` have passed.
-        let idle = (unavailable.iter().take(bound).filter_map(outdated))
-            .filter(|pod| view.availability(pod) == Availability::Unready);
+        let idle = unavailable.iter().enumerate().filter_map(|(position, ordinal)| {
+            let pod = outdated(ordinal)?;
+            let delaying = unavailable[..position].iter().filter(|ahead| view.delays(**ahead, pod));
+            let has_turn = delaying.take(bound).count() < bound;
+            (has_turn && view.availability(pod) == Availability::Unready).then_some(pod)
+        });
         let spare = bound.saturating_sub(unavailable.len());
         let chosen = idle.chain(available.iter().filter_map(outdated).take(spare));
         self.steps.extend(chosen.map(|pod| Step::Delete(Arc::clone(pod))));

@@ -1,6 +1,7 @@
 //! Tables for single plans, and a model that runs many of them against events.
 
 mod model;
+mod stuck;
 
 use k8s_openapi::api::apps::v1::{
     RollingUpdateStatefulSetStrategy, StatefulSetOrdinals,

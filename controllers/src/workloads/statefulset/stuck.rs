@@ -1,0 +1,88 @@
+//! Tells a pod that cannot start with its template from a pod that is only slow. Pure.
+//!
+//! Only an error in the pod's status counts as evidence. The time that a pod has waited does not,
+//! because a large image or a volume may take any time.
+
+use k8s_openapi::api::core::v1::{ContainerStateWaiting, ContainerStatus, Pod, PodSpec};
+use skiff_api::{conditions, messages, reasons};
+
+use crate::framework::pods;
+
+const IMAGE_ERRORS: [&str; 4] = [
+    reasons::ERR_IMAGE_PULL,
+    reasons::IMAGE_PULL_BACK_OFF,
+    reasons::ERR_IMAGE_NEVER_PULL,
+    reasons::INVALID_IMAGE_NAME,
+];
+
+/// Whether none of the pod's containers has ever started.
+pub(super) fn has_never_run(pod: &Pod) -> bool {
+    let mut states = statuses(pod).flat_map(|status| status.state.iter().chain(&status.last_state));
+    pods::phase(pod) == "Pending"
+        && states.all(|state| state.running.is_none() && state.terminated.is_none())
+}
+
+/// Whether the pod waits because of an error. `template` is that of the pod's replacement.
+pub(super) fn cannot_start(pod: &Pod, template: Option<&PodSpec>) -> bool {
+    let has_other_needs = || {
+        let specs = pod.spec.as_ref().zip(template);
+        specs.is_some_and(|(spec, template)| is_scheduled_differently(spec, template))
+    };
+    // A pod is also unschedulable while its node restarts. Then a new pod would wait as well.
+    waiting_states(pod).any(is_error) || (is_unschedulable(pod) && has_other_needs())
+}
+
+/// Whether a container of the pod has failed repeatedly, and waits for its next start.
+pub(super) fn is_crashing(pod: &Pod) -> bool {
+    waiting_states(pod).any(|state| state.reason.as_deref() == Some(reasons::CRASH_LOOP_BACK_OFF))
+}
+
+fn is_error(state: &ContainerStateWaiting) -> bool {
+    let message = state.message.as_deref();
+    match state.reason.as_deref().unwrap_or_default() {
+        // A node also gives this reason while it waits for the API server or for a device plugin.
+        "CreateContainerConfigError" => message.is_none_or(|message| {
+            messages::lacks_configuration(message) || message.contains(messages::RUN_AS_NON_ROOT)
+        }),
+        reasons::CONTAINER_CREATING | reasons::POD_INITIALIZING => {
+            message.is_some_and(messages::lacks_configuration)
+        }
+        reason => IMAGE_ERRORS.contains(&reason),
+    }
+}
+
+fn is_unschedulable(pod: &Pod) -> bool {
+    let all = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions::find(all, "PodScheduled")
+        .is_some_and(|condition| condition.reason.as_deref() == Some("Unschedulable"))
+}
+
+/// Whether `template` selects other nodes, tolerates more taints, or requests other resources.
+/// Admission adds tolerations and requests to a pod, so only those of the template are compared.
+fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
+    let node_affinity = |spec: &PodSpec| spec.affinity.clone()?.node_affinity;
+    if pod.node_selector != template.node_selector || node_affinity(pod) != node_affinity(template)
+    {
+        return true;
+    }
+    let tolerations = pod.tolerations.as_deref().unwrap_or_default();
+    if template.tolerations.iter().flatten().any(|wanted| !tolerations.contains(wanted)) {
+        return true;
+    }
+    pod.containers.iter().zip(&template.containers).any(|(observed, desired)| {
+        let observed = observed.resources.clone().unwrap_or_default().requests.unwrap_or_default();
+        let desired = desired.resources.clone().unwrap_or_default().requests.unwrap_or_default();
+        desired.iter().any(|(resource, amount)| observed.get(resource) != Some(amount))
+    })
+}
+
+fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    let statuses = pod.status.iter();
+    let lists =
+        statuses.flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+    lists.flatten().flatten()
+}
+
+fn waiting_states(pod: &Pod) -> impl Iterator<Item = &ContainerStateWaiting> {
+    statuses(pod).filter_map(|status| status.state.as_ref()?.waiting.as_ref())
+}
