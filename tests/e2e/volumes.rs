@@ -142,6 +142,31 @@ fn an_images_volume_below_a_claim_is_on_the_claim() {
 }
 
 #[test]
+fn an_event_reports_the_files_of_a_later_image_that_a_claim_hides() {
+    let lab = LAB.get();
+    let namespace = Namespace::new(&lab, "hidden-files");
+    create(&namespace, &claim("data", ""));
+    let base = "skiff-example/busybox:latest";
+    let mut images = Vec::new();
+    for (name, version) in [("first", "1"), ("rebuilt", "1"), ("changed", "2")] {
+        let committed = Committed(format!("skiff-test-hidden-{name}-{}", std::process::id()));
+        let image = format!("{}:1", committed.0);
+        let build = format!("mkdir -p /data/lib; echo {version} >/data/lib/version");
+        docker(&["run", "--network=none", "--name", &committed.0, base, "sh", "-c", &build]).ok();
+        docker(&["commit", "--change", "VOLUME /data/lib", &committed.0, &image]).ok();
+        images.push(committed);
+        create(&namespace, &pod(name, "data", "cat /data/lib/version").replace(base, &image));
+        namespace.wait("its end", &format!("get pod {name}"), |row| row.contains("Completed"));
+        assert_eq!(namespace.kubectl(&format!("logs {name}")).ok().trim(), "1");
+    }
+    let events = "get events --no-headers --field-selector reason=ImageFilesHidden";
+    namespace.wait("only the Event of the last pod", events, |rows| {
+        rows.lines().count() == 1 && rows.contains("pod/changed") && rows.contains("lib/version")
+    });
+    namespace.kubectl("delete pod,pvc --all --now").ok();
+}
+
+#[test]
 fn read_write_once_pod_claims_admit_one_pod() {
     let lab = LAB.get();
     let namespace = Namespace::new(&lab, "once-pod");

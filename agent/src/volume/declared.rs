@@ -15,8 +15,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
 use skiff_api::pod::spec;
 
+pub(crate) use super::first_copy::Source;
 use super::mounts::{ANSWER, may_hang};
-use super::{first_copy, image, subpath};
+use super::{first_copy, hidden_files, image, subpath};
 use crate::runtime::Mount;
 
 /// The mounts of a container by path, each with the name of its volume if that is a claim.
@@ -146,12 +147,34 @@ impl Directory {
         may_hang(self.root(), ANSWER, check).await.unwrap_or(false)
     }
 
+    /// Whether it is known to have got its first files from this image.
+    pub(crate) async fn is_from_image(&self, image_id: &str) -> bool {
+        let sub = self.sub.clone();
+        let image_id = image_id.to_owned();
+        let check = move |root: &Path| first_copy::is_from_image(root, &sub, &image_id);
+        may_hang(self.root(), ANSWER, check).await.unwrap_or(false)
+    }
+
+    /// A file of `image_dir` that this directory hides. See [`hidden_files::find`].
+    pub(crate) async fn find_hidden_file(
+        &self,
+        image_dir: PathBuf,
+        mounted: Vec<PathBuf>,
+    ) -> io::Result<Option<PathBuf>> {
+        let directory = self.clone();
+        let search = move |_: &Path| {
+            hidden_files::find(directory.root(), &directory.sub, &image_dir, &mounted)
+        };
+        // Other calls for the volume do not wait for the turn of this path.
+        may_hang(&self.root().join(&self.sub), hidden_files::SEARCH_TIME * 2, search).await
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.outer.read_only
     }
 
     /// Gives it the files and the owner of `source`, which must stay until this ends or is dropped.
-    pub(crate) async fn fill(&self, source: PathBuf, fs_group: Option<i64>) -> io::Result<()> {
+    pub(crate) async fn fill(&self, source: Source, fs_group: Option<i64>) -> io::Result<()> {
         let (this, caller) = (self.clone(), Arc::new(()));
         let waiting = Arc::downgrade(&caller);
         let copy = move |_: &Path| {

@@ -7,6 +7,9 @@
 //! The file `.skiff-lock-NAME` exists meanwhile. Its lock makes other pods wait, on any node. It has
 //! a length while files are moved in, so the next start completes a move that a crash interrupted.
 //!
+//! The copy is made after the init containers of other images, so that one of them can fill the
+//! directory instead. Directories and empty files do not fill it: mounts and `mkdir` leave those.
+//!
 //! Pods may change the claim at any time, so all paths start at open directories.
 
 use std::fs::{self, File};
@@ -14,12 +17,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{
-    Access, CWD, Mode, OFlags, RenameFlags, XattrFlags, access, fgetxattr, fsetxattr,
+    Access, CWD, Mode, OFlags, RenameFlags, XattrFlags, access, fgetxattr, fsetxattr, getxattr,
     renameat_with, syncfs,
 };
 use skiff_files::remove_tree;
@@ -31,12 +35,45 @@ use crate::error::tolerate;
 
 /// Extended attribute that tells an emptied directory from a new one. It names the source.
 const FILLED: &str = "user.skiff.filled";
+/// Extended attribute with the [`Record`]: nanoseconds since 1970, a space, and the image's id.
+pub(super) const RECORD: &str = "user.skiff.first-copy";
 /// Root, and the user that an NFS server turns root into.
 const ROOTS: [u32; 2] = [0, 65534];
 /// Pods that may take the lock first, before a start fails and is retried.
 const MAX_HOLDERS: usize = 100;
-/// Depth below a directory at which mount points are recognized.
-const MAX_DEPTH: usize = 4;
+/// A directory with deeper subdirectories than this counts as used.
+const MAX_DEPTH: usize = 16;
+
+/// The files for a first copy.
+pub(crate) struct Source {
+    /// Their directory on the host.
+    pub(crate) dir: PathBuf,
+    /// The image that they come from. `None` if a container may have changed them.
+    pub(crate) image_id: Option<String>,
+}
+
+/// When a directory got the files of an image, and which image that was.
+pub(super) struct Record {
+    /// By the clock of the claim's file system, so that it is comparable with the times of files.
+    pub(super) filled_at: SystemTime,
+    image_id: String,
+}
+
+impl Record {
+    pub(super) fn read(dir: &File) -> Option<Self> {
+        let mut value = [0; 256];
+        let length = getxattr(path_of(dir), RECORD, &mut value).ok()?;
+        let (nanoseconds, image_id) = str::from_utf8(&value[..length]).ok()?.split_once(' ')?;
+        let filled_at = UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds.parse().ok()?))?;
+        Some(Self { filled_at, image_id: image_id.to_owned() })
+    }
+
+    fn write(&self, dir: &File) -> io::Result<()> {
+        let nanoseconds = self.filled_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        let value = format!("{nanoseconds} {}", self.image_id);
+        Ok(fsetxattr(dir, RECORD, value.as_bytes(), XattrFlags::empty())?)
+    }
+}
 
 /// Whether `root`/`sub` is new, or its copy is incomplete.
 pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
@@ -53,15 +90,21 @@ pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
 /// Whether `root`/`sub` is marked as a copy of `source`.
 pub(super) fn is_from(root: &Path, sub: &Path, source: &Path) -> io::Result<bool> {
     let (dir, mut mark) = (open_beneath(root, sub, false)?, [0; libc::PATH_MAX as usize]);
-    let length = rustix::fs::getxattr(path_of(&dir), FILLED, &mut mark)?;
+    let length = getxattr(path_of(&dir), FILLED, &mut mark)?;
     Ok(mark[..length] == *source.as_os_str().as_bytes())
+}
+
+/// Whether `root`/`sub` is known to have got its first files from this image.
+pub(super) fn is_from_image(root: &Path, sub: &Path, image_id: &str) -> io::Result<bool> {
+    let dir = File::from(open_beneath(root, sub, false)?);
+    Ok(Record::read(&dir).is_some_and(|record| record.image_id == image_id))
 }
 
 /// Copies `source` to `root`/`sub` if that is due. `is_intact` confirms that the source has stayed.
 pub(super) fn ensure(
     root: &Path,
     sub: &Path,
-    source: &Path,
+    source: &Source,
     fs_group: Option<i64>,
     is_intact: &dyn Fn() -> bool,
 ) -> io::Result<()> {
@@ -75,13 +118,13 @@ pub(super) fn ensure(
         // The volume's root shows whether its driver applies `fsGroup`.
         let of_volume = root.metadata()?;
         let group = fs_group.filter(|group| *group == i64::from(of_volume.gid()));
-        let filled = stage(source, &staging, group).and_then(|staged| {
+        let filled = stage(&source.dir, &staging, group).and_then(|staged| {
             if !is_intact() {
                 return Err(ErrorKind::Interrupted.into());
             }
             // A directory that cannot have its owner is as open as the volume, like a `subPath`.
             let copied = staged.metadata()?;
-            let has_owner = copied.uid() == source.metadata()?.uid();
+            let has_owner = copied.uid() == source.dir.metadata()?.uid();
             lock.set_len(1)?;
             lock.sync_all()?;
             move_in(&staged, &dir, source, if has_owner { &copied } else { &of_volume })
@@ -106,30 +149,59 @@ fn stage(source: &Path, staging: &Path, group: Option<i64>) -> io::Result<File> 
 }
 
 /// Moves the files, and gives a missing or bare `dir` the owner and mode of `model`.
-fn move_in(staged: &File, dir: &Path, source: &Path, model: &fs::Metadata) -> io::Result<()> {
+fn move_in(staged: &File, dir: &Path, source: &Source, model: &fs::Metadata) -> io::Result<()> {
     let keeps_owner = dir.symlink_metadata().is_ok_and(|found| !is_bare(&found));
     let dir = &ensure_dir(dir)?;
-    let entries = fs::read_dir(path_of(staged))?.collect::<io::Result<Vec<_>>>()?;
-    let has_files = !entries.is_empty();
-    for entry in entries {
-        let (from, to) = (entry.path(), path_of(dir).join(entry.file_name()));
-        // NFS lacks the flag.
-        if renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).is_err()
-            && to.symlink_metadata().is_err()
-        {
-            fs::rename(from, to)?;
-        }
-    }
+    let has_files = fs::read_dir(path_of(staged))?.next().is_some();
+    move_entries(staged, dir, MAX_DEPTH)?;
     // An image that gives neither files nor an owner leaves the directory to the next one.
     if has_files || !is_bare(model) {
-        let mark = source.as_os_str().as_bytes();
+        let mark = source.dir.as_os_str().as_bytes();
         tolerate_refusal(fsetxattr(dir, FILLED, mark, XattrFlags::empty()).map_err(Into::into))?;
+        if let Some(image_id) = source.image_id.clone() {
+            let record = Record { filled_at: dir.metadata()?.modified()?, image_id };
+            tolerate_refusal(record.write(dir))?;
+        }
     }
     if !keeps_owner {
-        tolerate_refusal(fchown(dir, Some(model.uid()), Some(model.gid())))?;
-        tolerate_refusal(dir.set_permissions(model.permissions()))?;
+        copy_owner_and_mode(model, dir)?;
     }
     tolerate_refusal(dir.sync_all())
+}
+
+/// Moves the entries of `staged` into `dir`, and replaces nothing. If both have a subdirectory of
+/// the same name, its entries are moved in the same way.
+fn move_entries(staged: &File, dir: &File, depth: usize) -> io::Result<()> {
+    let entries = fs::read_dir(path_of(staged))?.collect::<io::Result<Vec<_>>>()?;
+    for entry in entries {
+        let from = entry.path();
+        let to = path_of(dir).join(entry.file_name());
+        if renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).is_ok() {
+            continue;
+        }
+        let Ok(existing) = to.symlink_metadata() else {
+            // NFS lacks the flag.
+            fs::rename(from, to)?;
+            continue;
+        };
+        let model = entry.metadata()?;
+        if existing.is_dir() && model.is_dir() && depth > 0 {
+            let subdirectory = open(&to, OFlags::DIRECTORY)?;
+            move_entries(&open(&from, OFlags::DIRECTORY)?, &subdirectory, depth - 1)?;
+            if is_bare(&existing) {
+                copy_owner_and_mode(&model, &subdirectory)?;
+            }
+            // The move is not a change by a pod, so the directory gets the image's time.
+            tolerate_refusal(subdirectory.set_modified(model.modified()?))?;
+            tolerate_refusal(subdirectory.sync_all())?;
+        }
+    }
+    Ok(())
+}
+
+fn copy_owner_and_mode(model: &fs::Metadata, dir: &File) -> io::Result<()> {
+    tolerate_refusal(fchown(dir, Some(model.uid()), Some(model.gid())))?;
+    tolerate_refusal(dir.set_permissions(model.permissions()))
 }
 
 /// Whether `dir` is missing, or is empty and was never filled.
@@ -149,21 +221,23 @@ fn is_new(dir: &Path) -> io::Result<bool> {
     Ok(is_unfilled && is_vacant(&dir, MAX_DEPTH))
 }
 
-/// Whether `dir` holds at most mount points, as an init container or a `subPath` leaves them.
+/// Whether `dir` holds only directories and empty files. Their owners and modes tell nothing:
+/// those of a mount point depend on runc's version, and an init container may run `chown -R`.
 fn is_vacant(dir: &File, depth: usize) -> bool {
-    let is_mount_point = |entry: io::Result<fs::DirEntry>| {
+    let has_no_data = |entry: io::Result<fs::DirEntry>| {
         let file = open(&entry?.path(), OFlags::PATH)?;
         let found = file.metadata()?;
         io::Result::Ok(match found.is_dir() {
-            true => ROOTS.contains(&found.uid()) && depth > 0 && is_vacant(&file, depth - 1),
-            false => is_bare(&found) && found.len() == 0,
+            true => depth > 0 && is_vacant(&file, depth - 1),
+            false => found.is_file() && found.len() == 0,
         })
     };
     fs::read_dir(path_of(dir))
-        .is_ok_and(|mut all| all.all(|it| is_mount_point(it).unwrap_or(false)))
+        .is_ok_and(|mut entries| entries.all(|entry| has_no_data(entry).unwrap_or(false)))
 }
 
-/// Whether owner and mode are those of a mount point that runc made. `fsGroup` makes that 775.
+/// Whether a directory has the owner and mode that runc or a plain `mkdir` gives it, so that
+/// nobody has chosen them. `fsGroup` turns that mode into 775.
 fn is_bare(dir: &fs::Metadata) -> bool {
     ROOTS.contains(&dir.uid()) && matches!(dir.mode() & 0o777, 0o755 | 0o775)
 }
@@ -218,7 +292,7 @@ fn ensure_dir(path: &Path) -> io::Result<File> {
     open(path, OFlags::DIRECTORY)
 }
 
-fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<File> {
     Ok(rustix::fs::open(path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
@@ -252,7 +326,8 @@ mod tests {
         }
 
         fn copy(&self, is_intact: &dyn Fn() -> bool) -> io::Result<()> {
-            ensure(&self.at(""), Path::new("data"), self.0[0].path(), Some(7), is_intact)
+            let source = Source { dir: self.0[0].path().into(), image_id: Some("first".into()) };
+            ensure(&self.at(""), Path::new("data"), &source, Some(7), is_intact)
         }
 
         fn is_due(&self) -> bool {
@@ -338,5 +413,49 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn mount_points_and_prepared_directories_do_not_stop_the_copy() {
+        // The first two are left by an old and a current runc, and the third by `chown -R`.
+        for (mode, owner) in [(0o755, 0), (0o644, 0), (0o644, 5)] {
+            let Some(claim) = Fixture::new(999) else { return };
+            let image_conf = claim.0[0].path().join("conf");
+            fs::create_dir(&image_conf).unwrap();
+            fs::write(image_conf.join("defaults"), "image").unwrap();
+            chown(&image_conf, Some(999), None).unwrap();
+            for dir in ["data", "data/conf", "data/logs"] {
+                fs::create_dir(claim.at(dir)).unwrap();
+                fs::set_permissions(claim.at(dir), fs::Permissions::from_mode(0o755)).unwrap();
+                chown(claim.at(dir), Some(owner), None).unwrap();
+            }
+            let mount_point = File::create(claim.at("data/conf/mounted")).unwrap();
+            mount_point.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
+            fchown(&mount_point, Some(owner), None).unwrap();
+            // Without extended attributes, a chosen owner is the only sign of an earlier copy.
+            let has_attributes =
+                rustix::fs::setxattr(claim.at(""), FILLED, b"1", XattrFlags::empty()).is_ok();
+            if owner != 0 && !has_attributes {
+                continue;
+            }
+
+            claim.copy(&|| true).unwrap();
+            assert_eq!((claim.count("data"), claim.count("data/conf")), (4, 2), "{mode:o} {owner}");
+            let expected_owner = if owner == 0 { 999 } else { owner };
+            for dir in ["data", "data/conf"] {
+                assert_eq!(claim.at(dir).metadata().unwrap().uid(), expected_owner, "{dir}");
+            }
+            assert!(!claim.is_due());
+        }
+    }
+
+    #[test]
+    fn a_directory_that_an_init_container_has_filled_gets_no_copy() {
+        let Some(claim) = Fixture::new(999) else { return };
+        fs::create_dir_all(claim.at("data/logs")).unwrap();
+        fs::write(claim.at("data/logs/first"), "init").unwrap();
+        assert!(!claim.is_due());
+        claim.copy(&|| true).unwrap();
+        assert_eq!(claim.count("data"), 1);
     }
 }

@@ -27,6 +27,7 @@ mod empty_dir;
 mod first_copy;
 pub(crate) mod for_add_ons;
 mod hanging;
+mod hidden_files;
 mod host_path;
 mod image;
 pub(crate) mod local;

@@ -11,9 +11,12 @@ use super::super::context::Context;
 use super::{Start, containers_of, create};
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, Mount, State, labels};
-use crate::volume::declared::{MountTable, claim_at, clean, is_storage, volume_at};
+use crate::volume::declared::{
+    Directory, MountTable, Source, claim_at, clean, is_storage, volume_at,
+};
 
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
+const IMAGE_FILES_HIDDEN: &str = "ImageFilesHidden";
 /// Errors of a claim that takes no files from root, such as some NFS exports.
 const REFUSALS: [ErrorKind; 2] = [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
 
@@ -24,6 +27,7 @@ pub(super) async fn mounts(
     wanted: &Spec,
     start: &Start,
     spec: &ContainerSpec,
+    image_id: &str,
 ) -> Result<Vec<Mount>> {
     let mut mounts = Vec::new();
     let Some(table) = MountTable::of(pod, wanted, &spec.mounts) else { return Ok(mounts) };
@@ -56,7 +60,8 @@ pub(super) async fn mounts(
                         Some((_, dir)) => dir.clone(),
                         None => image_files(ctx, start, spec, path).await?,
                     };
-                    match new.fill(source.clone(), fs_group).await {
+                    let image_id = old.is_empty().then(|| image_id.to_owned());
+                    match new.fill(Source { dir: source.clone(), image_id }, fs_group).await {
                         Err(error) if REFUSALS.contains(&error.kind()) => directory = None,
                         filled if old.is_empty() => filled.with_context(failed)?,
                         filled => filled.with_context(|| {
@@ -65,7 +70,14 @@ pub(super) async fn mounts(
                     }
                 }
             }
-            Some(_) => {}
+            Some(used) => {
+                // The comparison only leads to a warning, so the container starts without it too.
+                let compared = warn_of_image_files(ctx, pod, start, spec, image_id, used, path);
+                if let Err(error) = compared.await {
+                    let error = format!("{error:#}");
+                    tracing::warn!(error, ?path, "cannot compare an image's VOLUME with its claim");
+                }
+            }
         }
         for (_, dir) in old.iter().filter(|(owner, _)| owner.label(labels::CONTAINER) == start.name)
         {
@@ -85,6 +97,47 @@ pub(super) async fn mounts(
         mounts.push(directory.bind(&place, path).await.with_context(failed)?);
     }
     Ok(mounts)
+}
+
+/// Records an Event if the claim's `directory` hides files that the image has at `path`.
+async fn warn_of_image_files(
+    ctx: &Context,
+    pod: &Pod,
+    start: &Start,
+    spec: &ContainerSpec,
+    image_id: &str,
+    directory: &Directory,
+    path: &Path,
+) -> Result<()> {
+    // Docker must copy the image's files for the comparison, so avoid it where it tells nothing new.
+    if directory.is_from_image(image_id).await {
+        return Ok(());
+    }
+    let is_restart = containers_of(ctx, pod).await?.iter().any(|container| {
+        container.label(labels::CONTAINER) == start.name
+            && container.image_id == image_id
+            && container.state != State::Created
+    });
+    if is_restart {
+        return Ok(());
+    }
+
+    let image_dir = image_files(ctx, start, spec, path).await?;
+    let targets = spec.mounts.iter().map(|mount| clean(&mount.target));
+    let mounted = targets.filter_map(|target| Some(target.strip_prefix(path).ok()?.to_owned()));
+    let Some(file) = directory.find_hidden_file(image_dir, mounted.collect()).await? else {
+        return Ok(());
+    };
+    let message = format!(
+        "the container does not see its image's version of {file:?}, because the image's VOLUME \
+         {path:?} is on the volume {volume:?}, which keeps the files that it already has; if that \
+         directory holds data, no action is needed; if it holds program files, move them to a \
+         path in the image that is not below the volume's mountPath",
+        file = path.join(file),
+        volume = directory.volume,
+    );
+    ctx.recorder.pod(pod, Some(&start.name), Severity::Warning, IMAGE_FILES_HIDDEN, message);
+    Ok(())
 }
 
 /// Calls [`warn_of_hidden`] for adopted containers. They keep running.

@@ -163,7 +163,8 @@ async fn container_spec(
     for add_on in ctx.add_ons() {
         add_on.complete(pod, wanted, &mut spec).await.map_err(config_error)?;
     }
-    let declared = Box::pin(declared_volumes::mounts(ctx, pod, wanted, start, &spec)).await;
+    let declared =
+        Box::pin(declared_volumes::mounts(ctx, pod, wanted, start, &spec, &image.id)).await;
     spec.mounts.extend(
         declared.map_err(|error| Failed::new("CreateContainerError", format!("{error:#}")))?,
     );
