@@ -10,6 +10,7 @@ mod address;
 mod definition;
 mod labels;
 mod network;
+mod own_keys;
 mod pod;
 mod ports;
 mod quota;
@@ -71,6 +72,7 @@ impl Warnings {
     pub fn about_write(kind: &Resource, object: &Value, old: Option<&Value>) -> Vec<String> {
         let all = |object| {
             let mut warnings = Self::default();
+            own_keys::warn(kind.kind, object, &mut warnings);
             without_effect::warn(kind, object, &mut warnings);
             if let Some(warn) = kind.warn {
                 warn(object, &mut warnings);
@@ -88,9 +90,12 @@ impl Warnings {
         warnings
     }
 
-    /// The fields without effect that a write adds to a custom object.
+    /// The fields and values without effect that a write adds to a custom object.
     pub fn about_custom_write(object: &Value, old: Option<&Value>) -> Vec<String> {
-        Self::added(object, old, without_effect::custom)
+        Self::added(object, old, |object, warnings| {
+            own_keys::custom(object, warnings);
+            without_effect::custom(object, warnings);
+        })
     }
 
     /// The fields without effect that a write of `ephemeralcontainers` adds to a pod.

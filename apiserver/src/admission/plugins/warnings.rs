@@ -1,9 +1,9 @@
 //! Warns clients of probable mistakes in an object, and of kinds that no
 //! controller acts on.
 //!
-//! Changes of metadata or status alone are skipped: they cause no new warnings,
-//! and controllers make many of them. So are the controllers' pods, because the author
-//! of their template has had the same warnings.
+//! Changes of the status are skipped: they cause no new warnings, and controllers make
+//! many of them. So are the controllers' pods, because the author of their template has
+//! had the same warnings.
 
 use serde_json::Value;
 use skiff_api::catalogue;
