@@ -8,7 +8,7 @@ use crate::ingress::class;
 use crate::isolation::has_selector;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
-use crate::settings::{Dialect, Settings};
+use crate::settings::{Dialect, Settings, flag};
 
 pub(super) const USE_DEFAULTS: &str =
     "set ingress-nginx-defaults: \"true\" in the ConfigMap kube-system/skiff-gateway";
@@ -32,8 +32,18 @@ const ALTERNATIVES: [(&str, &str); 13] = [
 
 const COUNTED: &str = "counts for the whole cluster; multiply it by the replicas of ingress-nginx";
 
+const OFF_IS_OBEYED: &str =
+    "obeys \"off\", which ingress-nginx ignores; remove it to keep the default";
+const FALSE_IS_OBEYED: &str =
+    "obeys \"false\", which ingress-nginx ignores; remove it to keep the default";
+
 /// Annotations that work a little differently if their value contains a text.
-const NOTES: [(&str, &str, &str); 7] = [
+const NOTES: [(&str, &str, &str); 12] = [
+    ("ssl-redirect", "off", OFF_IS_OBEYED),
+    ("force-ssl-redirect", "off", OFF_IS_OBEYED),
+    ("cors-allow-credentials", "off", OFF_IS_OBEYED),
+    ("proxy-request-buffering", "false", FALSE_IS_OBEYED),
+    ("mirror-request-body", "false", FALSE_IS_OBEYED),
     (
         "auth-url",
         "https://",
@@ -127,7 +137,7 @@ fn review_path(cluster: &Cluster<'_>, host: &str, path: &Value) -> Option<(Effec
     let has_expressions = || {
         cluster.list(Kind::Ingress).any(|(_, it)| {
             paths(it).any(|(other, _)| other == host)
-                && (annotation(it, "use-regex") == Some("true")
+                && (annotation(it, "use-regex").and_then(flag) == Some(true)
                     || annotation(it, "rewrite-target").is_some())
         })
     };

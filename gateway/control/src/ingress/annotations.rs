@@ -19,7 +19,7 @@ use super::defaults::Defaults;
 use crate::foreign::{self, OwnGuards};
 use crate::json::Json as _;
 use crate::problem::{Effect, Problem};
-use crate::settings::{Dialect, flag};
+use crate::settings::{Dialect, flag, means_no};
 use crate::translation::Scope;
 
 const PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -27,6 +27,10 @@ const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 const OLD_PREFIX: &str = "ingress.kubernetes.io/";
 /// Values are copied into every route of their Ingress.
 const MAX_BYTES: usize = 4096;
+
+/// The spellings of false that Go's `ParseBool` accepts. For any other value of
+/// `enable-global-auth`, even `off`, ingress-nginx keeps the authentication on.
+const FALSE_IN_GO: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"];
 
 /// Annotations that tune nginx, or with the value after `=` ask for what the gateway does anyway.
 const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering proxy-buffer-size \
@@ -64,15 +68,34 @@ impl<'a> Annotations<'a> {
         let unread = meant.map(|(name, value)| (name.as_str(), value.text().trim())).collect();
         let has = |name| peek(&unread, name).is_some();
         let is = |name, value| peek(&unread, name).and_then(flag) == Some(value);
+        let global_auth = peek(&unread, "enable-global-auth");
+        let has_global_auth = scope.settings.text("global-auth-url").is_some() && !has("auth-url");
         let defaults = Defaults {
             settings: scope.settings,
             has_allowlist: has("allowlist-source-range") || has("whitelist-source-range"),
-            uses_global_auth: scope.settings.text("global-auth-url").is_some()
-                && !has("auth-url")
-                && !is("enable-global-auth", false),
+            uses_global_auth: has_global_auth
+                && !global_auth.is_some_and(|value| FALSE_IN_GO.contains(&value)),
             passes_tls: is("ssl-passthrough", true),
         };
-        Self { scope, unread, defaults, dialect, variables: Rc::default(), warnings: Vec::new() }
+        let mut annotations = Self {
+            scope,
+            unread,
+            defaults,
+            dialect,
+            variables: Rc::default(),
+            warnings: Vec::new(),
+        };
+        if let Some(value) = global_auth
+            && defaults.uses_global_auth
+            && flag(value) != Some(true)
+        {
+            let error = invalid!(
+                "annotation enable-global-auth: {value:?} does not turn global authentication off; \
+                 use \"false\""
+            );
+            annotations.warn(Effect::Ignored, error);
+        }
+        annotations
     }
 
     /// Whether the value is a part of global authentication.
@@ -180,7 +203,7 @@ impl<'a> Annotations<'a> {
     pub(super) fn unenforced_guards(&mut self, own: OwnGuards) -> Vec<ConfigError> {
         let mut errors = Vec::new();
         self.unread.retain(|name, value| {
-            let is_on = !matches!(*value, "" | "none") && flag(value) != Some(false);
+            let is_on = !value.is_empty() && !means_no(value);
             let checked = if is_on && is_among(name, GUARDS) {
                 Err(invalid!("Skiff cannot enforce {name}; replace or remove it"))
             } else if name.starts_with(PREFIX) {
@@ -261,7 +284,10 @@ fn is_harmless(name: &str, value: &str) -> bool {
     if value.is_empty() {
         return !is_among(name, OFF_IF_EMPTY);
     }
-    is_among(name, HARMLESS) || is_among(&format!("{name}={}", value.to_lowercase()), HARMLESS)
+    let is_listed_with = |value: &str| is_among(&format!("{name}={value}"), HARMLESS);
+    is_among(name, HARMLESS)
+        || is_listed_with(&value.to_lowercase())
+        || flag(value).is_some_and(|is_on| is_listed_with(&is_on.to_string()))
 }
 
 pub(super) fn parse<T: FromStr<Err: Display>>(text: &str) -> ConfigResult<T> {

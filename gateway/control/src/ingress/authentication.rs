@@ -181,6 +181,10 @@ mod tests {
             ),
             (global, "", "/", "external authentication", true),
             (global, "enable-global-auth=false", "/", "external authentication", false),
+            (global, "enable-global-auth=False", "/", "external authentication", false),
+            (global, "enable-global-auth=0", "/", "external authentication", false),
+            (global, "enable-global-auth=off", "/", "external authentication", true),
+            (global, "enable-global-auth=no", "/", "external authentication", true),
             (private, "", "/", "refuse", true),
         ] {
             let mut cluster = Cluster::default();

@@ -5,6 +5,7 @@ use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch};
 
 use super::annotations::Annotations;
 use crate::settings::Dialect;
+use crate::settings::means_no;
 
 /// Indexes of the backends in the joined route.
 const MAIN: usize = 0;
@@ -20,8 +21,10 @@ pub(super) struct Canary {
 impl Canary {
     pub(super) fn read(annotations: &mut Annotations<'_>) -> Option<Self> {
         // A canary has no guards of its own, so with an invalid value it must not serve by itself.
-        annotations.peek("canary")?;
-        if annotations.flag("canary") == Some(false) {
+        let value = annotations.peek("canary")?;
+        // This call reports an invalid value.
+        annotations.flag("canary");
+        if means_no(value) {
             return None;
         }
         let switches = || {

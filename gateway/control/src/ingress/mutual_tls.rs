@@ -12,6 +12,7 @@ use super::access::own_secret;
 use super::annotations::Annotations;
 use crate::problem::Effect;
 use crate::references::certificate;
+use crate::settings::means_no;
 
 /// The policy for all paths of the Ingress's hosts. If it cannot be built, it refuses everyone.
 pub(super) fn clients(annotations: &mut Annotations<'_>) -> Option<Arc<Policy>> {
@@ -82,10 +83,11 @@ pub(super) fn backend_tls(annotations: &mut Annotations<'_>) -> ConfigResult<Arc
     annotations.with("proxy-ssl-protocols", |text| {
         text.find("TLSv1.2").ok_or_else(|| "TLS 1.2 and 1.3 are always offered".into())
     });
-    // Every value other than `off`, even `false`, turns verification on.
-    let trust = match (annotations.text("proxy-ssl-verify"), &secret, name) {
-        (None | Some("off"), ..) => Trust::Any,
-        (_, Some(secret), Some(_)) => Trust::Pem(scope.reader.entry(secret, "ca.crt")?),
+    // ingress-nginx verifies only for `on`. Skiff also does so for `true` and for unknown words.
+    let verifies = annotations.text("proxy-ssl-verify").is_some_and(|value| !means_no(value));
+    let trust = match (verifies, &secret, name) {
+        (false, ..) => Trust::Any,
+        (true, Some(secret), Some(_)) => Trust::Pem(scope.reader.entry(secret, "ca.crt")?),
         _ => {
             return Err(
                 "annotation proxy-ssl-verify needs proxy-ssl-secret and proxy-ssl-name".into()

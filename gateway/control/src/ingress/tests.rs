@@ -335,3 +335,29 @@ fn reasons(cluster: &Cluster, ingress: &str) -> Vec<&'static str> {
     let warnings = cluster.model.ingresses.warnings(&key(Kind::Ingress, ingress)).unwrap();
     warnings.iter().map(|warning| warning.reason).collect()
 }
+
+#[test]
+fn a_value_that_means_no_turns_a_check_off_and_any_other_value_turns_it_on() {
+    // Neither check can be applied here, so the route closes exactly if the check is on.
+    for annotation in ["backend-protocol=HTTPS proxy-ssl-verify", "enable-modsecurity"] {
+        let closes = |value: &str| {
+            let warnings = Cluster::new().ingress("a/i", &format!("{annotation}={value}"), "/");
+            warnings.contains("503")
+        };
+        for value in ["off", "Off", "false", "False", "FALSE", "f", "0", "no"] {
+            assert!(!closes(value), "{annotation}={value}");
+        }
+        for value in ["on", "ON", "true", "True", "t", "1", "yes", "ture"] {
+            assert!(closes(value), "{annotation}={value}");
+        }
+    }
+}
+
+#[test]
+fn an_ingress_that_says_no_to_canary_serves_by_itself() {
+    for (value, is_canary) in [("False", false), ("no", false), ("1", true), ("yes", true)] {
+        let annotations = format!("canary={value} enable-cors=true");
+        let warnings = Cluster::new().ingress("a/i", &annotations, "/");
+        assert_eq!(warnings.contains("a canary has the settings"), is_canary, "{warnings}");
+    }
+}

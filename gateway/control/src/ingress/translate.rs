@@ -23,7 +23,7 @@ use crate::foreign;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::problem::Problem;
-use crate::settings::{Dialect, items};
+use crate::settings::{Dialect, flag, items};
 use crate::translation::Scope;
 
 /// Regular expressions of one Ingress. Each may take a quarter of a megabyte.
@@ -238,7 +238,9 @@ impl Builder<'_> {
         // ingress-nginx takes a target that equals the path as no rewrite at all.
         let is_unchanged = self.annotation("rewrite-target") == Some(text);
         let uses_regex = self.options.uses_regex
-            && !(is_nginx && is_unchanged && self.annotation("use-regex") != Some("true"));
+            && !(is_nginx
+                && is_unchanged
+                && self.annotation("use-regex").and_then(flag) != Some(true));
         host.uses_regex |= uses_regex;
         let role = match path["pathType"].text() {
             "Exact" => Role::Exact,

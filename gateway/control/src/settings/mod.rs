@@ -133,13 +133,20 @@ pub(crate) fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Reads a Boolean in the spellings of ingress-nginx.
+/// Reads a Boolean. ingress-nginx takes `on` and `off` for some keys, and the spellings of Go's
+/// `ParseBool` for the others. Skiff takes both for every key, in any case.
 pub(crate) fn flag(text: &str) -> Option<bool> {
     match &*text.to_lowercase() {
         "true" | "t" | "on" | "1" => Some(true),
         "false" | "f" | "off" | "0" => Some(false),
         _ => None,
     }
+}
+
+/// Whether a value clearly means no. This is for keys that are off by default in ingress-nginx,
+/// and that Skiff turns on for an unknown value so that a typing error removes no check.
+pub(crate) fn means_no(text: &str) -> bool {
+    flag(text) == Some(false) || matches!(&*text.to_lowercase(), "no" | "n" | "none" | "disabled")
 }
 
 fn ranges(text: &str) -> Option<Vec<IpNet>> {
