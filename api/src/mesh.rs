@@ -24,6 +24,9 @@ pub const CONDITION: &str = "skiff.dev/Mesh";
 pub const JOINING: &str = "Joining";
 /// Reason of the false [`CONDITION`] of a pod that accepts mutual TLS for a little longer.
 pub const LEAVING: &str = "Leaving";
+/// Condition of a TrafficPolicy. Its message is JSON with the last selector of each Service that
+/// the policy targets. The policy uses that selector if the Service is deleted or loses its own.
+pub const LAST_SELECTORS: &str = "skiff.dev/LastSelectors";
 /// Annotation of [`NAMESPACE`] while pods may be members. It makes the gateway look for them.
 pub const RUNNING: &str = "skiff.dev/mesh-running";
 /// SPIFFE id of the API server. It names no ServiceAccount, so no node can get it.

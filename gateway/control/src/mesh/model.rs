@@ -61,6 +61,7 @@ impl Model {
         mut changes: Changes,
         has_new_pods: bool,
     ) -> Vec<Key> {
+        self.policies.last_selections.update(objects, &mut changes);
         let mut translated = self.translate(objects, &changes);
         let has_other_accounts = self.update_accounts(objects, &changes);
         // The addresses of a load balancer are in the status of its Service.

@@ -37,7 +37,10 @@ pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str
         desired = Some(json!({"parents": entries}));
     } else if let Some(plan) = model.policies.traffic.get(key) {
         let is_own = is_of_mesh(objects, plan) || has_unreported_loss(objects, plan, &observed);
-        desired = is_own.then(|| traffic_status(objects, plan, subject));
+        let guards_pods = plan.mesh.as_ref().is_some_and(|attachment| attachment.guards_pods());
+        let last_selectors = model.policies.last_selections.message(key, &observed);
+        let last_selectors = last_selectors.filter(|_| guards_pods);
+        desired = is_own.then(|| traffic_status(objects, plan, subject, last_selectors));
         warnings.extend(plan.mesh.iter().filter_map(|it| it.problem.clone()));
         warnings.extend(on_routes(model, plan));
     }

@@ -479,3 +479,85 @@ fn a_policy_that_needs_a_secret_is_told_that_the_mesh_reads_none() {
         assert_eq!(writes.contains("; the mesh reads no Secrets"), is_told, "{writes}");
     }
 }
+
+/// A strict policy for the port `http` of the Service `a/db`.
+fn policy_for_db(uid: &str, status: &Value) -> String {
+    let target = json!({"kind": "Service", "name": "db", "sectionName": "http"});
+    let spec = json!({"targetRefs": [target], "mutualTLS": "Strict"});
+    json!({"metadata": {"uid": uid}, "spec": spec, "status": status}).to_string()
+}
+
+impl Mesh {
+    fn put_db_service(&mut self, app: &str, revision: u64) {
+        let ports = json!([{"name": "http", "port": 80, "targetPort": 8080}]);
+        let metadata = json!({"resourceVersion": revision.to_string()});
+        let spec = json!({"selector": {"app": app}, "ports": ports});
+        self.put(Kind::Service, "a/db", &json!({"metadata": metadata, "spec": spec}).to_string());
+    }
+
+    fn delete_db_service(&mut self) {
+        self.event(Kind::Service, Change::Delete(named_object("a/db", "{}")));
+    }
+
+    /// Whether a new pod with this label `app` gets a guard at `port`.
+    fn protects(&self, app: &str, port: u16) -> bool {
+        let labels = Arc::new([("app".to_owned(), app.to_owned())].into());
+        let pod = Workload { namespace: "a".into(), labels, ..Workload::default() };
+        !self.table().guards(&pod, port).is_empty()
+    }
+}
+
+#[test]
+fn a_policy_keeps_its_pods_until_its_service_selects_others() {
+    let mut mesh = Mesh::new();
+    mesh.put(Kind::TrafficPolicy, "a/p", &policy_for_db("first", &Value::Null));
+    mesh.put_db_service("db", 1);
+
+    mesh.delete_db_service();
+    assert!(mesh.protects("db", 8080));
+    assert!(!mesh.protects("db", 9090) && !mesh.protects("web", 8080));
+    let status = mesh.status(Kind::TrafficPolicy, "a/p");
+    assert_eq!(reasons(&status), "TargetNotFound Recorded");
+    assert!(status.to_string().contains("still protects the pods with the labels app=db"));
+
+    mesh.service("a/db", "selector: {}");
+    assert!(mesh.protects("db", 8080), "the Service has returned without a selector");
+
+    mesh.put_db_service("next", 2);
+    assert!(mesh.protects("next", 8080) && !mesh.protects("db", 8080));
+    assert_eq!(reasons(&mesh.status(Kind::TrafficPolicy, "a/p")), "Accepted Recorded");
+
+    mesh.delete_db_service();
+    mesh.put(Kind::TrafficPolicy, "a/p", &policy_for_db("second", &Value::Null));
+    assert!(!mesh.protects("next", 8080), "a new policy with the same name inherits nothing");
+}
+
+#[test]
+fn other_processes_learn_the_last_selector_from_the_status() {
+    let mut leader = Mesh::new();
+    leader.put(Kind::TrafficPolicy, "a/p", &policy_for_db("uid", &Value::Null));
+    leader.put_db_service("db", 2);
+    let stored = policy_for_db("uid", &leader.status(Kind::TrafficPolicy, "a/p"));
+    leader.put(Kind::TrafficPolicy, "a/p", &stored);
+    leader.put_db_service("db", 3);
+    assert!(leader.writes(Kind::TrafficPolicy, "a/p").is_empty(), "the selector is unchanged");
+
+    // The status must not replace a newer selector that the process has seen itself.
+    leader.put_db_service("next", 4);
+    leader.delete_db_service();
+    assert!(leader.protects("next", 8080));
+
+    let mut restarted = Mesh::new();
+    restarted.put(Kind::TrafficPolicy, "a/p", &stored);
+    assert!(restarted.protects("db", 8080) && !restarted.protects("db", 9090));
+    restarted.event(Kind::TrafficPolicy, Change::Delete(named_object("a/p", "{}")));
+    assert!(!restarted.protects("db", 8080));
+
+    // This process has missed the Service's last change.
+    let mut late = Mesh::new();
+    late.put(Kind::TrafficPolicy, "a/p", &policy_for_db("uid", &Value::Null));
+    late.put_db_service("previous", 1);
+    late.delete_db_service();
+    late.put(Kind::TrafficPolicy, "a/p", &stored);
+    assert!(late.protects("db", 8080) && !late.protects("previous", 8080));
+}

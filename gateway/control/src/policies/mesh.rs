@@ -11,6 +11,7 @@ use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Balance, MutualTls};
 
+use super::selections::{LastSelections, Selection};
 use super::{Policies, Target};
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -55,9 +56,31 @@ struct Pods {
     port: Option<Value>,
 }
 
+/// The pods of a target, and what is wrong with the target.
+struct Found {
+    pods: Option<Pods>,
+    /// Whether `sectionName` names no port of the Service.
+    lacks_port: bool,
+    problem: Option<String>,
+}
+
+impl Found {
+    fn nothing(problem: String) -> Self {
+        Self { pods: None, lacks_port: false, problem: Some(problem) }
+    }
+}
+
+impl Attachment {
+    /// Whether the policy has fields that are enforced at some pods.
+    pub(crate) fn guards_pods(&self) -> bool {
+        !self.guards.is_empty()
+    }
+}
+
 /// Returns `None` for a policy of the gateway or of routes. `translate` takes a part of `spec`.
 pub(super) fn attach(
     reader: &Reader<'_>,
+    last_selections: &LastSelections,
     targets: &[Target],
     spec: &Value,
     translate: &dyn Fn(&Value) -> Policy,
@@ -82,11 +105,10 @@ pub(super) fn attach(
     }
     let (at_server, mut guards) = (at_server.map(Arc::new), Vec::new());
     for target in targets.iter().filter(is_own) {
-        let (pods, problem) = find_pods(reader, target, at_server.is_some());
-        let policy = match problem {
-            Some(_) => server_half().map(without_exemptions),
-            None => at_server.clone(),
-        };
+        let Found { pods, lacks_port, problem } =
+            find_pods(reader, last_selections, target, at_server.is_some());
+        let policy =
+            if lacks_port { server_half().map(without_exemptions) } else { at_server.clone() };
         problems.extend(problem.map(|message| Problem::new("TargetNotFound", message)));
         let guard = pods.zip(policy).map(|(pods, policy)| Guard { pods, policy });
         guards.extend(guard.map(Arc::new));
@@ -199,37 +221,56 @@ fn without_exemptions(mut policy: Policy) -> Arc<Policy> {
     Arc::new(policy)
 }
 
-/// The pods of a target, and what is wrong with it.
+/// Finds the pods of a target. If a Service no longer selects any, its last selector is used.
 fn find_pods(
     reader: &Reader<'_>,
+    last_selections: &LastSelections,
     (target, section): &Target,
     needs_pods: bool,
-) -> (Option<Pods>, Option<String>) {
+) -> Found {
     if target.kind == Kind::Namespace {
         let name = &target.name;
         if *name != target.namespace {
-            return (
-                None,
-                Some(format!("create the policy for Namespace {name} in that namespace")),
-            );
+            return Found::nothing(format!(
+                "create the policy for Namespace {name} in that namespace"
+            ));
         }
-        return (Some(Pods::default()), None);
+        return Found { pods: Some(Pods::default()), lacks_port: false, problem: None };
     }
-    let Some(service) = reader.get(target) else {
-        return (None, Some(format!("{target} {DOES_NOT_EXIST}")));
+    let present = reader.get(target).map(|service| Selection::of_spec(&service["spec"]));
+    let cause = match &present {
+        None => format!("{target} {DOES_NOT_EXIST}"),
+        Some(selection) if selection.selector.is_empty() && needs_pods => {
+            format!("{target} has no selector")
+        }
+        Some(selection) => return pods_at_port(selection, target, section),
     };
-    let selector = service["spec"]["selector"].as_object().cloned().unwrap_or_default();
-    if selector.is_empty() && needs_pods {
-        return (
-            None,
-            Some(format!("{target} has no selector; guard its pods by their Namespace")),
-        );
+    if !needs_pods {
+        return Found::nothing(cause);
     }
-    let mut ports = service["spec"]["ports"].list().iter();
-    let named = ports.find(|port| !section.is_empty() && port["name"] == *section);
-    let port = named.map(|port| port.get("targetPort").unwrap_or(&port["port"]).clone());
-    let problem = (port.is_none() && !section.is_empty()).then(|| {
-        format!("{target} has no port {section}; the policy guards all ports, and allows nothing, until you correct sectionName")
+    let Some(last) = last_selections.get(reader.subject, &target.name) else {
+        let advice = "target a Service that has a selector, or the Namespace";
+        return Found::nothing(format!("{cause}, so the policy protects no pod of it; {advice}"));
+    };
+    let mut found = pods_at_port(last, target, section);
+    let mut problem = format!(
+        "{cause}; the policy still protects the pods with the labels {}, which the Service selected \
+         last, until you delete the policy or change its targetRefs",
+        last.labels()
+    );
+    if let Some(about_port) = &found.problem {
+        problem = format!("{problem}; {about_port}");
+    }
+    found.problem = Some(problem);
+    found
+}
+
+/// The pods of a Service at its port `section`, or at all ports if `section` is empty.
+fn pods_at_port(selection: &Selection, service: &Key, section: &str) -> Found {
+    let port = selection.ports.get(section).cloned();
+    let lacks_port = port.is_none() && !section.is_empty();
+    let problem = lacks_port.then(|| {
+        format!("{service} has no port {section}; the policy guards all ports, and allows nothing, until you correct sectionName")
     });
-    (Some(Pods { selector, port }), problem)
+    Found { pods: Some(Pods { selector: selection.selector.clone(), port }), lacks_port, problem }
 }

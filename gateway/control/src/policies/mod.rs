@@ -1,6 +1,7 @@
 //! Attaches TrafficPolicies and BackendTLSPolicies to their targets.
 
 mod mesh;
+mod selections;
 #[cfg(test)]
 mod tests;
 
@@ -13,6 +14,7 @@ use skiff_gateway::table::{
 };
 
 pub(crate) use self::mesh::MeshGuards;
+use self::selections::LastSelections;
 use crate::isolation::Isolation;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
@@ -27,6 +29,8 @@ pub(crate) type Target = (Key, String);
 pub(crate) struct Policies {
     pub(crate) traffic: Memos<Traffic>,
     pub(crate) backend_tls: Memos<BackendTls>,
+    /// Only the mesh updates these, because the gateway enforces no policy at a Service's pods.
+    pub(crate) last_selections: LastSelections,
 }
 
 pub(crate) struct Traffic {
@@ -56,7 +60,7 @@ pub(crate) struct BackendTls {
 impl Policies {
     pub(crate) fn update(&mut self, pass: &mut Pass<'_>, isolation: &Isolation) {
         self.traffic.update(pass, &[Kind::TrafficPolicy], &|reader, key, object| {
-            Some(plan_traffic(reader, isolation, key, object))
+            Some(plan_traffic(reader, isolation, &self.last_selections, key, object))
         });
         self.backend_tls.update(pass, &[Kind::BackendTlsPolicy], &|reader, key, object| {
             Some(plan_backend_tls(reader, key, object))
@@ -133,7 +137,13 @@ impl BackendTls {
     }
 }
 
-fn plan_traffic(reader: &Reader<'_>, isolation: &Isolation, key: &Key, object: &Value) -> Traffic {
+fn plan_traffic(
+    reader: &Reader<'_>,
+    isolation: &Isolation,
+    last_selections: &LastSelections,
+    key: &Key,
+    object: &Value,
+) -> Traffic {
     // The kind alone decides: a wrong group must not leave a route unprotected.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
@@ -153,7 +163,9 @@ fn plan_traffic(reader: &Reader<'_>, isolation: &Isolation, key: &Key, object: &
         error = None;
     }
     Traffic {
-        mesh: mesh::attach(reader, &targets, spec, &|half| translate(reader, isolation, half).0),
+        mesh: mesh::attach(reader, last_selections, &targets, spec, &|half| {
+            translate(reader, isolation, half).0
+        }),
         targets,
         policy: Arc::new(policy),
         is_guard: lists_addresses || guards_requests,

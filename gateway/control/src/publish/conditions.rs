@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use skiff_api::conditions;
+use skiff_api::mesh::LAST_SELECTORS;
 
 use crate::json::Json as _;
 use crate::kind::Key;
@@ -30,6 +31,11 @@ impl Condition {
             Some(problem) => Self::new(name, false, problem.reason, &problem.message),
             None => Self::new(name, true, name, ""),
         }
+    }
+
+    /// A condition whose message is read by a program, and therefore is never shortened.
+    pub(super) fn with_data(name: &'static str, data: String) -> Self {
+        Self { name, holds: true, reason: "Recorded", message: data }
     }
 
     /// A condition that holds because of a problem.
@@ -61,6 +67,10 @@ impl Subject<'_> {
             });
             conditions::keeping_time(observed, new)
         });
-        own.chain(observed.iter().filter(|old| old["type"].text().contains('/')).cloned()).collect()
+        let foreign = observed.iter().filter(|old| {
+            let name = old["type"].text();
+            name.contains('/') && name != LAST_SELECTORS
+        });
+        own.chain(foreign.cloned()).collect()
     }
 }

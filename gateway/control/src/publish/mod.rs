@@ -104,7 +104,7 @@ impl View<'_> {
             Kind::TrafficPolicy => {
                 let plan = self.model.policies.traffic.get(key);
                 let plan = plan.filter(|plan| !route::is_of_mesh(self.objects, plan));
-                plan.map(|plan| route::traffic_status(self.objects, plan, subject))
+                plan.map(|plan| route::traffic_status(self.objects, plan, subject, None))
             }
             Kind::ConfigMap => {
                 warnings.extend_from_slice(&self.objects.settings.warnings);

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use skiff_api::gateway::{CONTROLLER, GROUP};
+use skiff_api::mesh::LAST_SELECTORS;
 use skiff_api::messages::DOES_NOT_EXIST;
 
 use super::View;
@@ -68,12 +69,20 @@ pub(crate) fn is_of_mesh(objects: &Objects, plan: &Traffic) -> bool {
             && targets.all(|it| it.is_some_and(|route| has_only_services(route.value()))))
 }
 
-pub(crate) fn traffic_status(objects: &Objects, plan: &Traffic, subject: Subject<'_>) -> Value {
+/// The status of a TrafficPolicy. `last_selectors` is the message of [`LAST_SELECTORS`].
+pub(crate) fn traffic_status(
+    objects: &Objects,
+    plan: &Traffic,
+    subject: Subject<'_>,
+    last_selectors: Option<String>,
+) -> Value {
     let problem = match &plan.mesh {
         Some(attachment) => attachment.problem.clone(),
         None => traffic_problem(objects, plan),
     };
-    json!({"conditions": subject.conditions(subject.observed, vec![Condition::unless("Accepted", problem.as_ref())])})
+    let mut desired = vec![Condition::unless("Accepted", problem.as_ref())];
+    desired.extend(last_selectors.map(|data| Condition::with_data(LAST_SELECTORS, data)));
+    json!({"conditions": subject.conditions(subject.observed, desired)})
 }
 
 fn traffic_problem(objects: &Objects, plan: &Traffic) -> Option<Problem> {

@@ -1,0 +1,174 @@
+//! Remembers which pods the Services of each TrafficPolicy selected last. Pure.
+//!
+//! A policy finds its pods through the selector of a Service. The pods still run after that Service
+//! is deleted or loses its selector, so the policy continues to use the last selector.
+//!
+//! Each mesh process keeps the selectors in memory, so that the protection has no gap. The leading
+//! process also stores them in the policy's status, where a process finds them after its start.
+//! They are the message of a condition, because the API server would prune a new field if the
+//! cluster has the CRD of an earlier release.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use serde_json::{Map, Value, json};
+use skiff_api::mesh::LAST_SELECTORS;
+use skiff_api::{conditions, meta};
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::objects::{Changes, Object, Objects};
+
+/// The pods and ports that a Service leads to.
+#[derive(Clone, Debug)]
+pub(super) struct Selection {
+    pub(super) selector: Map<String, Value>,
+    /// The `targetPort` of each port that has a name.
+    pub(super) ports: Map<String, Value>,
+    /// The Service's `resourceVersion`. It tells which of two selections is newer.
+    revision: u64,
+}
+
+/// The selections of one policy, by the name of the Service.
+type ByService = BTreeMap<String, Selection>;
+
+/// The last selections of all policies.
+#[derive(Default)]
+pub(crate) struct LastSelections(HashMap<Key, OfPolicy>);
+
+struct OfPolicy {
+    /// A new policy with the same name must not inherit the selections.
+    uid: String,
+    selections: ByService,
+}
+
+impl LastSelections {
+    /// Follows the changes. A policy counts as edited if its selections have changed.
+    pub(crate) fn update(&mut self, objects: &Objects, changes: &mut Changes) {
+        let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
+        let mut policies: BTreeSet<Key> = touched_policies.cloned().collect();
+        for service in changes.edited.iter().filter(|key| key.kind == Kind::Service) {
+            let neighbours = objects.list(Kind::TrafficPolicy, &service.namespace);
+            policies.extend(neighbours.map(|(key, _)| key.clone()));
+        }
+        for key in policies {
+            let before = self.0.remove(&key);
+            let Some(policy) = objects.get(&key) else { continue };
+            let after = OfPolicy::new(objects, &key, policy, before.as_ref());
+            if before.is_none_or(|before| !are_alike(&before.selections, &after.selections)) {
+                changes.edited.insert(key.clone());
+            }
+            self.0.insert(key, after);
+        }
+    }
+
+    /// The last selection of a Service that is a target of `policy`.
+    pub(super) fn get(&self, policy: &Key, service: &str) -> Option<&Selection> {
+        self.0.get(policy)?.selections.get(service)
+    }
+
+    /// The message of the policy's condition [`LAST_SELECTORS`], if there is something to store.
+    pub(crate) fn message(&self, policy: &Key, status: &Value) -> Option<String> {
+        let known = &self.0.get(policy)?.selections;
+        if known.is_empty() {
+            return None;
+        }
+        // A newer revision alone is not worth a write.
+        let stored = read_status(status);
+        let selections = if are_alike(&stored, known) { &stored } else { known };
+        let entries = selections.iter().map(|(service, selection)| (service, selection.to_json()));
+        Some(Value::from_iter(entries).to_string())
+    }
+}
+
+impl OfPolicy {
+    fn new(objects: &Objects, key: &Key, policy: &Object, before: Option<&Self>) -> Self {
+        let object = policy.value();
+        let uid = meta::uid(&object).to_owned();
+        let before = before.filter(|before| before.uid == uid);
+        let stored = read_status(&policy.status());
+
+        let mut selections = ByService::new();
+        for target in object["spec"]["targetRefs"].list() {
+            if target["kind"] != Kind::Service.name() {
+                continue;
+            }
+            let name = target["name"].text();
+            let service = objects.get(&Key::new(Kind::Service, &key.namespace, name));
+            let present = service.and_then(Selection::of_service);
+            // This process may have missed the Service's last change, and so may the status.
+            let in_memory = before.and_then(|before| before.selections.get(name));
+            let earlier = stored.get(name).into_iter().chain(in_memory);
+            let newest = earlier.max_by_key(|selection| selection.revision);
+            if let Some(selection) = present.or_else(|| newest.cloned()) {
+                selections.insert(name.to_owned(), selection);
+            }
+        }
+        Self { uid, selections }
+    }
+}
+
+impl Selection {
+    /// Reads the `spec` of a Service. The selector may be empty.
+    pub(super) fn of_spec(spec: &Value) -> Self {
+        let mut ports = Map::new();
+        for port in spec["ports"].list() {
+            let name = port["name"].text();
+            if !name.is_empty() {
+                ports.insert(
+                    name.to_owned(),
+                    port.get("targetPort").unwrap_or(&port["port"]).clone(),
+                );
+            }
+        }
+        let selector = spec["selector"].as_object().cloned().unwrap_or_default();
+        Self { selector, ports, revision: 0 }
+    }
+
+    /// The selector as kubectl writes it, such as `app=db,tier=data`.
+    pub(super) fn labels(&self) -> String {
+        let pairs = self.selector.iter().map(|(key, value)| format!("{key}={}", value.text()));
+        Vec::from_iter(pairs).join(",")
+    }
+
+    /// Returns `None` for a Service without a selector.
+    fn of_service(service: &Object) -> Option<Self> {
+        let mut selection = Self::of_spec(&service.value()["spec"]);
+        selection.revision = service.revision.parse().unwrap_or_default();
+        (!selection.selector.is_empty()).then_some(selection)
+    }
+
+    fn from_json(entry: &Value) -> Option<Self> {
+        // An empty selector would match all pods of the namespace.
+        let selector = entry["selector"].as_object().filter(|selector| !selector.is_empty())?;
+        Some(Self {
+            selector: selector.clone(),
+            ports: entry["ports"].as_object().cloned().unwrap_or_default(),
+            revision: entry["revision"].as_u64().unwrap_or_default(),
+        })
+    }
+
+    fn to_json(&self) -> Value {
+        json!({"selector": self.selector, "ports": self.ports, "revision": self.revision})
+    }
+}
+
+/// The selections that are stored in a policy's status.
+fn read_status(status: &Value) -> ByService {
+    let Some(condition) = conditions::find(conditions::of(status), LAST_SELECTORS) else {
+        return ByService::new();
+    };
+    let stored: Value = serde_json::from_str(condition["message"].text()).unwrap_or_default();
+    let selections = stored
+        .entries()
+        .filter_map(|(service, entry)| Some((service.clone(), Selection::from_json(entry)?)));
+    selections.collect()
+}
+
+/// Whether two sets of selections differ in nothing but their revisions.
+fn are_alike(left: &ByService, right: &ByService) -> bool {
+    left.keys().eq(right.keys())
+        && left
+            .values()
+            .zip(right.values())
+            .all(|(left, right)| left.selector == right.selector && left.ports == right.ports)
+}
