@@ -32,6 +32,11 @@ pub const HOST_PORTS: &str = "skiff.dev/host-ports";
 pub const POD_ADDRESSES: &str = "skiff.dev/pod-addresses";
 /// The image that each agent makes from its own program.
 pub const IMAGE: &str = "skiff/gateway:built-in";
+/// Command of the pods' startup probe, which waits until the gateway serves its routes.
+///
+/// A pod runs the program of its node, which may be of a release that has no such probe. Because
+/// of `--help`, that program succeeds at once instead of refusing the last flag.
+pub const STARTUP_PROBE: [&str; 4] = ["/skiff", "gateway", "--help", "--wait-until-started"];
 /// Port of the pods for metrics, explanations and shared rate limits.
 pub const ADMIN_PORT: u16 = 10254;
 /// Controller name in IngressClasses and GatewayClasses.

@@ -264,7 +264,8 @@ fn daemon_set(name: &str, mut template: Value, versions: &str, account: &str) ->
         "metadata": {"name": name, "labels": {POD_LABEL: name}},
         "spec": {
             "selector": {"matchLabels": {POD_LABEL: name}},
-            // Time for a new pod to read the routes and take the sockets.
+            // A gateway that is ready uses this time to publish its EndpointSlices. The mesh has no
+            // probe, and uses it to read the routes and take the sockets.
             "minReadySeconds": 5,
             "updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
             "template": template,

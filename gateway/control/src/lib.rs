@@ -10,6 +10,8 @@
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
 mod run;
+mod shutdown;
+mod startup_probe;
 
 mod issued;
 mod kind;
@@ -49,3 +51,4 @@ mod tests;
 
 pub use bundled::bundled;
 pub use run::{Config, run, run_until_moved};
+pub use startup_probe::run_startup_probe_if_asked;

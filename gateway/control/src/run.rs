@@ -23,14 +23,16 @@ use crate::objects::{Changes, Objects};
 use crate::publish::address::{BALANCER, Bound, Reach, explain_in_use};
 use crate::publish::{Pod, View, ready_pods};
 use crate::settings::Settings;
+use crate::shutdown::{Awaited, Shutdown};
+use crate::startup_probe::Started;
 use crate::translation::{Frontend, service_key};
 use crate::watch::{AWAIT_DATA, AWAIT_WARNING, TRIM_EVENTS, TRIM_PAUSE, watch};
 use crate::writer::Writer;
 
 /// Pause before another attempt at a busy port. The kernel does not tell when it is free.
 const REBIND: Duration = Duration::from_secs(5);
-/// Time for the nodes to take a stopping pod out of its Services.
-const WITHDRAW: Duration = Duration::from_secs(1);
+/// Longest wait for a busy admin port. It covers the old pod's whole grace period.
+const AWAIT_ADMIN_PORT: Duration = Duration::from_secs(45);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
 /// The same after a change of address, with which most connections have died.
@@ -48,7 +50,8 @@ pub struct Config {
     pub access_log: bool,
 }
 
-/// Serves until `stop`, then lets running requests finish.
+/// Serves until `stop` has ended and other gateways have taken over, then lets running requests
+/// finish.
 pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -> io::Result<()> {
     run_until_moved(client, config, stop).await.map(drop)
 }
@@ -57,7 +60,7 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
 pub async fn run_until_moved(
     client: Client,
     config: Config,
-    mut stop: BoxFuture<'static, ()>,
+    stop: BoxFuture<'static, ()>,
 ) -> io::Result<Option<Vec<IpAddr>>> {
     let address = *config.addresses.first().ok_or(io::ErrorKind::AddrNotAvailable)?;
     let admin = SocketAddr::new(address, ADMIN_PORT);
@@ -68,10 +71,14 @@ pub async fn run_until_moved(
         scale_tx: Some(scale_tx),
         ..Options::default()
     })?;
+    let mut shutdown = Shutdown::new(stop);
+    let mut started = Started::default();
     if let Some(token) = &config.token {
+        // An old pod that cannot hand over its ports frees them only after this pod is ready.
+        let when_busy = || started.signal(config.pod.as_deref());
         tokio::select! {
-            () = &mut stop => return Ok(None),
-            served = serve_admin(&proxy, admin, token) => served?,
+            _ = shutdown.signalled() => return Ok(None),
+            served = serve_admin(&proxy, admin, token, when_busy) => served?,
         }
     }
     info!(addresses = ?config.addresses, "the gateway starts");
@@ -95,13 +102,15 @@ pub async fn run_until_moved(
         ingress_reach,
         rebind_at: None,
         held: None,
+        started,
     };
     let mut untrimmed = 0;
     loop {
         let held_until = state.held.as_ref().map(|held| held.until);
+        let awaited = || Awaited::of(&state.objects, &state.model, state.config.pod.as_deref());
         // Every arm is cancel-safe.
         tokio::select! {
-            () = &mut stop => break,
+            () = shutdown.due(awaited) => break,
             Some(batch) = batches.next() => {
                 for (kind, change) in batch {
                     // A Secret of the ingress CA is as large as hundreds of routes.
@@ -111,8 +120,9 @@ pub async fn run_until_moved(
                 if state.objects.is_complete()
                     && let Some(joining) = state.membership.follow(&state.objects)
                 {
+                    let awaited = Awaited::of(&state.objects, &state.model, state.config.pod.as_deref());
                     tokio::select! {
-                        () = &mut stop => break,
+                        () = shutdown.due(|| awaited) => break,
                         dialler = joining => state.proxy.set_dialler(dialler),
                     }
                 }
@@ -135,29 +145,34 @@ pub async fn run_until_moved(
         if let Some(addresses) = state.new_addresses() {
             info!(?addresses, "the node has other addresses");
             state.proxy.drain(DRAIN_AFTER_MOVE).await;
-            return Ok(stop.now_or_never().is_none().then_some(addresses));
+            let is_stopping = shutdown.signalled().now_or_never().is_some();
+            return Ok((!is_stopping).then_some(addresses));
         }
         if state.held.is_none() {
             state.start_writes();
         }
     }
-    info!("stopping");
-    if state.pods.iter().any(|pod| Some(&pod.name) != state.config.pod.as_ref()) {
-        sleep(WITHDRAW).await;
-    }
+    info!("closing the ports");
     state.proxy.drain(DRAIN).await;
     Ok(None)
 }
 
-/// Waits for a busy port: an old pod that cannot hand it over stops when this one runs.
-async fn serve_admin(proxy: &Proxy, admin: SocketAddr, token: &str) -> io::Result<()> {
+/// Opens the admin port. While another process has it, calls `when_busy` and tries again.
+async fn serve_admin(
+    proxy: &Proxy,
+    admin: SocketAddr,
+    token: &str,
+    mut when_busy: impl FnMut(),
+) -> io::Result<()> {
     let began = Instant::now();
     loop {
         match proxy.serve_admin(admin, token.to_owned()) {
             Ok(_) => return Ok(()),
             Err(error)
-                if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < 2 * DRAIN =>
+                if error.kind() == io::ErrorKind::AddrInUse
+                    && began.elapsed() < AWAIT_ADMIN_PORT =>
             {
+                when_busy();
                 sleep(Duration::from_millis(200)).await;
             }
             Err(error) => {
@@ -183,6 +198,7 @@ struct State {
     ingress_reach: Reach,
     rebind_at: Option<Instant>,
     held: Option<Held>,
+    started: Started,
 }
 
 /// Changes that are in the model, but not yet in the table and the statuses.
@@ -231,8 +247,10 @@ impl State {
         self.proxy.configure(self.objects.settings.edge().0);
         let since = Instant::now();
         let Some(Held { changes, translated, .. }) = self.translate(since) else { return };
-        let has_new_pods =
-            changes.touched.iter().any(|key| key.kind == Kind::Pod) && self.update_pods();
+        let has_changed_pods = changes.touched.iter().any(|key| key.kind == Kind::Pod);
+        if has_changed_pods {
+            self.update_pods();
+        }
         let new_ports = self.own_pod().map(|own| &own.host_ports);
         let new_ports = new_ports.filter(|ports| **ports != self.host_ports).cloned();
         if !translated.is_empty() || new_ports.is_some() {
@@ -243,11 +261,13 @@ impl State {
             debug!(objects = translated.len(), took = ?since.elapsed(), "new table");
             self.queue_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
+        // The first table is applied, so the old pod on this node may stop.
+        self.started.signal(self.config.pod.as_deref());
         let has_new_address = self.model.frontends.iter().any(|frontend| {
             let service = service_key(&frontend.key);
             changes.touched.contains(&service) || changes.endpoints.contains(&service)
         });
-        if !translated.is_empty() || has_new_pods || has_new_address {
+        if !translated.is_empty() || has_changed_pods || has_new_address {
             self.queue_frontends();
         }
         self.writer.queue.extend(changes.touched.into_iter().chain(translated).filter(has_status));
@@ -293,11 +313,10 @@ impl State {
         self.bound = bound.collect();
     }
 
-    /// Returns whether the ready pods have changed.
-    fn update_pods(&mut self) -> bool {
+    fn update_pods(&mut self) {
         let pods = ready_pods(&self.objects);
         if pods == self.pods {
-            return false;
+            return;
         }
         if pods.first() != self.pods.first() {
             self.queue_kinds(Kind::ALL);
@@ -308,7 +327,6 @@ impl State {
             let all = addresses.map(|address| SocketAddr::new(*address, ADMIN_PORT));
             self.proxy.set_peers(self.admin, all.collect());
         }
-        true
     }
 
     fn queue_frontends(&mut self) {

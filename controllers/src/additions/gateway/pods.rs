@@ -1,7 +1,7 @@
 //! The gateway's pod template, and the Secret with the token for its admin port.
 
 use serde_json::json;
-use skiff_api::gateway::{NAME, NODE_LABEL};
+use skiff_api::gateway::{NAME, NODE_LABEL, STARTUP_PROBE};
 use skiff_api::untyped::Place as _;
 
 use crate::additions::daemon::{self, Objects, from_field};
@@ -17,6 +17,15 @@ pub(super) fn objects() -> Objects {
     let mut container = daemon::container("gateway", env, &["NET_BIND_SERVICE"]);
     // Large uploads wait here for their length. The gateway bounds them itself.
     container.put(&["volumeMounts"], json!([{"name": "uploads", "mountPath": "/tmp"}]));
+    // The command itself waits up to 10 seconds. A restart does not help a gateway that is waiting
+    // for the API server, so the threshold is high.
+    let probe = json!({
+        "exec": {"command": STARTUP_PROBE},
+        "timeoutSeconds": 30,
+        "periodSeconds": 1,
+        "failureThreshold": 1000,
+    });
+    container.put(&["startupProbe"], probe);
     let nodes = json!({"key": NODE_LABEL, "operator": "NotIn", "values": ["false"]});
     let token = uuid::Uuid::new_v4().to_string();
     let mut template = daemon::template(NAME, container, Some(nodes));

@@ -4,7 +4,7 @@
 //! kernel picks, and announces them in an EndpointSlice of that Service. The slice also
 //! tells the leader which of the node's own ports the pod could not take.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -181,9 +181,10 @@ impl View<'_> {
                     return writes;
                 }
             }
-            let live = Vec::from_iter(self.pods.iter().flat_map(|pod| {
+            let mut live = Vec::from_iter(self.pods.iter().flat_map(|pod| {
                 pod.addresses.iter().map(|address| slice_key(&key, pod, *address))
             }));
+            live.extend(self.slices_of_predecessors(&key));
             let slices = self.objects.slices_of(&key);
             let own =
                 slices.iter().filter(|slice| meta::label(slice, SLICE_MANAGED_BY) == Some(NAME));
@@ -195,6 +196,27 @@ impl View<'_> {
             self.apply(slice_key(&key, self.own, address), self.slice(frontend, &service, address))
         }));
         writes
+    }
+
+    /// The slices of old pods on nodes whose ready pod has not yet written its own slice. They
+    /// are kept, because a node port leads only to the gateway on the same node.
+    fn slices_of_predecessors(&self, service: &Key) -> Vec<Key> {
+        let lacks_slice = |pod: &&Pod| {
+            let mut slices = pod.addresses.iter().map(|address| slice_key(service, pod, *address));
+            slices.any(|slice| self.objects.get(&slice).is_none())
+        };
+        let nodes = BTreeSet::from_iter(self.pods.iter().filter(lacks_slice).map(|pod| &*pod.node));
+        let mut slices = Vec::new();
+        if nodes.is_empty() {
+            return slices;
+        }
+        for (key, stored) in self.objects.list(Kind::Pod, "") {
+            let pod = stored.value();
+            if meta::is_deleting(&pod) && nodes.contains(pod["spec"]["nodeName"].text()) {
+                slices.extend(slice_keys(service, &key.name));
+            }
+        }
+        slices
     }
 
     /// Deletes the slices with a record of holders that the leader cannot keep current. A tenant
@@ -289,9 +311,26 @@ fn is_managed(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
 }
 
+/// Whether the Service of any frontend still has an EndpointSlice of this pod.
+pub(crate) fn has_slices(objects: &Objects, frontends: &[Frontend], pod_name: &str) -> bool {
+    frontends.iter().any(|frontend| {
+        let slices = slice_keys(&service_key(&frontend.key), pod_name);
+        slices.iter().any(|slice| objects.get(slice).is_some())
+    })
+}
+
+/// The keys of a pod's slices for both IP families.
+fn slice_keys(service: &Key, pod_name: &str) -> [Key; 2] {
+    [true, false].map(|is_ipv4| slice_key_of_family(service, pod_name, is_ipv4))
+}
+
 fn slice_key(service: &Key, pod: &Pod, address: IpAddr) -> Key {
-    let family = if address.is_ipv4() { "" } else { "-ipv6" };
-    let suffix = pod.name.rsplit('-').next().unwrap_or_default();
+    slice_key_of_family(service, &pod.name, address.is_ipv4())
+}
+
+fn slice_key_of_family(service: &Key, pod_name: &str, is_ipv4: bool) -> Key {
+    let family = if is_ipv4 { "" } else { "-ipv6" };
+    let suffix = pod_name.rsplit('-').next().unwrap_or_default();
     Key::new(Kind::EndpointSlice, &service.namespace, &format!("{}-{suffix}{family}", service.name))
 }
 

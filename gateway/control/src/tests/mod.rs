@@ -359,3 +359,28 @@ fn ingresses_name_their_problems() {
         );
     }
 }
+
+#[test]
+fn the_slice_of_a_deleted_pod_is_kept_until_its_ready_successor_has_one() {
+    let mut cluster = Cluster::new();
+    let service = "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}";
+    let slice = "metadata: {labels: {kubernetes.io/service-name: gw-skiff, \
+        endpointslice.kubernetes.io/managed-by: skiff-gateway}}";
+    let deleted_pod = "metadata: {deletionTimestamp: '2026-01-01T00:00:00Z'}";
+    cluster.put(Kind::Service, "a/gw-skiff", service);
+    cluster.put(Kind::EndpointSlice, "a/gw-skiff-old", slice);
+    let deletes_slice = |cluster: &Cluster| {
+        let writes = cluster.writes(Kind::Gateway, "a/gw");
+        writes
+            .iter()
+            .any(|write| matches!(write, Write::Delete(key) if &*key.name == "gw-skiff-old"))
+    };
+    assert!(deletes_slice(&cluster), "the slice's pod does not exist");
+
+    cluster.put(Kind::Pod, "kube-system/old", deleted_pod);
+    assert!(!deletes_slice(&cluster));
+
+    cluster.put(Kind::EndpointSlice, "a/gw-skiff-p", slice);
+    cluster.put(Kind::EndpointSlice, "a/gw-skiff-p-ipv6", slice);
+    assert!(deletes_slice(&cluster));
+}

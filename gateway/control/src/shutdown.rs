@@ -1,0 +1,181 @@
+//! Decides when a gateway that was told to stop closes its ports.
+//!
+//! Clients reach a stopping pod until three things have happened:
+//!
+//! 1. The pod that replaces it has taken over the node's ports.
+//! 2. The leading gateway has deleted the stopping pod's EndpointSlices.
+//! 3. Every node has removed these endpoints from its rules.
+//!
+//! The gateway sees the first two steps in its watches. Nodes do not report the third step, so the
+//! gateway allows a fixed time for it. Meanwhile it serves requests and follows changes as usual.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use skiff_api::{conditions, meta};
+use tokio::time::{Instant, sleep_until};
+use tracing::info;
+
+use crate::json::Json as _;
+use crate::kind::{Key, Kind};
+use crate::model::Model;
+use crate::objects::Objects;
+use crate::publish::address::has_slices;
+
+/// Time for the DaemonSet's controller to create a pod that replaces the only gateway.
+const AWAIT_REPLACEMENT: Duration = Duration::from_secs(2);
+/// Time for a late node to remove the pod's endpoints from its rules.
+const AWAIT_LATE_NODES: Duration = Duration::from_secs(10);
+/// The longest wait. With the time for running requests, it fits into a grace period of 30 s.
+const LONGEST_WAIT: Duration = Duration::from_secs(18);
+
+/// What a stopping gateway waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    /// The gateway serves no route, so no client needs it.
+    Nothing,
+    /// No other gateway exists, but one may be created in a moment.
+    Replacement,
+    /// The next pod on this node is not ready, or the Services still list this pod.
+    Handover,
+    /// The hand-over is complete, but some nodes may not know that yet.
+    LateNodes,
+}
+
+impl Awaited {
+    /// Reads the progress of the hand-over from the objects. `own_name` is the gateway's pod.
+    pub(crate) fn of(objects: &Objects, model: &Model, own_name: Option<&str>) -> Self {
+        let Some(own_name) = own_name else { return Self::Nothing };
+        if model.frontends.is_empty() {
+            return Self::Nothing;
+        }
+        let own_pod = objects.value(&Key::new(Kind::Pod, skiff_api::gateway::NAMESPACE, own_name));
+        let own_node = own_pod["spec"]["nodeName"].text();
+
+        let mut has_other_pods = false;
+        for (key, stored) in objects.list(Kind::Pod, "") {
+            let pod = stored.value();
+            if &*key.name == own_name || meta::is_deleting(&pod) {
+                continue;
+            }
+            has_other_pods = true;
+            // A pod that is not yet scheduled may be meant for this node.
+            let node = pod["spec"]["nodeName"].text();
+            let may_be_successor = node.is_empty() || node == own_node;
+            if may_be_successor && !conditions::is_true(conditions::of(&stored.status()), "Ready") {
+                return Self::Handover;
+            }
+        }
+        if !has_other_pods {
+            return Self::Replacement;
+        }
+        // If only the container stops, the pod keeps its EndpointSlices.
+        if meta::is_deleting(&own_pod) && has_slices(objects, &model.frontends, own_name) {
+            return Self::Handover;
+        }
+        Self::LateNodes
+    }
+}
+
+/// The signal to stop, and the wait that follows it.
+pub(crate) struct Shutdown {
+    signal: BoxFuture<'static, ()>,
+    signalled_at: Option<Instant>,
+    /// The time since which the gateway waits only for late nodes.
+    handed_over_at: Option<Instant>,
+}
+
+impl Shutdown {
+    pub(crate) fn new(signal: BoxFuture<'static, ()>) -> Self {
+        Self { signal, signalled_at: None, handed_over_at: None }
+    }
+
+    /// Waits for the signal, and returns the time at which it was seen. Cancel-safe.
+    pub(crate) async fn signalled(&mut self) -> Instant {
+        if let Some(time) = self.signalled_at {
+            return time;
+        }
+        (&mut self.signal).await;
+        info!("stopping as soon as no node sends connections to this pod");
+        *self.signalled_at.insert(Instant::now())
+    }
+
+    /// Waits until the gateway may close its ports. `awaited` is called once, after the signal, so
+    /// call this function again whenever the objects change. Cancel-safe.
+    pub(crate) async fn due(&mut self, awaited: impl FnOnce() -> Awaited) {
+        let signalled_at = self.signalled().await;
+        let latest = skiff_clock::after(signalled_at, LONGEST_WAIT);
+        let earlier_handover = self.handed_over_at.take();
+        let deadline = match awaited() {
+            Awaited::Nothing => return,
+            Awaited::Replacement => skiff_clock::after(signalled_at, AWAIT_REPLACEMENT),
+            Awaited::Handover => latest,
+            Awaited::LateNodes => {
+                let handed_over_at = earlier_handover.unwrap_or_else(Instant::now);
+                self.handed_over_at = Some(handed_over_at);
+                skiff_clock::after(handed_over_at, AWAIT_LATE_NODES)
+            }
+        };
+        sleep_until(deadline.min(latest)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skiff_client::Change;
+
+    use super::*;
+    use crate::tests::{Cluster, named_object};
+
+    #[tokio::test(start_paused = true)]
+    async fn late_nodes_get_their_time_after_the_handover_and_every_wait_ends() {
+        // Seconds that the hand-over takes, the state after it, and seconds until the ports close.
+        let cases = [
+            (0, Awaited::Nothing, 0),
+            (0, Awaited::Replacement, 2),
+            (0, Awaited::LateNodes, 10),
+            (5, Awaited::LateNodes, 15),
+            (12, Awaited::LateNodes, 18),
+            (60, Awaited::LateNodes, 18),
+        ];
+        for (handover_seconds, afterwards, expected_seconds) in cases {
+            let began = Instant::now();
+            let mut shutdown = Shutdown::new(Box::pin(async {}));
+            let awaited = || match began.elapsed().as_secs() < handover_seconds {
+                true => Awaited::Handover,
+                false => afterwards,
+            };
+            // An event interrupts the wait once a second.
+            let second = Duration::from_secs(1);
+            while tokio::time::timeout(second, shutdown.due(awaited)).await.is_err() {}
+            assert_eq!(began.elapsed().as_secs(), expected_seconds, "{handover_seconds} s");
+        }
+    }
+
+    #[test]
+    fn a_deleted_pod_waits_for_its_successor_and_for_the_end_of_its_slices() {
+        let awaited = |cluster: &Cluster| Awaited::of(&cluster.objects, &cluster.model, Some("p"));
+        assert_eq!(awaited(&Cluster::default()), Awaited::Nothing);
+
+        let mut cluster = Cluster::new();
+        let deleted =
+            "{metadata: {deletionTimestamp: '2026-01-01T00:00:00Z'}, spec: {nodeName: one}}";
+        cluster.put(Kind::Pod, "kube-system/p", deleted);
+        assert_eq!(awaited(&cluster), Awaited::Replacement);
+
+        cluster.put(Kind::Pod, "kube-system/next", "spec: {nodeName: two}");
+        assert_eq!(awaited(&cluster), Awaited::LateNodes, "a pod of another node is no successor");
+
+        cluster.put(Kind::Pod, "kube-system/next", "spec: {nodeName: one}");
+        assert_eq!(awaited(&cluster), Awaited::Handover);
+
+        let ready =
+            "{spec: {nodeName: one}, status: {conditions: [{type: Ready, status: 'True'}]}}";
+        cluster.put(Kind::Pod, "kube-system/next", ready);
+        cluster.put(Kind::EndpointSlice, "a/gw-skiff-p", "addressType: IPv4");
+        assert_eq!(awaited(&cluster), Awaited::Handover);
+
+        cluster.event(Kind::EndpointSlice, Change::Delete(named_object("a/gw-skiff-p", "{}")));
+        assert_eq!(awaited(&cluster), Awaited::LateNodes);
+    }
+}
