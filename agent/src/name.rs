@@ -3,6 +3,9 @@
 //! Pods are bound to a node by name, and containers carry it in a label. A machine
 //! whose host name changes therefore keeps its node name; under a new name the agent
 //! would remove its own pods as leftovers.
+//!
+//! A teardown removes the pods, so the user may then give the node another name. But volumes
+//! belong to a node by its name too, so the last name remains the default.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +18,7 @@ use crate::error::tolerate;
 use crate::runtime::docker::Docker;
 use crate::runtime::{Runtime, RuntimeError, labels};
 
-/// The kept name for this data directory, or `None` for a new node.
+/// The kept name for this data directory, or `None` for a new node and after a teardown.
 pub async fn kept(data_dir: &Path, docker_socket: &Path) -> io::Result<Option<String>> {
     match read(data_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -37,22 +40,40 @@ pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    skiff_files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)
+    skiff_files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)?;
+    tolerate(io::ErrorKind::NotFound, std::fs::remove_file(last_file(data_dir)))
 }
 
 /// The name in the file, unless that is empty.
 pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
-    let name = std::fs::read_to_string(file(data_dir))?;
-    Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty()))
+    read_file(&file(data_dir))
 }
 
-/// Removes the kept name, once the old node's pods are gone.
-pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
-    tolerate(io::ErrorKind::NotFound, std::fs::remove_file(file(data_dir)))
+/// The name that the node had before a teardown. The next start uses it, unless the user gives
+/// another name.
+pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
+    match read_file(&last_file(data_dir)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        name => name,
+    }
+}
+
+/// Allows another name, once the node's pods are gone. The kept name becomes the [`last`] one.
+pub(crate) fn release(data_dir: &Path) -> io::Result<()> {
+    tolerate(io::ErrorKind::NotFound, skiff_files::rename(&file(data_dir), &last_file(data_dir)))
+}
+
+fn read_file(file: &Path) -> io::Result<Option<String>> {
+    let name = std::fs::read_to_string(file)?;
+    Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty()))
 }
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("agent").join("node-name")
+}
+
+fn last_file(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent").join("last-node-name")
 }
 
 /// The node name in the labels of this data directory's containers.
@@ -73,16 +94,19 @@ mod tests {
     use crate::runtime::fake::FakeRuntime;
 
     #[tokio::test]
-    async fn the_name_is_kept_until_teardown() {
+    async fn a_teardown_makes_the_kept_name_the_last_one() {
         let dir = tempfile::tempdir().unwrap();
         let no_docker = Path::new("/nonexistent");
         assert_eq!(kept(dir.path(), no_docker).await.unwrap(), None);
         keep(dir.path(), "n1").unwrap();
         keep(dir.path(), "n1").unwrap();
         assert_eq!(kept(dir.path(), no_docker).await.unwrap().as_deref(), Some("n1"));
-        forget(dir.path()).unwrap();
-        forget(dir.path()).unwrap();
+        release(dir.path()).unwrap();
+        release(dir.path()).unwrap();
         assert_eq!(kept(dir.path(), no_docker).await.unwrap(), None);
+        assert_eq!(last(dir.path()).unwrap().as_deref(), Some("n1"));
+        keep(dir.path(), "n2").unwrap();
+        assert_eq!(last(dir.path()).unwrap(), None);
     }
 
     #[tokio::test]

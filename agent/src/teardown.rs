@@ -66,7 +66,7 @@ fn foreign_pods<'a>(sandboxes: &'a [Container], own: &[String]) -> Vec<&'a str> 
 }
 
 /// Removes the containers of the installation in `data_dir`, its pods' cgroups, files
-/// and mounts, and the kept node name. With `shared`, also removes the pod network of
+/// and mounts, and allows another node name. With `shared`, also removes the pod network of
 /// this network namespace and the sandbox image, which no other installation may use
 /// then. Persistent volumes stay: they are data. Safe to repeat. Carries on past
 /// failures and returns them all. The socket that the node ran with goes before
@@ -172,9 +172,9 @@ pub async fn teardown_with(
         failures = volume::local::unmount_all(&volume::persistent::volumes_dir(data_dir));
     }
     if failures.is_empty()
-        && let Err(error) = name::forget(data_dir)
+        && let Err(error) = name::release(data_dir)
     {
-        failures.push(format!("the node's name not forgotten: {error}"));
+        failures.push(format!("cannot release the node's name: {error}"));
     }
     if failures.is_empty() { Ok(removed) } else { Err(failures) }
 }

@@ -268,7 +268,7 @@ mod tests {
         assert!(has_joined(dir, &token));
         assert!(!has_joined(dir, &token_for(b"another cluster")));
         assert!(!has_joined(dir, ""));
-        crate::name::forget(dir).unwrap();
+        crate::name::release(dir).unwrap();
         assert!(!has_joined(dir, &token), "the next name may be another");
     }
 }

@@ -26,7 +26,7 @@ volumes/pvc-????????-????-????-????-????????????.img
 volumes/pvc-????????-????-????-????-????????????.grow
 network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-former-settings
 agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
-agent/kubelet agent/log agent/devices.json agent/shared network/dns.json
+agent/kubelet agent/log agent/devices.json agent/shared agent/last-node-name network/dns.json
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
 store/FORMAT store/MEMBER store/FORCED store/REPLACED store/RESTORING store/volumes
 store.restoring pki.restoring
@@ -34,12 +34,12 @@ pki/ca.crt pki/ca.key pki/sa.key pki/sealing.key pki/sealing.history
 pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
-api-url recovery.key former store/former audit-policy.yaml.restored
+api-url recovery.key recovery.paths former store/former audit-policy.yaml.restored
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 
 /// The entries that a master needs to start with its store.
-const WITH_STORE: [&str; 8] = [
+const WITH_STORE: [&str; 9] = [
     "pki",
     "store.json",
     "store.known",
@@ -47,6 +47,7 @@ const WITH_STORE: [&str; 8] = [
     "master.json",
     "primary-ipv6",
     "recovery.key",
+    "recovery.paths",
     "former",
 ];
 

@@ -86,7 +86,7 @@ async fn remove(args: DownArgs, keep_images: bool) -> anyhow::Result<Outcome> {
         retire(&data_dir, stopped).await?;
     }
     stop_running(&data_dir).await?;
-    // A teardown forgets the name, so a second run finds none.
+    // A teardown renames this file, so a second run does not find it.
     let had_node = data_dir.join("agent/node-name").exists();
     let other = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
     let mut failed = Vec::new();

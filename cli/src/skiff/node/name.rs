@@ -1,4 +1,4 @@
-//! Name of the node, chosen at its first start and kept.
+//! Name of the node, chosen at its first start and kept until the user gives another one.
 
 use std::path::Path;
 
@@ -12,18 +12,35 @@ use crate::skiff::preflight;
 /// Returns the existing or the future name of the node of `data_dir`. Writes
 /// nothing.
 pub(crate) async fn choose(args: &NodeArgs, data_dir: &Path) -> anyhow::Result<String> {
-    let kept = name::kept(data_dir, &args.docker_socket)
-        .await
-        .with_context(|| format!("cannot find out the node's name in {}", data_dir.display()))?;
-    plan(args.node_name.as_deref(), kept, preflight::host_name)
+    let failed = || format!("cannot find out the node's name in {}", data_dir.display());
+    let kept = name::kept(data_dir, &args.docker_socket).await.with_context(failed)?;
+    let last = if kept.is_none() { name::last(data_dir).with_context(failed)? } else { None };
+    let default = || last.clone().map_or_else(preflight::host_name, Ok);
+    let chosen = plan(args.node_name.as_deref(), kept, default)?;
+    if let Some(last) = last.filter(|last| *last != chosen) {
+        warn_of_volumes(data_dir, &last);
+    }
+    Ok(chosen)
+}
+
+/// Warns a user who renames a node that its volumes stay with the `last` name.
+fn warn_of_volumes(data_dir: &Path, last: &str) {
+    let claims = skiff_agent::volume::claims::on_disk(data_dir);
+    if !claims.is_empty() {
+        tracing::warn!(
+            "the node gets a new name, but the volumes of {} belong to the node {last}, so their \
+             pods cannot start; to use them again, run `skiff down` and start with --node-name {last}",
+            claims.join(", ")
+        );
+    }
 }
 
 /// Chooses the name. `given` is that of `--node-name`, `kept` the node's
-/// existing one.
+/// existing one. `default` returns the name before `skiff down`, or else the host name.
 fn plan(
     given: Option<&str>,
     kept: Option<String>,
-    host_name: impl FnOnce() -> anyhow::Result<String>,
+    default: impl FnOnce() -> anyhow::Result<String>,
 ) -> anyhow::Result<String> {
     match (given, kept) {
         (Some(given), Some(kept)) if given != kept => bail!(
@@ -35,7 +52,7 @@ fn plan(
         (Some(given), None) => bail!(
             "--node-name {given} is no name for a node: use lower-case letters, digits, - and ."
         ),
-        (None, None) => host_name().and_then(checked),
+        (None, None) => default().and_then(checked),
     }
 }
 
@@ -64,6 +81,22 @@ fn close_to(host: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn after_a_teardown_only_the_flag_renames_a_node() {
+        #[derive(clap::Parser)]
+        struct Flags {
+            #[command(flatten)]
+            node: NodeArgs,
+        }
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("agent")).unwrap();
+        std::fs::write(dir.path().join("agent/last-node-name"), "old\n").unwrap();
+        for (line, expected) in [("up", "old"), ("up --node-name new", "new")] {
+            let flags = <Flags as clap::Parser>::parse_from(line.split(' '));
+            assert_eq!(choose(&flags.node, dir.path()).await.unwrap(), expected);
+        }
+    }
 
     #[test]
     fn a_node_keeps_its_name_and_invalid_ones_are_explained() {
