@@ -1,4 +1,4 @@
-//! Checks of scheduled backups: missing, failed, and without a recovery key.
+//! Checks of scheduled backups: missing, failed, and without the cluster's one recovery key.
 
 use std::path::Path;
 
@@ -81,6 +81,7 @@ fn judge(
             fix,
         ));
     }
+    found.extend(differing_keys(reports, key));
     if found.is_empty() {
         let fix = "give a master --backup-dir DIR, and --backup-volumes N for the files of volumes";
         found.push(Finding::warning(SUBJECT, "no running master has a schedule for them", fix));
@@ -105,6 +106,25 @@ fn judge(
     found
 }
 
+/// Warns if the masters' backups need different recovery keys. The user may have saved only one.
+fn differing_keys(reports: &[Report], own_key: Option<&str>) -> Option<Finding> {
+    let mut keys = Vec::new();
+    for (place, report) in reports.iter().enumerate() {
+        let of_last_backup = report.backups.as_ref().and_then(|last| last.recovery_key.as_deref());
+        let key = if place == 0 { own_key } else { of_last_backup };
+        keys.extend(key.map(|key| (&report.name, key)));
+    }
+    let (_, first_key) = keys.first()?;
+    if keys.iter().all(|(_, key)| key == first_key) {
+        return None;
+    }
+    let uses = Vec::from_iter(keys.iter().map(|(name, key)| format!("{name} uses {key}")));
+    let problem = format!("the masters have different recovery keys: {}", uses.join(", "));
+    let fix = "copy one key file to every master, and run `skiff key recovery KEY` with it there; \
+               this warning ends with their next backups";
+    Some(Finding::warning(SUBJECT, problem, fix))
+}
+
 /// Only the files tell about an installed master that does not run.
 fn of_stopped_master(dir: &Path) -> Option<Finding> {
     install::master_dir().filter(|installed| installed == dir)?;
@@ -126,6 +146,17 @@ mod tests {
 
     use super::super::finding::Level::{Error, Ok, Warning};
     use super::*;
+
+    #[test]
+    fn masters_with_different_recovery_keys_are_named() {
+        let made = json!({"time": "2020-01-01T00:00:00Z", "recoveryKey": "1"});
+        let reports = [json!({"name": "a"}), json!({"name": "b", "backups": made})];
+        let reports = reports.map(|report| from_value(report).unwrap());
+        assert!(differing_keys(&reports, Some("1")).is_none());
+        assert!(differing_keys(&reports, None).is_none());
+        let found = format!("{:?}", judge(&reports, &[], Some("2"), Timestamp::now()));
+        assert!(found.contains("a uses 2, b uses 1"), "{found}");
+    }
 
     #[test]
     fn only_a_failure_is_an_error() {

@@ -1,5 +1,7 @@
 //! `skiff key`: shows and rotates the key that encrypts Secrets, and sets the recovery key.
 
+mod paths;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,12 +9,14 @@ use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use http::Method;
 use kube::Client;
+use skiff_advice::quote;
 use skiff_apiserver::key_rotation::{KeyStatus, PATH};
 use skiff_apiserver::pki;
 use skiff_apiserver::recovery::{KEY_FILE, RecoveryError, RecoveryKey};
 
 use crate::skiff::access;
 use crate::skiff::args::MasterArgs;
+use paths::Paths;
 
 /// Time-out for the master's response: more than its own for a request.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -39,16 +43,19 @@ enum KeyCommand {
     Status,
     /// Put the cluster's keys into this master's backups, encrypted with one lasting key
     Recovery {
-        /// File with the recovery key; a new key is created if the file does not exist
+        /// File with the recovery key; a new file name creates a new key
         #[arg(value_name = "KEY")]
         file: PathBuf,
+        /// If the file does not exist, create a new key even if the file's name is not new
+        #[arg(long)]
+        replace: bool,
     },
 }
 
 pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
     let status = match args.command {
-        KeyCommand::Recovery { file } => return set_recovery_key(dir, &file),
+        KeyCommand::Recovery { file, replace } => return set_recovery_key(dir, &file, replace),
         KeyCommand::Status => ask(&access::client(dir)?, Method::GET, "").await?,
         KeyCommand::Rotate { masters } => {
             let has_key = |dir: &PathBuf| matches!(RecoveryKey::of_master(dir), Ok(Some(_)));
@@ -77,7 +84,7 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
 }
 
 /// Gives the key in `file` to the master in `dir`, or to all masters of a lab. They need not run.
-fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
+fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()> {
     let (keys, masters, shown) = (access::keys(dir)?, master_dirs(dir)?, file.display());
     let (key, verb) = match file.exists() {
         true => (adopt(file, &keys)?, "read"),
@@ -88,6 +95,9 @@ fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
                 !(path.ends_with(KEY_FILE) && masters.iter().any(|dir| is_in(dir))),
                 "{shown} is the master's own copy, which a purge erases; name another file"
             );
+            if !replace && keep_moved_key(&masters, file)? {
+                return Ok(());
+            }
             (RecoveryKey::create(file)?, "created")
         }
     };
@@ -100,9 +110,18 @@ fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
             println!("skiff: the former recovery key is set aside in {}", kept.display());
         }
         key.save(master)?;
+        Paths::add(master, file, Some(&key))?;
         replaced.extend(former.filter(|former| *former != key && !replaced.contains(former)));
     }
     println!("skiff: {verb} the recovery key {} in {shown}", key.id());
+    let is_further_master = masters == [dir] && skiff_lifecycle::disk::has_joined(dir);
+    if verb == "created" && replaced.is_empty() && is_further_master {
+        eprintln!(
+            "warning: if another master already has a recovery key, this master's backups now need \
+             a different key. To use one key for all, copy the other master's key file to {shown}, \
+             and repeat this command"
+        );
+    }
     for former in replaced {
         println!(
             "skiff: it replaces the key {}; keep that one for the earlier backups",
@@ -111,7 +130,10 @@ fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
     }
     let (whose, others) = match access::lab(dir)? {
         Some(_) => ("the lab's masters", "After you add a master, repeat this command"),
-        None => ("this master", "Other masters do not get it: repeat this command on each"),
+        None => (
+            "this master",
+            "Other masters do not get it: copy the file to each, and repeat this command there",
+        ),
     };
     println!(
         "New backups of {whose} can be restored with this key alone.\n\
@@ -119,6 +141,46 @@ fn set_recovery_key(dir: &Path, file: &Path) -> anyhow::Result<()> {
          {others}, with the same file."
     );
     Ok(())
+}
+
+/// Keeps the masters' key if the missing `file` may be that key's file, which the user has moved
+/// away. Returns false if the file's name is new, or if there is no key to keep.
+fn keep_moved_key(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
+    let shown = file.display();
+    let replace = format!("`skiff key recovery {} --replace`", quote(file));
+    let records = masters.iter().map(|master| Paths::read(master));
+    let records = records.collect::<anyhow::Result<Vec<_>>>()?;
+    let is_repeated = records.iter().any(|record| record.contains(file));
+
+    let copies = Vec::from_iter(masters.iter().map(|master| RecoveryKey::of_master(master)));
+    let Some(key) = copies.iter().flatten().flatten().next() else {
+        ensure!(
+            !is_repeated || copies.iter().all(Result::is_ok),
+            "this master's copy of the recovery key is unreadable, and {shown} does not exist. Copy \
+             your key file there and repeat this command, or create a new key with {replace}"
+        );
+        return Ok(false);
+    };
+    if !is_repeated && records.iter().any(|record| record.knows(key)) {
+        return Ok(false);
+    }
+
+    // A master that was added to a lab has no key yet.
+    for (master, copy) in masters.iter().zip(&copies) {
+        if !matches!(copy, Ok(Some(_))) {
+            key.save(master)?;
+        }
+        Paths::add(master, file, None)?;
+    }
+    let reason = match is_repeated {
+        true => format!("this command was run with {shown} before"),
+        false => format!("Skiff has no record of that key's file, which may have been {shown}"),
+    };
+    println!("skiff: kept the recovery key {}, because {reason}", key.id());
+    let advice =
+        format!("no key was created in {shown}; if the key is lost or has leaked, run {replace}");
+    eprintln!("skiff: {}", skiff_advice::complete(&advice));
+    Ok(true)
 }
 
 /// Reads an existing key file, for the cluster whose other keys are in `keys`.
@@ -175,7 +237,7 @@ mod tests {
     fn a_recovery_key_is_created_or_adopted_and_no_file_is_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let [one, two, file] = ["one", "two", "key"].map(|name| dir.path().join(name));
-        assert!(set_recovery_key(&one, &file).is_err() && !file.exists(), "no cluster");
+        assert!(set_recovery_key(&one, &file, false).is_err() && !file.exists(), "no cluster");
         for master in [&one, &two] {
             pki::encryption_key(master).unwrap();
             std::fs::write(master.join("pki/ca.key"), "other").unwrap();
@@ -183,13 +245,44 @@ mod tests {
                 ["pki/ca.key", "pki/sealing.key", "pki", KEY_FILE].map(|it| master.join(it))
             {
                 let before = std::fs::read(&wrong).ok();
-                assert!(set_recovery_key(master, &wrong).is_err(), "{wrong:?}");
+                assert!(set_recovery_key(master, &wrong, false).is_err(), "{wrong:?}");
                 assert_eq!(std::fs::read(&wrong).ok(), before);
                 assert!(!master.join(KEY_FILE).exists());
             }
-            set_recovery_key(master, &file).unwrap();
+            set_recovery_key(master, &file, false).unwrap();
         }
         let key = Some(RecoveryKey::read(&file).unwrap());
         assert!([one, two].iter().all(|master| RecoveryKey::of_master(master).unwrap() == key));
+    }
+
+    #[test]
+    fn only_a_new_file_name_or_the_flag_replaces_a_key_that_was_moved_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let master = dir.path().join("master");
+        pki::encryption_key(&master).unwrap();
+        std::fs::write(master.join("pki/ca.key"), "other").unwrap();
+        let changes_key = |name: &str, replace: bool| {
+            let before = RecoveryKey::of_master(&master).unwrap();
+            set_recovery_key(&master, &dir.path().join(name), replace).unwrap();
+            let has_created_file = std::fs::remove_file(dir.path().join(name)).is_ok();
+            let has_changed = RecoveryKey::of_master(&master).unwrap() != before;
+            assert_eq!(has_created_file, has_changed);
+            has_changed
+        };
+        assert!(changes_key("first", false));
+        assert!(!changes_key("first", false));
+        assert!(changes_key("second", false));
+        assert!(!changes_key("first", false), "the line of a former key");
+        assert!(changes_key("second", true));
+
+        // An earlier release has recorded no path.
+        std::fs::remove_file(master.join("recovery.paths")).unwrap();
+        assert!(!changes_key("first", false));
+        assert!(!changes_key("second", false));
+        assert!(changes_key("third", true));
+        assert!(!changes_key("first", false));
+
+        std::fs::write(master.join(KEY_FILE), "damaged").unwrap();
+        assert!(set_recovery_key(&master, &dir.path().join("third"), false).is_err());
     }
 }
