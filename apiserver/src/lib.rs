@@ -53,4 +53,5 @@ pub use request::{info as request_info, negotiate, user};
 pub use start::{
     ApiServer, StartError, open_pki, open_pki_with, serve, serve_alone, serve_with, start,
 };
+pub use stored::object::write_of;
 pub use stored::object_keys;

@@ -15,6 +15,7 @@ pub mod join;
 pub mod repair;
 pub mod start;
 
+pub mod access;
 pub mod advertised;
 pub mod leader;
 pub mod ranges;

@@ -64,10 +64,10 @@ pub mod fuzzing;
 #[cfg(test)]
 mod sim;
 
-pub use disk::advance::advance_revisions;
+pub use disk::advance::{advance_revisions, advance_revisions_with};
 pub use disk::backup::{
     Backup, BackupError, Contents, inspect, plain_entries, restore, restore_after,
-    restore_with_keys, verify,
+    restore_with_keys, restore_with_writes, verify,
 };
 pub use disk::recovery::{RecoverySource, recovery_data, recovery_key_id};
 pub use disk::{REVISION_GAP, StoreConfig, awaits_group, renumber};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skiff_tests::{Lab, Output, eventually, run, skiff, step, words};
+use skiff_tests::{Lab, Output, eventually, kubectl_in, run, skiff, step, words};
 
 use crate::cluster_id::{at, order, wait_at};
 
@@ -87,6 +87,61 @@ fn each_accident_of_a_master_has_its_command() {
     has_voters(&lab, "master-1", 1);
     wait_at(&lab, "master-1", "label configmap later a=b --overwrite", |_| true);
     assert!(!lab.path().join("master-3").exists());
+}
+
+#[test]
+fn revoked_access_outlasts_a_restore() {
+    let lab = Lab::up_with(3, 0);
+    let files = tempfile::tempdir().unwrap();
+    let in_files = |line: &str| {
+        let mut command = skiff(&words(line));
+        command.current_dir(&files);
+        run(command, None).ok()
+    };
+    let dir = lab.path().join("master-2").display().to_string();
+    let admin = |line: &str| in_files(&format!("{line} --data-dir {dir}"));
+    let works = |file: &str| {
+        let kubeconfig = files.path().join(format!("{file}.kubeconfig"));
+        run(kubectl_in(&kubeconfig, &words("get pods")), None).result()
+    };
+    admin("user add deleted lost purged -o old");
+    for token in ["kept00", "gone00", "again0"] {
+        admin(&format!("token create {token}.0123456789abcdef --ttl 0s"));
+    }
+    let backup = files.path().join("backup").display().to_string();
+    on(&lab, "master-2", &format!("backup {backup}")).ok();
+
+    admin("user add lost --revoke -o new");
+    admin("user remove purged --purge");
+    admin("token delete gone00");
+    admin("token create again0.fedcba9876543210");
+    lab.kubectl_line("delete serviceaccount deleted -n skiff-users").ok();
+    wait_at(&lab, "master-2", "get serviceaccounts -n skiff-users", |all| !all.contains("deleted"));
+    order(&lab, "kill master-1 master-2 master-3");
+
+    step("the restore");
+    let said = on(&lab, "master-2", &format!("restore {backup} --replace")).ok();
+    order(&lab, "start master-2");
+    for file in ["old/deleted", "new/lost"] {
+        eventually(file, LIMIT, || works(file));
+    }
+    for file in ["old/lost", "old/purged"] {
+        assert!(works(file).unwrap_err().contains("logged in"), "{file}");
+    }
+    let tokens = admin("token list");
+    assert!(tokens.contains("kept00") && !tokens.contains("gone00"), "{tokens}");
+    let secret =
+        "get secret bootstrap-token-again0 -n kube-system -o jsonpath={.data.token-secret}";
+    assert_eq!(lab.kubectl_line(secret).ok(), "ZmVkY2JhOTg3NjU0MzIxMA==", "the newer secret");
+
+    step("its advice grants access again");
+    for subject in ["user purged stays revoked", "gone00 stays revoked"] {
+        let line = said.lines().find(|line| line.contains(subject)).expect(&said);
+        let (_, arguments) = line.split('`').nth(1).unwrap().split_once("skiff ").unwrap();
+        in_files(arguments);
+    }
+    eventually("the new kubeconfig", LIMIT, || works("purged"));
+    assert!(works("old/purged").is_err());
 }
 
 /// Runs `skiff` on a master's machine, for its directory.

@@ -107,7 +107,21 @@ fn a_user_has_one_namespace_until_removed() {
     assert!(with("old", "get pods").refused().contains("logged in"));
     assert_eq!(user("add pupil --count 10").ok().lines().count(), 10);
     eventually("the last of a class", SOON, || with("pupil-10.kubeconfig", "get pods").result());
+
+    step("bindings that name a user are listed, and a purge takes the user out of them");
+    let subjects = "--serviceaccount=skiff-users:two --serviceaccount=two:default --user=teacher";
+    for binding in ["clusterrolebinding tutors", "rolebinding graders -n shop"] {
+        master.kubectl(&format!("create {binding} --clusterrole=view {subjects}")).ok();
+    }
+    for line in ["remove two", "add two"] {
+        let said = user(line).stderr;
+        assert!(said.contains("tutors") && said.contains("shop/graders"), "{line}: {said}");
+    }
     let purged = user("remove two --purge");
+    for binding in ["clusterrolebinding tutors", "rolebinding graders -n shop"] {
+        let names = master.kubectl(&format!("get {binding} -o jsonpath={{.subjects[*].name}}"));
+        assert_eq!(names.ok(), "teacher");
+    }
     assert!(purged.stderr.contains("from the cluster in data"), "{}", purged.stderr);
     purged.ok();
     eventually("the end of the namespace", 2 * SOON, || {

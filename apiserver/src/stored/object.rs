@@ -15,7 +15,7 @@ use skiff_api::catalogue::Resource;
 use skiff_api::custom::{MAX_OBJECT_BYTES, least_bytes};
 pub(crate) use skiff_api::meta::{rfc3339 as timestamp, text as meta};
 use skiff_api::shape::{Field, Full, Shape, left_out};
-use skiff_store::{Draft, Entry};
+use skiff_store::{Draft, Entry, Write};
 
 pub(crate) use super::parts::Wanted;
 use crate::error::ApiError;
@@ -25,6 +25,16 @@ const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
 /// Greatest depth of an object. JSON parsers, including ours, fail at 128 levels, and
 /// lists, tables and events add some around an object.
 const MAX_DEPTH: usize = 100;
+
+/// The write that stores an object of a built-in kind of version `v1` under `key`. It is for
+/// changes to a store that no API server serves, so nothing validates the object.
+pub fn write_of(key: &str, object: &Value) -> Result<Write, ApiError> {
+    let (group, plural, ..) =
+        super::object_keys::split(key).ok_or_else(ApiError::no_such_resource)?;
+    let kind = skiff_api::catalogue::find(group, "v1", plural);
+    let kind = kind.ok_or_else(ApiError::no_such_resource)?;
+    Ok(Write::Put(key.into(), draft(kind, object)?))
+}
 
 /// Encodes an object for a write, with a gap for its revision.
 pub(crate) fn draft(resource: &Resource, object: &Value) -> Result<Draft, ApiError> {

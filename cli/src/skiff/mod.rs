@@ -21,6 +21,7 @@ mod files;
 mod guidance;
 mod log;
 mod open_files;
+mod revocations;
 mod scopes;
 
 pub use args::{config_file, etcd_url, resources as resource_args, shutdown as shutdown_args};

@@ -64,6 +64,10 @@ pub(super) fn declare(skiff: &ArgMatches) {
         _ => vec![with_dir(OF_MASTER)],
     };
     scopes.push(Scope::new(&["skiff member", "skiff restore"], needs_root, Vec::new()));
+    // The advice of a restore about access names its directory.
+    if command == "restore" {
+        scopes.push(Scope::new(&["skiff user", "skiff token"], needs_root, Vec::new()));
+    }
     // A node has no kubeconfig.
     if command != "agent" {
         scopes.push(Scope::new(&["skiffctl"], needs_root, vec![kubeconfig_flag(dir, needs_root)]));

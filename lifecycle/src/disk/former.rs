@@ -81,6 +81,11 @@ pub(crate) fn finish(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(Some(former))
 }
 
+/// The place for a temporary copy of a store. [`list`] leaves it out, and a purge removes it.
+pub(crate) fn scratch_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(DIR).join("copy.part")
+}
+
 /// Copies the files from which a closed store can be opened.
 pub(crate) fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
     copy(from, to, &STATE)

@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use raft::eraftpb::{ConfChangeType, ConfState, Entry, EntryType};
 
+use super::backup::apply_planned;
 use super::{StoreConfig, adopt_received, disk, first_revision, force, log_failure, open};
 use crate::driver::Parts;
 use crate::encryption::Cipher;
@@ -18,12 +19,21 @@ use crate::log::{LogStore, Position};
 use crate::members::{Members, Proposal};
 use crate::state::{Meta, snapshot_file};
 use crate::state_machine::StateMachine;
-use crate::types::StoreError;
-use crate::view::Applied;
+use crate::types::{StoreError, Write};
+use crate::view::{Applied, Snapshot};
 
 /// Gives the closed stores of all members of a group revisions that it has never used. Each comes
 /// with its former encryption keys. After a failure, begin again with new copies.
 pub fn advance_revisions(stores: &[(StoreConfig, Vec<[u8; 32]>)]) -> Result<(), StoreError> {
+    advance_revisions_with(stores, &mut |_| Ok(Vec::new()))
+}
+
+/// Like [`advance_revisions`], and also changes the state. `plan` gets the group's state, and
+/// returns the writes.
+pub fn advance_revisions_with(
+    stores: &[(StoreConfig, Vec<[u8; 32]>)],
+    plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
+) -> Result<(), StoreError> {
     let opened = stores.iter().map(|(config, other_keys)| Replayed::open(config, other_keys));
     let mut all = opened.collect::<Result<Vec<_>, _>>()?;
 
@@ -37,13 +47,15 @@ pub fn advance_revisions(stores: &[(StoreConfig, Vec<[u8; 32]>)]) -> Result<(), 
     // Beyond all logs, so that the snapshot replaces each of them.
     let index = all.iter().map(|one| one.position.index).max().unwrap_or(0).saturating_add(1);
     let position = Position { index, term: best.position.term };
-    let entries = best.machine.entries().clone();
-    let revision = first_revision(best.machine.revision(), SystemTime::now());
+    let mut machine =
+        StateMachine::restore(best.machine.entries().clone(), best.machine.revision());
+    apply_planned(&mut machine, plan)?;
+    let revision = first_revision(machine.revision(), SystemTime::now());
     let applied = Applied { position, members: Arc::new(best.members.clone()) };
-    let meta = Meta::of(&best.machine, applied, revision);
+    let meta = Meta::of(&machine, applied, revision);
     for one in all.iter_mut().filter(|one| meta.applied.members.contains(one.member)) {
         let snapshots = one.dir.join("snapshot");
-        snapshot_file::receive(&snapshots, &meta, &entries, &one.cipher)
+        snapshot_file::receive(&snapshots, &meta, machine.entries(), &one.cipher)
             .map_err(|error| disk(&snapshots, &error))?;
         adopt_received(one.dir, &one.cipher, &mut one.log)?;
         one.log.close().map_err(|error| log_failure(one.dir, &error))?;

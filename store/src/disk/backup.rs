@@ -32,7 +32,7 @@ use crate::members::Members;
 use crate::state::Meta;
 use crate::state::snapshot_file::{self, SnapshotError};
 use crate::state_machine::{self, Entries, StateMachine, entry_digest};
-use crate::types::{Entry, Key, KeyRange, Revision, StoreError};
+use crate::types::{Entry, Key, KeyRange, Revision, StoreError, Txn, Write};
 use crate::view::{Applied, Snapshot};
 use crate::wire::{self, Kind, WireError, put_bytes, put_u64, put_u128};
 
@@ -229,13 +229,27 @@ pub fn restore_with_keys(
     file: &Path,
     used: Revision,
 ) -> Result<Contents, BackupError> {
-    restore_at(config, other_keys, file, |saved| first_revision(saved.max(used), SystemTime::now()))
+    restore_with_writes(config, other_keys, file, used, &mut |_| Ok(Vec::new()))
+}
+
+/// Like [`restore_with_keys`], and changes the state on its way into the new store. `plan` gets
+/// the state in the backup, and returns the writes. No store ever exists without these writes.
+pub fn restore_with_writes(
+    config: &StoreConfig,
+    other_keys: &[[u8; 32]],
+    file: &Path,
+    used: Revision,
+    plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
+) -> Result<Contents, BackupError> {
+    let revision = |saved: Revision| first_revision(saved.max(used), SystemTime::now());
+    restore_at(config, other_keys, file, revision, plan)
 }
 
 /// Like [`restore_after`], but always continues [`REVISION_GAP`] after the backup. So it
 /// suits only clients that have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
-    restore_at(config, &[], file, |saved| Revision(saved.0 + REVISION_GAP))
+    let revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
+    restore_at(config, &[], file, revision, &mut |_| Ok(Vec::new()))
 }
 
 fn restore_at(
@@ -243,6 +257,7 @@ fn restore_at(
     other_keys: &[[u8; 32]],
     file: &Path,
     revision: impl FnOnce(Revision) -> Revision,
+    plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
     let dir = &config.dir;
     let broken = |error: std::io::Error| failed(dir, &error);
@@ -253,14 +268,26 @@ fn restore_at(
     }
     let cipher =
         Cipher::with_others(&config.encryption_key, other_keys).map_err(|_| BackupError::Key)?;
-    let machine = load(file, &cipher)?;
+    let mut machine = load(file, &cipher)?;
+    let saved_revision = machine.revision();
+    apply_planned(&mut machine, plan).map_err(|error| failed(dir, &error))?;
     std::fs::create_dir_all(dir).and_then(|()| skiff_files::sync_parent(dir)).map_err(broken)?;
     write_durably(&unfinished, b"").map_err(broken)?;
     parts.iter().try_for_each(|part| skiff_files::remove_tree(part)).map_err(broken)?;
     build(dir, &machine, &cipher, revision(machine.revision()))?;
     std::fs::remove_file(&unfinished).map_err(broken)?;
     skiff_files::sync_parent(&unfinished).map_err(broken)?;
-    Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
+    Ok(Contents { revision: saved_revision, keys: machine.entries().len() as u64 })
+}
+
+/// Applies the writes that `plan` returns for the state of `machine`.
+pub(super) fn apply_planned(
+    machine: &mut StateMachine,
+    plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
+) -> Result<(), StoreError> {
+    let writes = plan(&Snapshot::new(machine.entries().clone(), machine.revision()))?;
+    // The term is not compared, because the transaction has no conditions.
+    machine.apply_in_term(Txn { writes, ..Txn::default() }, FIRST.term).map(drop)
 }
 
 /// Writes the files of a store that has applied one entry and dropped its log

@@ -142,7 +142,8 @@ pub async fn delete_token(client: &Client, token: &str) -> Result<bool, kube::Er
     }
 }
 
-fn id_of(token: &str) -> &str {
+/// The id of a token that is given by its id, as `ID.SECRET`, or as a whole.
+pub fn id_of(token: &str) -> &str {
     match token.split('.').collect::<Vec<_>>().as_slice() {
         [_, _, id, _] => id,
         [id, _] => id,

@@ -1,11 +1,17 @@
 //! `skiff token`: creates, lists and deletes join tokens.
 
+use std::path::Path;
+
 use anyhow::bail;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Client, ResourceExt as _};
 use skiff_apiserver::join::{self, JoinToken, Purpose};
+use skiff_client::Api;
+use skiff_lifecycle::access::{Action, Revocation, TOKEN_PREFIX};
 use skiff_lifecycle::advertised;
 
-use crate::skiff::access;
 use crate::skiff::args::{TokenArgs, TokenCommand};
+use crate::skiff::{access, revocations};
 
 /// Runs a token command through the API.
 pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
@@ -19,6 +25,10 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 None => join::create_token_for(&client, &pin, purpose, ttl).await?,
                 Some((id, secret)) => {
                     let token = JoinToken { ca_pin: pin, id, secret };
+                    let existing = find(&client, &token.id).await?;
+                    if let Some(existing) = existing.filter(|old| replaces(&token, purpose, old)) {
+                        revoke(dir, &client, &existing).await?;
+                    }
                     join::save_token(&client, &token, purpose, ttl).await?;
                     token
                 }
@@ -49,13 +59,38 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             }
         }
         TokenCommand::Delete { id } => {
-            if !join::delete_token(&client, &id).await? {
+            let Some(existing) = find(&client, &id).await? else {
                 bail!("there is no token {id}; `skiff token list` shows them");
-            }
+            };
+            revoke(dir, &client, &existing).await?;
             eprintln!("skiff: deleted token {id} of the cluster in {}", dir.display());
         }
     }
     Ok(())
+}
+
+/// Reads the Secret of a token, which is given by its id or as a whole.
+async fn find(client: &Client, token: &str) -> kube::Result<Option<Secret>> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), "kube-system");
+    secrets.get_opt(&format!("{TOKEN_PREFIX}{}", join::id_of(token))).await
+}
+
+/// Deletes a token, so that no restore brings it back.
+async fn revoke(dir: &Path, client: &Client, secret: &Secret) -> anyhow::Result<()> {
+    let name = secret.name_any();
+    let id = name.strip_prefix(TOKEN_PREFIX).unwrap_or(&name);
+    let revocation = Revocation::new(Action::DeleteToken, id, secret.uid());
+    revocations::record(dir, client, &[revocation]).await?;
+    join::delete_token(client, id).await?;
+    Ok(())
+}
+
+/// Whether saving `token` takes access away from the holders of the `existing` token of its id.
+fn replaces(token: &JoinToken, purpose: Purpose, existing: &Secret) -> bool {
+    let field = |key: &str| existing.data.as_ref()?.get(key);
+    let has_same_secret = field("token-secret").is_some_and(|old| old.0 == token.secret.as_bytes());
+    let loses_groups = purpose == Purpose::Node && field("auth-extra-groups").is_some();
+    !has_same_secret || loses_groups
 }
 
 /// Words a client's failed connection for people, unless the command has done so.

@@ -1,5 +1,6 @@
 //! `skiff restore`: creates a group of one from a backup, or from a state that was set aside.
 
+mod replaced;
 mod settings;
 mod source;
 #[cfg(test)]
@@ -16,11 +17,13 @@ use skiff_ip::Family;
 use skiff_store::{Contents, Revision, StoreConfig};
 
 use super::{Master, Outcome, REJOIN_OTHERS, leave, told_aside};
+use crate::access::Plan;
 use crate::decision::{Intent, Recorded, Store};
 use crate::disk::membership::{self, FIRST, Membership};
 use crate::disk::record::Record;
 use crate::disk::{self, former, keys, store_dir};
 use crate::survey::Survey;
+use replaced::Replaced;
 pub use settings::ETCD_FLAGS;
 pub use source::KeySource;
 use source::Source;
@@ -86,12 +89,19 @@ impl Restore {
         }
         notes.extend(self.restore_role(data_dir)?);
         notes.extend(backup.stage(data_dir, &thresholds)?);
+        let replaced =
+            Replaced::find(data_dir, &self.source, former.as_ref(), survey.facts.store).await;
+        let mut access = Plan::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
-        let Contents { keys: count, revision } = skiff_store::restore_with_keys(
+        let Contents { keys: count, revision } = skiff_store::restore_with_writes(
             &config,
             &keys.others,
             backup.objects(),
             Revision(used),
+            &mut |saved| {
+                access = Plan::new(saved, &replaced.later);
+                access.writes()
+            },
         )?;
 
         if let Some(former) =
@@ -114,6 +124,7 @@ impl Restore {
             [done]
                 .into_iter()
                 .chain(told_aside(former).map(|line| line + undo))
+                .chain(replaced.report(&access, data_dir))
                 .chain(notes)
                 .collect(),
         ))
@@ -193,12 +204,25 @@ impl Restore {
         let Some(old) = settings.as_ref().and_then(|it| it.node_name.as_ref()) else {
             return Ok(None);
         };
-        let Some(own) = disk::node_name(data_dir)? else {
+        let Some(own) = self.own_node_name(data_dir)? else {
             skiff_agent::name::keep(data_dir, old).context("cannot keep the node's name")?;
             return Ok(Some(format!("this machine takes the place of the node {old}")));
         };
         Ok((own != *old).then(|| {
             format!("this machine stays the node {own}; if {old} is gone, `skiffctl volume move --from {old} --to {own}` brings its volumes here")
         }))
+    }
+
+    /// The name that this machine's node keeps. `None` if it can take the old master's name.
+    fn own_node_name(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
+        if let Some(name) = disk::node_name(data_dir)? {
+            return Ok(Some(name));
+        }
+        let last = skiff_agent::name::last(data_dir).context("cannot read the node's name")?;
+        let Some(last) = last else { return Ok(None) };
+        // After `skiff down`, only volumes and the restored cluster can depend on the name.
+        let has_volumes = !skiff_agent::volume::claims::on_disk(data_dir).is_empty();
+        let is_needed = has_volumes || self.source.has_node(&last)?;
+        Ok(is_needed.then_some(last))
     }
 }

@@ -30,7 +30,7 @@ impl Restore {
             let name = variable.trim_start_matches("SKIFF_").to_lowercase().replace('_', "-");
             let mut value = value.clone();
             match (name.as_str(), &settings.audit_policy) {
-                // The data directory keeps the node's name.
+                // The data directory keeps the node's name, also through `skiff down`.
                 (name, _) if name == "node-name" || ETCD_FLAGS.contains(&name) => continue,
                 ("audit-policy-file", Some(policy)) if !Path::new(&value).exists() => {
                     disk::write(&data_dir.join(AUDIT_POLICY), policy.as_bytes())?;

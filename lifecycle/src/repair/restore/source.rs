@@ -92,6 +92,14 @@ impl Source {
         let (cluster_id, cluster) = cluster_of(objects)?;
         Ok(Self { backup, keys, recovery_key, settings, cluster_id, cluster, scratch })
     }
+
+    /// Whether the backup has a Node of this name.
+    pub(super) fn has_node(&self, name: &str) -> Result<bool, BackupError> {
+        let node = object_keys::object("", "nodes", "", name);
+        let mut is_found = false;
+        skiff_store::plain_entries(self.backup.objects(), &mut |key, _| is_found |= key == node)?;
+        Ok(is_found)
+    }
 }
 
 /// Of two sets of one cluster's keys, takes the later one, so that a restore undoes no rotation.

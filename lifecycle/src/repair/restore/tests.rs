@@ -2,11 +2,16 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::json;
+use skiff_apiserver::write_of;
 use skiff_store::{Draft, Key, Txn, Write};
 use tempfile::TempDir;
 
 use super::*;
 use crate::disk::keys::Keys;
+
+const TOKEN: &str = "/core/secrets/kube-system/bootstrap-token-abcdef";
 
 /// A data directory with keys, a store with one secret, and the file `backup`.
 async fn cluster(secret: &'static str) -> TempDir {
@@ -110,6 +115,71 @@ async fn a_replaced_state_comes_back_after_any_interruption_of_its_move() {
         restore(aside.strip_prefix(dir).unwrap(), dir, None, true).await.unwrap();
         assert_holds(dir, "own").await;
         assert_eq!(former::list(dir).len(), 2);
+    }
+}
+
+/// A data directory whose file `backup` has a join token that was revoked afterwards.
+async fn cluster_with_revoked_token() -> TempDir {
+    let dir = cluster("own").await;
+    let store = open(dir.path()).await;
+    let token = json!({"metadata": {"name": "bootstrap-token-abcdef", "uid": "1"}});
+    store.commit(Txn::default().write(write_of(TOKEN, &token).unwrap())).await.unwrap();
+    let file = Vec::from_iter(store.backup().await.unwrap().flat_map(|piece| piece.unwrap()));
+    fs::write(dir.path().join("backup"), file).unwrap();
+
+    let line = BASE64_STANDARD.encode("2020-01-01T00:00:00Z 1 abcdef token-deleted");
+    let record = json!({"data": {"revocations": line}});
+    let record = write_of("/core/secrets/kube-system/skiff-revocations", &record).unwrap();
+    store.commit(Txn::default().write(record).write(Write::Delete(TOKEN.into()))).await.unwrap();
+    store.close().await.unwrap();
+    dir
+}
+
+/// Restores the directory's own backup. Returns the output, and whether the token is back.
+async fn restore_token(dir: &Path) -> (String, bool) {
+    let outcome = restore(&dir.join("backup"), dir, None, true).await.unwrap();
+    let store = open(dir).await;
+    let is_back = store.snapshot().get(TOKEN).is_some();
+    store.close().await.unwrap();
+    (format!("{outcome:?}"), is_back)
+}
+
+#[tokio::test]
+async fn a_revocation_outlasts_an_interrupted_restore_and_a_second_one() {
+    let dir = cluster_with_revoked_token().await;
+    former::set_aside(dir.path(), false).unwrap();
+    for _ in 0..2 {
+        let (said, is_back) = restore_token(dir.path()).await;
+        assert!(!is_back && said.contains("abcdef stays revoked"), "{said}");
+        disk::remove(&dir.path().join("former")).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn after_a_damaged_store_the_valid_tokens_are_listed() {
+    let dir = cluster_with_revoked_token().await;
+    fs::write(dir.path().join("store/FORMAT"), "damaged").unwrap();
+    let (said, is_back) = restore_token(dir.path()).await;
+    assert!(is_back && said.contains("unreadable"), "{said}");
+    assert!(said.contains("`skiff token delete abcdef"), "{said}");
+}
+
+#[tokio::test]
+async fn a_node_that_was_taken_down_keeps_its_name_if_the_backup_has_that_node() {
+    let dir = cluster("own").await;
+    let dir = dir.path();
+    let store = open(dir).await;
+    let node = write_of("/core/nodes/worker", &json!({})).unwrap();
+    store.commit(Txn::default().write(node)).await.unwrap();
+    let file = Vec::from_iter(store.backup().await.unwrap().flat_map(|piece| piece.unwrap()));
+    store.close().await.unwrap();
+    fs::write(dir.join("backup"), file).unwrap();
+
+    let restore = Restore::open(&dir.join("backup"), KeySource::Own, dir).await.unwrap();
+    fs::create_dir(dir.join("agent")).unwrap();
+    for (last, expected) in [("worker", Some("worker")), ("trial", None)] {
+        fs::write(dir.join("agent/last-node-name"), last).unwrap();
+        assert_eq!(restore.own_node_name(dir).unwrap().as_deref(), expected);
     }
 }
 

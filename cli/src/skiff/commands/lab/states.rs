@@ -17,6 +17,7 @@ use skiff_apiserver::pki;
 use skiff_client::{Api, Change, Reflector};
 use skiff_lab::Lab;
 use skiff_lab::saved::{States, need_whole};
+use skiff_lifecycle::access::{Later, Plan};
 use skiff_lifecycle::disk::{has_store, store_dir};
 use skiff_store::StoreConfig;
 use tokio::time::timeout;
@@ -24,7 +25,7 @@ use tokio::time::timeout;
 use super::{front, power, slow, up};
 use crate::skiff::args::lab::SaveArgs;
 use crate::skiff::certificates::span;
-use crate::skiff::commands::user::Revived;
+use crate::skiff::revocations;
 use crate::skiffctl::shared::output::columns;
 
 /// Time for which a reset waits for the pods that were ready.
@@ -68,15 +69,16 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     up::need_docker(lab)?;
     // A router that does not start must fail the reset before it begins.
     lab.connect(&[])?;
+    let later = Later::of_record(revocations::of_lab(&lab.plan.dir)?);
     let lab = &mut states.restore(name)?;
     front::ensure_port(lab, None)?;
-    advance_revisions(lab).context("cannot prepare the saved stores")?;
+    let access = prepare_stores(lab, &later).context("cannot prepare the saved stores")?;
+    for line in access.report_revoked(&lab.plan.dir) {
+        eprintln!("skiff: {}", skiff_advice::complete(&line));
+    }
     lab.ensure_network()?;
     lab.heal()?;
     let mut client = up::start_masters(lab, &lab.plan.machines).await?;
-    let mut revived = Revived::find(&lab.plan.dir, &client).await?;
-    // A webhook may refuse this until its pod runs, so the second attempt counts.
-    let _ = revived.revoke(&client).await;
     let mut missing = renew_pods(lab, &client).await.context("cannot list the pods")?;
     states.finish_reset()?;
     let restarted = Timestamp::now();
@@ -96,7 +98,6 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
         wait_for_pods(client.clone(), &mut missing).await;
     };
     let is_late = timeout(PODS_TIMEOUT, back).await.is_err();
-    revived.revoke(&client).await.context("the lab is reset")?;
     if is_late {
         if let Some(node) = silent.first() {
             bail!(
@@ -113,14 +114,20 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// Makes clients that have seen the discarded changes list again, as after `skiff restore`.
-fn advance_revisions(lab: &Lab) -> anyhow::Result<()> {
+/// Changes the saved stores as `skiff restore` does: revoked access stays revoked, and clients that
+/// have seen the discarded changes must list again.
+fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
     let mut stores = Vec::new();
     for dir in lab.plan.masters().map(|it| lab.plan.data_dir(it)).filter(|dir| has_store(dir)) {
         let config = StoreConfig::new(store_dir(&dir), pki::encryption_key(&dir)?);
         stores.push((config, pki::read_key_history(&pki::dir(&dir))?));
     }
-    Ok(skiff_store::advance_revisions(&stores)?)
+    let mut access = Plan::default();
+    skiff_store::advance_revisions_with(&stores, &mut |saved| {
+        access = Plan::new(saved, later);
+        access.writes()
+    })?;
+    Ok(access)
 }
 
 /// Makes the nodes' pods pending again, and returns those that were ready. Their containers are

@@ -3,7 +3,6 @@
 //! A purge deletes a namespace only if it has that user's label.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota, ServiceAccount};
@@ -14,6 +13,7 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 use skiff_client::Api;
 
+use super::grants::{Grants, Holder};
 use super::objects::{self, ACCOUNTS, AMOUNTS, LABEL, NAME};
 use crate::skiff::access::tolerate;
 use crate::skiffctl::shared::discover::encode;
@@ -21,8 +21,6 @@ use crate::skiffctl::shared::output::columns;
 
 /// Passes over the bindings of a namespace whose programs keep making new ones.
 const PASSES: usize = 20;
-/// A lab's file with lines `UID USER revoked` and `UID USER removed`. It outlasts resets.
-const REVOKED: &str = "revoked-accounts";
 
 /// Changes to a user, new or not.
 pub(super) struct Changes {
@@ -124,62 +122,28 @@ pub(super) async fn check_known(client: &Client, user: &str) -> anyhow::Result<(
     Ok(())
 }
 
-/// Ends a user's access; with `purge` the namespace goes, too.
-pub(super) async fn remove(client: &Client, user: &str, purge: bool) -> anyhow::Result<()> {
+/// Ends a user's access. A `purge` also deletes the namespace, and takes the user out of `grants`.
+pub(super) async fn remove(
+    client: &Client,
+    user: &str,
+    purge: bool,
+    grants: &Grants,
+) -> anyhow::Result<()> {
     tolerate(404, accounts(client).delete(user, &DeleteParams::default()).await)?;
-    let Some(namespace) = own_namespace(client, user).await? else { return Ok(()) };
+    let namespace = namespaces(client).get_opt(user).await?;
+    let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_of_user(namespace));
+    let holder = Holder { user, owns_namespace: !is_foreign };
+    if purge {
+        // While the namespace exists, the user is known, and a failed purge can be repeated.
+        grants.take_out(client, holder).await?;
+    } else {
+        grants.warn_after_removal(holder);
+    }
+    let Some(namespace) = namespace.filter(is_of_user) else { return Ok(()) };
     if purge && namespace.meta().deletion_timestamp.is_none() {
         tolerate(404, namespaces(client).delete(user, &DeleteParams::default()).await)?;
     }
     empty_bindings(client, user).await
-}
-
-/// Notes in a lab that an account is about to end.
-pub(super) async fn note(dir: &Path, client: &Client, user: &str, how: &str) -> anyhow::Result<()> {
-    // `dir` may be that of one of the lab's masters.
-    let places = [dir.to_owned(), dir.join("..")];
-    let Some(dir) = places.iter().find(|it| it.join("lab.json").exists()) else { return Ok(()) };
-    let uid = accounts(client).get_opt(user).await?.and_then(|it| it.uid()).unwrap_or_default();
-    let text = format!("{}{uid} {user} {how}\n", read_revoked(dir)?);
-    Ok(skiff_files::replace(&dir.join(REVOKED), text.as_bytes(), skiff_files::Access::Private)?)
-}
-
-/// The revoked users whom the reset of a lab has brought back, and whether each was removed.
-pub(crate) struct Revived(Vec<(String, bool)>);
-
-impl Revived {
-    pub(crate) async fn find(dir: &Path, client: &Client) -> anyhow::Result<Self> {
-        let (text, all) = (read_revoked(dir)?, accounts(client).list(&Default::default()).await?);
-        let revived = all.iter().filter_map(|account| {
-            let (user, (_, since)) = (account.name_any(), text.split_once(&account.uid()?)?);
-            Some((user.clone(), since.contains(&format!(" {user} removed\n"))))
-        });
-        Ok(Self(revived.collect()))
-    }
-
-    /// Ends their accounts. Those that fail stay for another call.
-    pub(crate) async fn revoke(&mut self, client: &Client) -> anyhow::Result<()> {
-        let (api, mut outcome) = (accounts(client), Ok(()));
-        for (user, is_removed) in std::mem::take(&mut self.0) {
-            let ended = match is_removed {
-                true => remove(client, &user, false).await,
-                false => api.delete(&user, &Default::default()).await.map_err(Into::into),
-            };
-            if ended.is_ok() {
-                eprintln!("skiff: {user} stays revoked; `skiff user add {user}` makes a new file");
-            } else {
-                outcome = ended;
-                self.0.push((user, is_removed));
-            }
-        }
-        let users = Vec::from_iter(self.0.iter().map(|it| &*it.0)).join(" ");
-        outcome.with_context(|| format!("revoked access is back; run `skiff user remove {users}`"))
-    }
-}
-
-fn read_revoked(dir: &Path) -> std::io::Result<String> {
-    let path = dir.join(REVOKED);
-    if path.try_exists()? { std::fs::read_to_string(path) } else { Ok(String::new()) }
 }
 
 /// Takes back the rights that a user has passed on, such as to an account whose token the user
@@ -267,40 +231,4 @@ fn quotas(client: &Client, user: &str) -> Api<ResourceQuota> {
 
 fn bindings(client: &Client, user: &str) -> Api<RoleBinding> {
     Api::namespaced(client.clone(), user)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A master with the accounts `a`, `b` and `c`. It refuses requests for `guarded`.
-    fn master(guarded: &'static str) -> Client {
-        let answer = move |request: http::Request<kube::client::Body>| async move {
-            let account = |name| json!({"metadata": {"name": name, "uid": format!("uid-{name}")}});
-            let (code, body) = match request.uri().path().rsplit('/').next().unwrap() {
-                "serviceaccounts" => {
-                    (200, json!({"metadata": {}, "items": (["a", "b", "c"].map(account))}))
-                }
-                name if name == guarded => (403, json!({"code": 403})),
-                name => (200, account(name)),
-            };
-            http::Response::builder().status(code).body(body.to_string())
-        };
-        Client::new(tower::service_fn(answer), "default")
-    }
-
-    #[tokio::test]
-    async fn a_refused_revocation_holds_up_no_other_and_can_be_repeated() {
-        let lab = tempfile::tempdir().unwrap();
-        let of_master = lab.path().join("master-1");
-        std::fs::create_dir(&of_master).unwrap();
-        std::fs::write(lab.path().join("lab.json"), "").unwrap();
-        note(&of_master, &master(""), "a", "revoked").await.unwrap();
-        note(lab.path(), &master(""), "b", "removed").await.unwrap();
-        let mut revived = Revived::find(lab.path(), &master("")).await.unwrap();
-        assert_eq!(revived.0, [("a".into(), false), ("b".into(), true)]);
-        let said = revived.revoke(&master("a")).await.unwrap_err().to_string();
-        assert!(said.ends_with("remove a`"), "{said}");
-        revived.revoke(&master("b")).await.unwrap();
-    }
 }

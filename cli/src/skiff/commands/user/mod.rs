@@ -5,6 +5,7 @@
 
 mod account;
 mod file;
+mod grants;
 mod objects;
 
 use std::path::{Path, PathBuf};
@@ -12,16 +13,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand};
 use futures::{StreamExt, stream};
-use kube::Client;
+use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value};
 use skiff_api::quantity::Quantity;
 use skiff_api::validation::names::dns1123_label;
+use skiff_lifecycle::access::{self as revoked, Revocation};
 
 use super::kubeconfig;
-use crate::skiff::{access, cluster_dir};
+use crate::skiff::{access, cluster_dir, revocations};
 use account::Changes;
-pub(crate) use account::{Revived, user_namespaces};
+pub(crate) use account::user_namespaces;
 use file::File;
+use grants::Grants;
 
 /// Number of users that are added at a time, so that their writes share the store's syncs.
 const AT_ONCE: usize = 8;
@@ -53,7 +56,7 @@ enum Action {
         /// Remove NAME-1 to NAME-N instead of NAME
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: Option<u32>,
-        /// Also delete their namespaces, with pods and volumes
+        /// Also delete their namespaces with pods and volumes, and take them out of all bindings
         #[arg(long)]
         purge: bool,
     },
@@ -144,11 +147,13 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
         .collect();
     let (changes, days) = (&Changes { hard, pods: args.pods, revoke: args.revoke }, args.days);
 
+    let grants = Grants::read(client).await?;
+    users.iter().for_each(|user| grants.warn_at_addition(user));
+    if changes.revoke {
+        record(dir, client, &users, revoked::Action::RevokeKubeconfigs).await?;
+    }
     account::ensure_shared(client).await?;
     let added = stream::iter(&users).map(|user| async move {
-        if changes.revoke {
-            account::note(dir, client, user, "revoked").await?;
-        }
         account::add(client, user, changes).await.with_context(|| format!("cannot add {user}"))?;
         account::token(client, user, days).await
     });
@@ -201,9 +206,11 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
             .with_context(|| format!("nobody was removed from the cluster in {}", dir.display()))?;
     }
     eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
+    let action = if purge { revoked::Action::PurgeUser } else { revoked::Action::RemoveUser };
+    record(dir, client, names, action).await?;
+    let grants = Grants::read(client).await?;
     for user in names {
-        account::note(dir, client, user, "removed").await?;
-        let removed = account::remove(client, user, purge).await;
+        let removed = account::remove(client, user, purge, &grants).await;
         removed.with_context(|| format!("cannot remove {user}"))?;
         let fate = if purge {
             "is being deleted"
@@ -213,6 +220,21 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
         println!("skiff: user {user} is removed; namespace {user} {fate}");
     }
     Ok(())
+}
+
+/// Records that the accounts of `users` are about to be revoked.
+async fn record(
+    dir: &Path,
+    client: &Client,
+    users: &[String],
+    action: revoked::Action,
+) -> anyhow::Result<()> {
+    let mut entries = Vec::new();
+    for user in users {
+        let account = account::accounts(client).get_opt(user).await?;
+        entries.push(Revocation::new(action, user, account.and_then(|account| account.uid())));
+    }
+    revocations::record(dir, client, &entries).await
 }
 
 fn name(text: &str) -> anyhow::Result<String> {

@@ -3,13 +3,10 @@
 use serde_json::{Map, Value, json};
 use skiff_api::quota;
 use skiff_api::untyped::Place as _;
+pub(super) use skiff_lifecycle::access::{ACCOUNTS, USER_LABEL as LABEL};
 
-/// Namespace of all accounts. In their own, users could keep theirs alive with a finalizer.
-pub(super) const ACCOUNTS: &str = "skiff-users";
-/// Label of a user's namespace, with the user's name.
-pub(super) const LABEL: &str = "skiff.dev/user";
 /// Name of the quota, the limit range, the role and the bindings.
-pub(super) const NAME: &str = "skiff-user";
+pub(super) const NAME: &str = skiff_lifecycle::access::USER_BINDING;
 /// The amounts of the quota that have a flag and a column.
 pub(super) const AMOUNTS: [&str; 4] = ["pods", "requests.cpu", "limits.memory", "requests.storage"];
 /// The amount of the quota for the disk space of containers, which has a flag but no column.

@@ -1,0 +1,328 @@
+//! Decides how an earlier state must change, so that later revocations hold in it.
+//!
+//! A revocation applies to the earlier state if that state has the revoked object, or if the
+//! state's own record lacks the revocation. So a user or token that was created again before the
+//! backup is not affected by the revocation of its namesake.
+
+use std::collections::{BTreeMap, HashSet};
+
+use serde_json::{Value, json};
+use skiff_api::meta;
+use skiff_api::untyped::Place as _;
+use skiff_api::validation::names::dns1123_label;
+use skiff_apiserver::object_keys;
+use skiff_store::{Snapshot, StoreError, Write};
+
+use super::record::{self, Action, Record, Revocation, secret_field};
+use super::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
+use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
+
+/// What is known about the time after the earlier state. The default is to know nothing.
+#[derive(Debug, Default)]
+pub struct Later {
+    record: Record,
+    state: Option<Snapshot>,
+}
+
+impl Later {
+    /// Only the revocations are known.
+    pub fn of_record(record: Record) -> Self {
+        Self { record, state: None }
+    }
+
+    /// The whole later state is known.
+    pub(crate) fn of_state(state: Snapshot) -> Self {
+        let secret = get(&state, &record_key());
+        Self {
+            record: secret.as_ref().map(Record::of_secret).unwrap_or_default(),
+            state: Some(state),
+        }
+    }
+
+    fn get(&self, key: &str) -> Option<Value> {
+        get(self.state.as_ref()?, key)
+    }
+}
+
+/// A user's account or a join token.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    User(String),
+    Token(String),
+}
+
+impl Access {
+    fn of(revocation: &Revocation) -> Self {
+        let name = revocation.name.clone();
+        if revocation.is_of_token() { Self::Token(name) } else { Self::User(name) }
+    }
+
+    /// The store's key of the ServiceAccount or Secret.
+    fn key(&self) -> String {
+        match self {
+            Self::User(name) => object_keys::object("", "serviceaccounts", ACCOUNTS, name),
+            Self::Token(id) => secret_key(&format!("{TOKEN_PREFIX}{id}")),
+        }
+    }
+}
+
+/// Access that the earlier state had, and that stays revoked.
+#[derive(Debug)]
+pub(super) struct Revoked {
+    pub(super) access: Access,
+    /// Whether an account or token that was created later under the same name takes its place.
+    pub(super) has_successor: bool,
+    /// Whether it is a token that lets masters join.
+    pub(super) is_for_masters: bool,
+}
+
+/// Access that works in the earlier state, and that no known revocation ends.
+#[derive(Debug)]
+pub(super) struct Valid {
+    pub(super) access: Access,
+    /// Whether the later state has the same object.
+    pub(super) exists_later: bool,
+}
+
+/// The changes to an earlier state, with the facts that the user must learn.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The new objects by their keys. `None` deletes the object.
+    changes: BTreeMap<String, Option<Value>>,
+    pub(super) revoked: Vec<Revoked>,
+    pub(super) valid: Vec<Valid>,
+    /// The descriptions of each subject that is taken out of a binding, and of that binding.
+    pub(super) unbound: Vec<(String, String)>,
+}
+
+impl Plan {
+    /// Compares an `earlier` state with what is known about the time after it.
+    pub fn new(earlier: &Snapshot, later: &Later) -> Self {
+        let earlier_secret = get(earlier, &record_key());
+        let earlier_record = earlier_secret.as_ref().map(Record::of_secret).unwrap_or_default();
+        let mut record = earlier_record.clone();
+        record.add(&later.record.entries);
+
+        // The new state gets the whole record, because the next restore will replace that state.
+        let mut plan = Self::default();
+        if record != earlier_record {
+            let secret = earlier_secret.or_else(|| later.get(&record_key()));
+            let secret = record.put_into(secret.unwrap_or_else(new_secret));
+            plan.changes.insert(record_key(), Some(secret));
+        }
+
+        let mut removed_users = Vec::new();
+        for (access, action) in applicable(earlier, &earlier_record, &record) {
+            let successor = successor(&access, earlier, later, &record);
+            if let Access::User(name) = &access
+                && action >= Action::RemoveUser
+            {
+                removed_users.push(RemovedUser {
+                    name: name.clone(),
+                    is_purged: action == Action::PurgeUser,
+                    has_namespace: user_namespace(earlier, name).is_some(),
+                    has_successor: successor.is_some(),
+                });
+            }
+            plan.revoke(access, earlier, successor);
+        }
+        plan.unbind(earlier, &removed_users);
+        plan.find_valid(earlier, later);
+        plan
+    }
+
+    /// The changes as writes to the store.
+    pub fn writes(&self) -> Result<Vec<Write>, StoreError> {
+        let mut writes = Vec::new();
+        for (key, object) in &self.changes {
+            let write = match object {
+                Some(object) => skiff_apiserver::write_of(key, object).map_err(|error| {
+                    StoreError::Invalid(format!("cannot encode {key}: {error}"))
+                })?,
+                None => Write::Delete(key.as_str().into()),
+            };
+            writes.push(write);
+        }
+        Ok(writes)
+    }
+
+    /// Deletes an account or a token, or replaces it by its successor.
+    fn revoke(&mut self, access: Access, earlier: &Snapshot, successor: Option<Value>) {
+        let key = access.key();
+        let Some(object) = get(earlier, &key) else { return };
+        self.revoked.push(Revoked {
+            access,
+            has_successor: successor.is_some(),
+            is_for_masters: !secret_field(&object, "auth-extra-groups").is_empty(),
+        });
+        self.changes.insert(key, successor);
+    }
+
+    /// Repeats what `skiff user remove` has done to the bindings.
+    fn unbind(&mut self, earlier: &Snapshot, users: &[RemovedUser]) {
+        if users.is_empty() {
+            return;
+        }
+        for resource in BINDINGS {
+            let prefix = object_keys::prefix(RBAC_GROUP, resource, "");
+            for (key, mut object) in list(earlier, &prefix) {
+                let binding = Binding::of(&object);
+                let (lost, kept): (Vec<&Subject>, Vec<&Subject>) = binding
+                    .subjects
+                    .iter()
+                    .partition(|subject| users.iter().any(|user| user.unbinds(&binding, subject)));
+                if lost.is_empty() {
+                    continue;
+                }
+                // `skiff user add` repairs the user's own binding, so that needs no line.
+                for subject in lost.iter().filter(|subject| !is_own_role(&binding, subject)) {
+                    self.unbound.push((binding.describe_subject(subject), binding.describe()));
+                }
+                if !kept.is_empty() {
+                    object.put(&["subjects"], json!(kept));
+                } else if let Some(fields) = object.as_object_mut() {
+                    fields.remove("subjects");
+                }
+                self.changes.insert(key, Some(object));
+            }
+        }
+    }
+
+    /// Collects the accounts and the unexpired tokens that remain.
+    fn find_valid(&mut self, earlier: &Snapshot, later: &Later) {
+        let mut found = Vec::new();
+        for (_, account) in list(earlier, &object_keys::prefix("", "serviceaccounts", ACCOUNTS)) {
+            let name = meta::name(&account);
+            if name != "default" && dns1123_label(name).is_empty() {
+                found.push((Access::User(name.to_owned()), account));
+            }
+        }
+        for (_, secret) in list(earlier, &secret_key(TOKEN_PREFIX)) {
+            let id = meta::name(&secret).trim_start_matches(TOKEN_PREFIX);
+            let expiry = meta::parse_time(&secret_field(&secret, "expiration"));
+            if dns1123_label(id).is_empty() && expiry.is_none_or(|time| time > skiff_clock::now()) {
+                found.push((Access::Token(id.to_owned()), secret));
+            }
+        }
+        for (access, object) in found {
+            let key = access.key();
+            if !self.changes.contains_key(&key) {
+                let exists_later = later.get(&key).is_some_and(|other| is_same(&other, &object));
+                self.valid.push(Valid { access, exists_later });
+            }
+        }
+    }
+}
+
+/// A user who was removed after the earlier state.
+struct RemovedUser {
+    name: String,
+    is_purged: bool,
+    /// Whether the earlier state has the user's namespace.
+    has_namespace: bool,
+    has_successor: bool,
+}
+
+impl RemovedUser {
+    /// Whether the removal of this user takes `subject` out of `binding`.
+    fn unbinds(&self, binding: &Binding, subject: &Subject) -> bool {
+        if self.has_namespace && binding.namespace == self.name {
+            return !(self.has_successor && is_own_role(binding, subject));
+        }
+        let is_of_namespace = self.has_namespace && binding.is_of_namespace(subject, &self.name);
+        self.is_purged && (binding.is_account(subject, &self.name) || is_of_namespace)
+    }
+}
+
+/// Whether this is a user in the binding that `skiff user add` has made for that user.
+fn is_own_role(binding: &Binding, subject: &Subject) -> bool {
+    binding.name == USER_BINDING && binding.is_account(subject, &binding.namespace)
+}
+
+/// The accounts and tokens of the earlier state that `record` revokes, with the strongest action.
+fn applicable(
+    earlier: &Snapshot,
+    earlier_record: &Record,
+    record: &Record,
+) -> BTreeMap<Access, Action> {
+    let known_earlier: HashSet<&Revocation> = earlier_record.entries.iter().collect();
+    let mut actions = BTreeMap::<Access, Action>::new();
+    for revocation in &record.entries {
+        let access = Access::of(revocation);
+        let object = get(earlier, &access.key()).or_else(|| match &access {
+            // Even without an account, the user may hold tokens of the namespace's accounts.
+            Access::User(name) => user_namespace(earlier, name),
+            Access::Token(_) => None,
+        });
+        let Some(object) = object else { continue };
+
+        let is_this_object = meta::uid(&object) == revocation.uid;
+        // The times protect a namesake in a state whose own record was deleted.
+        let created = meta::parse_time(meta::text(&object, "creationTimestamp"));
+        let is_later = !known_earlier.contains(revocation) && revocation.time > created;
+        let follows_another = actions.contains_key(&access);
+        if is_this_object || is_later || follows_another {
+            let strongest = actions.entry(access).or_insert(revocation.action);
+            *strongest = revocation.action.max(*strongest);
+        }
+    }
+    actions
+}
+
+/// The account or token that the user has created on purpose, in place of a revoked one.
+fn successor(access: &Access, earlier: &Snapshot, later: &Later, record: &Record) -> Option<Value> {
+    get(earlier, &access.key())?;
+    let object = later.get(&access.key())?;
+    if record.entries.iter().any(|revocation| revocation.uid == meta::uid(&object)) {
+        return None;
+    }
+    // After a purge, a user of the same name is somebody else, who must not get the old namespace.
+    if let Access::User(name) = access {
+        let later_namespace = later.get(&namespace_key(name))?;
+        if !is_same(&later_namespace, &user_namespace(earlier, name)?) {
+            return None;
+        }
+    }
+    Some(object)
+}
+
+/// A Secret for the record, with the metadata that the API server would give it.
+fn new_secret() -> Value {
+    let mut secret = record::empty_secret();
+    secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
+    secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_clock::now()));
+    secret
+}
+
+fn user_namespace(state: &Snapshot, user: &str) -> Option<Value> {
+    let namespace = get(state, &namespace_key(user))?;
+    (meta::label(&namespace, USER_LABEL) == Some(user)).then_some(namespace)
+}
+
+fn is_same(object: &Value, other: &Value) -> bool {
+    meta::uid(object) == meta::uid(other)
+}
+
+fn record_key() -> String {
+    secret_key(record::NAME)
+}
+
+fn secret_key(name: &str) -> String {
+    object_keys::object("", "secrets", record::NAMESPACE, name)
+}
+
+fn namespace_key(name: &str) -> String {
+    object_keys::object("", "namespaces", "", name)
+}
+
+fn get(state: &Snapshot, key: &str) -> Option<Value> {
+    serde_json::from_slice(&state.get(key)?.value).ok()
+}
+
+/// The objects whose keys begin with `prefix`, each with its key.
+fn list(state: &Snapshot, prefix: &str) -> impl Iterator<Item = (String, Value)> {
+    state.range(&skiff_store::KeyRange::prefix(prefix)).filter_map(|entry| {
+        let object = serde_json::from_slice(&entry.value).ok()?;
+        Some((entry.key.to_string(), object))
+    })
+}

@@ -1,0 +1,194 @@
+//! The list of revocations, and its place in the cluster.
+//!
+//! The list is the Secret `kube-system/skiff-revocations`, so every master and every backup has
+//! it. Whoever may write that Secret can also create join tokens. An entry never grants access.
+//!
+//! Each line is `TIME UID NAME ACTION`, and the oldest line is first. Labs of earlier releases
+//! have a file with lines that lack the time.
+
+use std::collections::HashSet;
+use std::fmt;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use jiff::Timestamp;
+use kube::Client;
+use kube::api::PostParams;
+use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
+use skiff_api::validation::names::dns1123_label;
+use skiff_client::Api;
+
+pub(super) const NAMESPACE: &str = "kube-system";
+pub(super) const NAME: &str = "skiff-revocations";
+const DATA_KEY: &str = "revocations";
+
+/// Stands for the UID of an object that was already gone.
+const NO_UID: &str = "-";
+
+/// The record keeps this many revocations of users, and as many of join tokens. So a script that
+/// deletes many tokens cannot push the users out. A full record fits the 1 MiB of a Secret.
+pub(super) const MAX_ENTRIES: usize = 3000;
+
+/// Attempts to write the record while other commands write it too.
+const WRITE_ATTEMPTS: usize = 20;
+
+/// The command that has revoked access. Each action on a user includes those above it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Action {
+    /// `skiff user add --revoke`.
+    RevokeKubeconfigs,
+    /// `skiff user remove`.
+    RemoveUser,
+    /// `skiff user remove --purge`.
+    PurgeUser,
+    /// `skiff token delete`, or a `skiff token create` that replaces a token.
+    DeleteToken,
+}
+
+impl Action {
+    const ALL: [Self; 4] =
+        [Self::RevokeKubeconfigs, Self::RemoveUser, Self::PurgeUser, Self::DeleteToken];
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::RevokeKubeconfigs => "revoked",
+            Self::RemoveUser => "removed",
+            Self::PurgeUser => "purged",
+            Self::DeleteToken => "token-deleted",
+        }
+    }
+}
+
+/// One revocation of a user's access or of a join token.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Revocation {
+    /// `None` in the lines that an earlier release has written.
+    pub(super) time: Option<Timestamp>,
+    /// The UID of the ServiceAccount, or of the token's Secret.
+    pub(super) uid: String,
+    /// The user's name, or the token's id.
+    pub(super) name: String,
+    pub(super) action: Action,
+}
+
+impl Revocation {
+    /// A revocation that happens now. `name` is the user's name or the token's id, and `uid` is
+    /// that of the ServiceAccount or Secret, if the object exists.
+    pub fn new(action: Action, name: &str, uid: Option<String>) -> Self {
+        Self {
+            time: Some(skiff_clock::now()),
+            uid: uid.unwrap_or_else(|| NO_UID.to_owned()),
+            name: name.to_owned(),
+            action,
+        }
+    }
+
+    pub(super) fn is_of_token(&self) -> bool {
+        self.action == Action::DeleteToken
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let words = Vec::from_iter(line.split_whitespace());
+        let (time, uid, name, action) = match words[..] {
+            [time, uid, name, action] => (Some(time.parse().ok()?), uid, name, action),
+            [uid, name, action] => (None, uid, name, action),
+            [name, action] => (None, NO_UID, name, action),
+            _ => return None,
+        };
+        let action = Action::ALL.into_iter().find(|known| known.word() == action)?;
+        // The name will appear in commands that the user copies.
+        let is_valid = dns1123_label(name).is_empty() && uid.len() <= 36;
+        is_valid.then(|| Self { time, uid: uid.to_owned(), name: name.to_owned(), action })
+    }
+}
+
+/// Revocations, oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Record {
+    pub(super) entries: Vec<Revocation>,
+}
+
+impl Record {
+    /// Reads the text form. Skips invalid lines, because nothing here may prevent a restore.
+    pub fn parse(text: &str) -> Self {
+        Self { entries: text.lines().filter_map(Revocation::parse).collect() }
+    }
+
+    /// Appends the revocations that the record lacks. A full record forgets its oldest ones.
+    pub fn add(&mut self, revocations: &[Revocation]) {
+        let known: HashSet<&Revocation> = self.entries.iter().collect();
+        let missing = revocations.iter().filter(|revocation| !known.contains(revocation));
+        let missing = Vec::from_iter(missing.cloned());
+        self.entries.extend(missing);
+
+        let mut tokens = self.entries.iter().filter(|entry| entry.is_of_token()).count();
+        let mut users = self.entries.len() - tokens;
+        self.entries.retain(|entry| {
+            let remaining = if entry.is_of_token() { &mut tokens } else { &mut users };
+            *remaining -= 1;
+            *remaining < MAX_ENTRIES
+        });
+    }
+
+    /// Adds revocations to the record of a running cluster.
+    pub async fn add_in_cluster(client: &Client, revocations: &[Revocation]) -> kube::Result<()> {
+        let secrets = Api::<Value>::of_resource(client.clone(), "", "v1", "secrets", NAMESPACE);
+        let params = PostParams::default();
+        let mut attempts_left = WRITE_ATTEMPTS;
+        loop {
+            let observed = secrets.get_opt(NAME).await?;
+            let mut record = observed.as_ref().map(Self::of_secret).unwrap_or_default();
+            record.add(revocations);
+            let written = match observed {
+                Some(secret) => secrets.replace(NAME, &params, &record.put_into(secret)).await,
+                None => secrets.create(&params, &record.put_into(empty_secret())).await,
+            };
+            attempts_left -= 1;
+            match written {
+                // Another command has written the record since we read it.
+                Err(kube::Error::Api(status)) if status.code == 409 && attempts_left > 0 => {}
+                written => return written.map(drop),
+            }
+        }
+    }
+
+    pub(super) fn of_secret(secret: &Value) -> Self {
+        Self::parse(&secret_field(secret, DATA_KEY))
+    }
+
+    /// Returns `secret` with this record as its data.
+    pub(super) fn put_into(&self, mut secret: Value) -> Value {
+        secret.put(&["data"], json!({DATA_KEY: BASE64_STANDARD.encode(self.to_string())}));
+        secret
+    }
+}
+
+impl fmt::Display for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for Revocation { time, uid, name, action } in &self.entries {
+            if let Some(time) = time {
+                write!(f, "{time} ")?;
+            }
+            writeln!(f, "{uid} {name} {}", action.word())?;
+        }
+        Ok(())
+    }
+}
+
+/// The record's Secret without data.
+pub(super) fn empty_secret() -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": NAME, "namespace": NAMESPACE},
+        "type": "Opaque",
+    })
+}
+
+/// A value of a Secret's data as text. It is empty if the Secret lacks the key.
+pub(super) fn secret_field(secret: &Value, key: &str) -> String {
+    let encoded = secret.get("data").and_then(|data| data.get(key)?.as_str());
+    let bytes = BASE64_STANDARD.decode(encoded.unwrap_or_default()).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}

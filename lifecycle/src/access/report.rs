@@ -1,0 +1,89 @@
+//! Tells the user which access stays revoked, and which access may have come back.
+//!
+//! Every command names its data directory. Without one, `skiff user` acts on the cluster in
+//! `KUBECONFIG`, which may be another cluster.
+
+use std::path::Path;
+
+use skiff_advice::quote;
+
+use super::plan::{Access, Plan, Revoked};
+
+impl Plan {
+    /// Lists the access that stays revoked, with the commands that grant it again.
+    pub fn report_revoked(&self, dir: &Path) -> Vec<String> {
+        let flag = dir_flag(dir);
+        let mut lines = Vec::from_iter(self.revoked.iter().map(|entry| revoked_line(entry, &flag)));
+        for (subject, binding) in &self.unbound {
+            lines.push(format!(
+                "{subject} stays out of {binding}, because a user was removed; if it needs that \
+                 role, bind the role again"
+            ));
+        }
+        lines
+    }
+
+    /// Lists the valid accounts and tokens that the replaced state did not have any more.
+    pub(crate) fn report_returned(&self, dir: &Path) -> Vec<String> {
+        let returned = self.valid.iter().filter(|valid| !valid.exists_later);
+        let heading = "the following access is valid again, because no revocation is recorded for \
+                       it; you can revoke it once the master runs";
+        list(heading, returned.map(|valid| &valid.access), dir)
+    }
+
+    /// Lists all valid accounts and tokens. `reason` says why their revocations are unknown.
+    pub(crate) fn report_valid(&self, dir: &Path, reason: &str) -> Vec<String> {
+        let heading = format!(
+            "Skiff cannot know what was revoked since the backup, because {reason}. The following \
+             access is valid; if you had revoked it, revoke it again once the master runs"
+        );
+        list(&heading, self.valid.iter().map(|valid| &valid.access), dir)
+    }
+}
+
+fn revoked_line(revoked: &Revoked, flag: &str) -> String {
+    match (&revoked.access, revoked.has_successor) {
+        (Access::User(name), false) => format!(
+            "user {name} stays revoked; to grant access again with a new kubeconfig, run \
+             `skiff user add {name} {flag}` while the master runs"
+        ),
+        (Access::User(name), true) => format!(
+            "the revoked kubeconfigs of user {name} stay revoked, and the newer ones still work; \
+             for another kubeconfig, run `skiff user add {name} {flag}` while the master runs"
+        ),
+        (Access::Token(id), false) => {
+            let purpose = if revoked.is_for_masters { " --master" } else { "" };
+            format!(
+                "join token {id} stays revoked; for a new token, run \
+                 `skiff token create{purpose} {flag}` while the master runs"
+            )
+        }
+        (Access::Token(id), true) => {
+            format!("join token {id} was created again after its revocation; the newer one is kept")
+        }
+    }
+}
+
+/// A heading and one line for each account or token. Without any, the heading is left out too.
+fn list<'a>(heading: &str, valid: impl Iterator<Item = &'a Access>, dir: &Path) -> Vec<String> {
+    let flag = dir_flag(dir);
+    let mut lines = Vec::new();
+    for access in valid {
+        lines.push(match access {
+            Access::User(name) => format!(
+                "  user {name}: `skiff user add {name} --revoke {flag}` replaces the kubeconfigs, \
+                 and `skiff user remove {name} {flag}` removes the user"
+            ),
+            Access::Token(id) => format!("  join token {id}: `skiff token delete {id} {flag}`"),
+        });
+    }
+    if !lines.is_empty() {
+        lines.insert(0, format!("{heading}:"));
+    }
+    lines
+}
+
+fn dir_flag(dir: &Path) -> String {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    format!("--data-dir {}", quote(dir))
+}

@@ -1,0 +1,114 @@
+//! Finds a user among the subjects of RoleBindings and ClusterRoleBindings.
+//!
+//! RBAC binds a role to a name, not to a UID. So a binding that outlives a user also applies to
+//! the next user of that name, and to the ServiceAccounts in that user's new namespace.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use skiff_api::meta;
+
+use super::ACCOUNTS;
+
+/// The API group of the bindings.
+pub const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
+/// The two resources that bind roles.
+pub const BINDINGS: [&str; 2] = ["clusterrolebindings", "rolebindings"];
+
+/// The parts that a RoleBinding and a ClusterRoleBinding have in common.
+#[derive(Debug)]
+pub struct Binding {
+    /// The binding's name.
+    pub name: String,
+    /// Empty for a ClusterRoleBinding.
+    pub namespace: String,
+    /// Those who have the role.
+    pub subjects: Vec<Subject>,
+    role: String,
+}
+
+/// A user, a group or a ServiceAccount in a binding.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Subject {
+    kind: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    api_group: Option<String>,
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Fields {
+    subjects: Option<Vec<Subject>>,
+    role_ref: RoleRef,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RoleRef {
+    name: String,
+}
+
+impl Binding {
+    /// Reads a binding of either kind.
+    pub fn of(object: &Value) -> Self {
+        let fields = Fields::deserialize(object).unwrap_or_default();
+        Self {
+            name: meta::name(object).to_owned(),
+            namespace: meta::namespace(object).to_owned(),
+            subjects: fields.subjects.unwrap_or_default(),
+            role: fields.role_ref.name,
+        }
+    }
+
+    /// Whether `subject` is the account of `user`.
+    pub fn is_account(&self, subject: &Subject, user: &str) -> bool {
+        self.service_account(subject) == Some((ACCOUNTS, user))
+    }
+
+    /// Whether `subject` is one ServiceAccount of `namespace`, or the group of all of them.
+    pub fn is_of_namespace(&self, subject: &Subject, namespace: &str) -> bool {
+        if subject.kind == "Group" {
+            return subject.name.strip_prefix("system:serviceaccounts:") == Some(namespace);
+        }
+        self.service_account(subject).is_some_and(|(home, _)| home == namespace)
+    }
+
+    /// Names the binding and its role in a message.
+    pub fn describe(&self) -> String {
+        let role = escaped(&self.role);
+        if self.namespace.is_empty() {
+            return format!("ClusterRoleBinding {} (role {role})", escaped(&self.name));
+        }
+        let name = format!("{}/{}", self.namespace, self.name);
+        format!("RoleBinding {} (role {role})", escaped(&name))
+    }
+
+    /// Names one of the binding's subjects in a message.
+    pub fn describe_subject(&self, subject: &Subject) -> String {
+        match self.service_account(subject) {
+            Some((namespace, name)) => {
+                format!("ServiceAccount {}", escaped(&format!("{namespace}:{name}")))
+            }
+            None => format!("{} {}", subject.kind, escaped(&subject.name)),
+        }
+    }
+
+    /// The namespace and the name of the ServiceAccount that a subject stands for.
+    fn service_account<'a>(&'a self, subject: &'a Subject) -> Option<(&'a str, &'a str)> {
+        let name = subject.name.as_str();
+        match (subject.kind.as_str(), subject.namespace.as_deref()) {
+            ("ServiceAccount", None | Some("")) => Some((self.namespace.as_str(), name)),
+            ("ServiceAccount", Some(namespace)) => Some((namespace, name)),
+            ("User", _) => name.strip_prefix("system:serviceaccount:")?.split_once(':'),
+            _ => None,
+        }
+    }
+}
+
+/// Quotes a name that a user has chosen. Text in backticks would look like Skiff's own advice.
+fn escaped(name: &str) -> String {
+    format!("{name:?}").replace('`', r"\u{60}")
+}

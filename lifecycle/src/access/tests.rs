@@ -1,0 +1,221 @@
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
+use skiff_apiserver::write_of;
+use skiff_store::{Snapshot, Store, Txn, Write};
+
+use super::record::{MAX_ENTRIES, empty_secret};
+use super::*;
+
+const RECORD: &str = "/core/secrets/kube-system/skiff-revocations";
+const ACCOUNT: &str = "/core/serviceaccounts/skiff-users/ann";
+const NAMESPACE: &str = "/core/namespaces/ann";
+const TOKEN: &str = "/core/secrets/kube-system/bootstrap-token-abcdef";
+const OWN_ROLE: &str = "/rbac.authorization.k8s.io/rolebindings/ann/skiff-user";
+const PASSED_ON: &str = "/rbac.authorization.k8s.io/rolebindings/ann/friends";
+const TUTORS: &str = "/rbac.authorization.k8s.io/clusterrolebindings/tutors";
+
+/// A cluster with the user `ann` and the token `abcdef`. Their UIDs are `1` and `t1`.
+struct Cluster(Store);
+
+impl Cluster {
+    async fn new() -> Self {
+        let cluster = Self(Store::memory().await.unwrap());
+        cluster.create(NAMESPACE, "n1", json!({"metadata": {"labels": {USER_LABEL: "ann"}}})).await;
+        cluster.create(ACCOUNT, "1", json!({})).await;
+        cluster.create(TOKEN, "t1", json!({})).await;
+        let ann = json!({"kind": "ServiceAccount", "namespace": ACCOUNTS, "name": "ann"});
+        let spare = json!({"kind": "ServiceAccount", "name": "spare"});
+        let tutors = json!([
+            ann,
+            {"kind": "User", "name": "system:serviceaccount:skiff-users:ann"},
+            {"kind": "User", "name": "system:serviceaccount:ann:spare"},
+            {"kind": "Group", "name": "system:serviceaccounts:ann"},
+            {"kind": "Group", "name": "system:serviceaccounts:anna"},
+            {"kind": "User", "name": "ann"},
+        ]);
+        cluster.create(OWN_ROLE, "b1", json!({"subjects": [ann]})).await;
+        cluster.create(PASSED_ON, "b2", json!({"subjects": [spare]})).await;
+        cluster.create(TUTORS, "b3", json!({"subjects": tutors})).await;
+        cluster
+    }
+
+    async fn create(&self, key: &str, uid: &str, mut object: Value) {
+        let (_, _, namespace, name) = skiff_apiserver::object_keys::split(key).unwrap();
+        let created = "2020-01-01T00:00:00Z";
+        let metadata = [
+            ("name", name),
+            ("namespace", namespace),
+            ("uid", uid),
+            ("creationTimestamp", created),
+        ];
+        for (field, value) in metadata {
+            object.put(&["metadata", field], value);
+        }
+        self.commit(vec![write_of(key, &object).unwrap()]).await;
+    }
+
+    async fn commit(&self, writes: Vec<Write>) {
+        self.0.commit(Txn { writes, ..Txn::default() }).await.unwrap();
+    }
+
+    /// Records a revocation and deletes the object, as the commands do.
+    async fn revoke(&self, action: Action) {
+        let (key, name) =
+            if action == Action::DeleteToken { (TOKEN, "abcdef") } else { (ACCOUNT, "ann") };
+        let mut record = self.get(RECORD).as_ref().map(Record::of_secret).unwrap_or_default();
+        record.add(&[Revocation::new(action, name, self.uid(key))]);
+        let secret = write_of(RECORD, &record.put_into(empty_secret())).unwrap();
+        self.commit(vec![secret, Write::Delete(key.into())]).await;
+    }
+
+    fn backup(&self) -> Snapshot {
+        self.0.snapshot()
+    }
+
+    /// Replaces this cluster by a backup.
+    async fn restore(&mut self, backup: &Snapshot) -> Plan {
+        self.go_back(backup, &Later::of_state(self.backup())).await
+    }
+
+    async fn go_back(&mut self, backup: &Snapshot, later: &Later) -> Plan {
+        let plan = Plan::new(backup, later);
+        self.0 = Store::memory().await.unwrap();
+        let copies = backup.range(&skiff_store::KeyRange::all()).map(|entry| {
+            write_of(&entry.key, &serde_json::from_slice(&entry.value).unwrap()).unwrap()
+        });
+        self.commit(copies.collect()).await;
+        self.commit(plan.writes().unwrap()).await;
+        plan
+    }
+
+    fn get(&self, key: &str) -> Option<Value> {
+        Some(serde_json::from_slice(&self.0.snapshot().get(key)?.value).unwrap())
+    }
+
+    fn uid(&self, key: &str) -> Option<String> {
+        Some(skiff_api::meta::uid(&self.get(key)?).to_owned())
+    }
+
+    /// The numbers of subjects in the three bindings.
+    fn subjects(&self) -> [usize; 3] {
+        let count = |key| skiff_api::untyped::items(&self.get(key).unwrap()["subjects"]).len();
+        [OWN_ROLE, PASSED_ON, TUTORS].map(count)
+    }
+}
+
+#[tokio::test]
+async fn each_revocation_outlasts_several_restores() {
+    for (action, key, subjects) in [
+        (Action::RevokeKubeconfigs, ACCOUNT, [1, 1, 6]),
+        (Action::RemoveUser, ACCOUNT, [0, 0, 6]),
+        (Action::PurgeUser, ACCOUNT, [0, 0, 2]),
+        (Action::DeleteToken, TOKEN, [1, 1, 6]),
+    ] {
+        let mut cluster = Cluster::new().await;
+        let backup = cluster.backup();
+        cluster.revoke(action).await;
+        for _ in 0..2 {
+            let plan = cluster.restore(&backup).await;
+            let remaining = [ACCOUNT, TOKEN].map(|other| cluster.get(other).is_some());
+            assert_eq!(remaining, [key != ACCOUNT, key != TOKEN], "{action:?}");
+            assert_eq!(cluster.subjects(), subjects, "{action:?}");
+            assert!(plan.report_revoked(Path::new("/d"))[0].contains("stays revoked"));
+            assert_eq!(plan.report_returned(Path::new("/d")), [""; 0]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn deleted_objects_come_back_and_are_listed() {
+    let mut cluster = Cluster::new().await;
+    let backup = cluster.backup();
+    cluster.commit([ACCOUNT, NAMESPACE].map(|key| Write::Delete(key.into())).into()).await;
+    let plan = cluster.restore(&backup).await;
+    assert_eq!(plan.writes().unwrap(), []);
+    let said = plan.report_returned(Path::new("/d")).join("\n");
+    assert!(said.contains("`skiff user remove ann --data-dir /d`") && !said.contains("abcdef"));
+}
+
+#[tokio::test]
+async fn a_removal_also_ends_an_account_that_was_deleted_before() {
+    let mut cluster = Cluster::new().await;
+    let backup = cluster.backup();
+    cluster.commit(vec![Write::Delete(ACCOUNT.into())]).await;
+    cluster.revoke(Action::RemoveUser).await;
+    cluster.restore(&backup).await;
+    assert_eq!(cluster.uid(ACCOUNT), None);
+}
+
+#[tokio::test]
+async fn access_that_was_granted_again_is_kept() {
+    let mut cluster = Cluster::new().await;
+    let old_backup = cluster.backup();
+    cluster.revoke(Action::RemoveUser).await;
+    cluster.revoke(Action::DeleteToken).await;
+    cluster.create(ACCOUNT, "2", json!({})).await;
+    cluster.create(TOKEN, "t2", json!({})).await;
+    let new_backup = cluster.backup();
+
+    for (backup, subjects) in [(&old_backup, [1, 0, 6]), (&new_backup, [1, 1, 6])] {
+        cluster.restore(backup).await;
+        assert_eq!([ACCOUNT, TOKEN].map(|key| cluster.uid(key).unwrap()), ["2", "t2"]);
+        assert_eq!(cluster.subjects(), subjects);
+    }
+}
+
+#[tokio::test]
+async fn the_next_user_of_a_name_does_not_get_the_restored_namespace() {
+    let mut cluster = Cluster::new().await;
+    let backup = cluster.backup();
+    cluster.revoke(Action::PurgeUser).await;
+    cluster.create(NAMESPACE, "n2", json!({"metadata": {"labels": {USER_LABEL: "ann"}}})).await;
+    cluster.create(ACCOUNT, "2", json!({})).await;
+    cluster.restore(&backup).await;
+    assert_eq!(cluster.uid(ACCOUNT), None);
+}
+
+#[tokio::test]
+async fn without_a_later_state_all_valid_access_is_listed() {
+    let mut cluster = Cluster::new().await;
+    let expired = json!({"data": {"expiration": BASE64_STANDARD.encode("2020-01-01T00:00:00Z")}});
+    cluster.create("/core/secrets/kube-system/bootstrap-token-gone00", "t0", expired).await;
+    cluster.create("/core/serviceaccounts/skiff-users/default", "0", json!({})).await;
+    let plan = cluster.go_back(&cluster.backup(), &Later::default()).await;
+    let lines = plan.report_valid(Path::new("/my dir"), "it is new");
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    assert!(lines[1].contains("`skiff user remove ann --data-dir '/my dir'`"));
+    assert!(lines[2].contains("`skiff token delete abcdef --data-dir '/my dir'`"));
+}
+
+#[tokio::test]
+async fn the_file_of_an_older_lab_revokes_by_uid() {
+    for (text, is_revoked, subjects) in [
+        ("1 ann revoked\n", true, [1, 1, 6]),
+        ("1 ann revoked\n ann removed\n", true, [0, 0, 6]),
+        ("0 ann removed\nnonsense\n", false, [1, 1, 6]),
+    ] {
+        let mut cluster = Cluster::new().await;
+        cluster.go_back(&cluster.backup(), &Later::of_record(Record::parse(text))).await;
+        assert_eq!(cluster.get(ACCOUNT).is_none(), is_revoked, "{text}");
+        assert_eq!(cluster.subjects(), subjects, "{text}");
+    }
+}
+
+#[test]
+fn a_full_record_fits_a_secret_and_tokens_push_no_user_out() {
+    let entry = |action, number: usize| {
+        Revocation::new(action, &format!("{number:063}"), Some("u".repeat(36)))
+    };
+    let mut record = Record::default();
+    for action in [Action::RemoveUser, Action::DeleteToken] {
+        record.add(&Vec::from_iter((0..=MAX_ENTRIES).map(|number| entry(action, number))));
+    }
+    assert_eq!(record.entries.len(), 2 * MAX_ENTRIES);
+    assert_eq!(record.entries[0].name, entry(Action::RemoveUser, 1).name);
+    assert!(record.to_string().len() < 1 << 20);
+    write_of(RECORD, &record.put_into(empty_secret())).unwrap();
+    assert_eq!(Record::parse(&record.to_string()), record);
+}
