@@ -91,7 +91,7 @@ const KEYS: &[OwnKey] = &[
         otherwise: "the listener gets no certificate from the ingress CA",
     },
     OwnKey {
-        name: "skiff.dev/backup",
+        name: volume::BACKUP,
         place: Place::Annotation,
         kinds: &["PersistentVolumeClaim", "PersistentVolume"],
         accepted: TRUE_OR_FALSE,
