@@ -137,7 +137,8 @@ impl Directory {
     /// Whether it has yet to get its first files.
     pub(crate) async fn needs_files(&self) -> io::Result<bool> {
         let sub = self.sub.clone();
-        may_hang(self.root(), ANSWER, move |root| first_copy::is_due(root, &sub)).await
+        let may_write = !self.is_read_only();
+        may_hang(self.root(), ANSWER, move |root| first_copy::is_due(root, &sub, may_write)).await
     }
 
     /// Whether it is known to have got its first files from `source`.

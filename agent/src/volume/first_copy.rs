@@ -75,8 +75,9 @@ impl Record {
     }
 }
 
-/// Whether `root`/`sub` is new, or its copy is incomplete.
-pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
+/// Whether `root`/`sub` is new, or its copy is incomplete. `may_write` is false for a container
+/// that mounts the claim read-only.
+pub(super) fn is_due(root: &Path, sub: &Path, may_write: bool) -> io::Result<bool> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(false) };
     let parent = match open_beneath(root, parent, false) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
@@ -84,7 +85,7 @@ pub(super) fn is_due(root: &Path, sub: &Path) -> io::Result<bool> {
     };
     let dir = path_of(&parent).join(name);
     // In this order, because a copy has its lock before it changes the directory.
-    Ok(is_new(&dir)? || beside(&dir, "lock").symlink_metadata().is_ok())
+    Ok(is_new(&dir, may_write)? || beside(&dir, "lock").symlink_metadata().is_ok())
 }
 
 /// Whether `root`/`sub` is marked as a copy of `source`.
@@ -114,7 +115,7 @@ pub(super) fn ensure(
     let (lock_path, staging) = (beside(&dir, "lock"), beside(&dir, "copy"));
     let lock = lock(&lock_path)?;
     remove_tree(&staging)?;
-    if lock.metadata()?.len() > 0 || is_new(&dir)? {
+    if lock.metadata()?.len() > 0 || is_new(&dir, true)? {
         // The volume's root shows whether its driver applies `fsGroup`.
         let of_volume = root.metadata()?;
         let group = fs_group.filter(|group| *group == i64::from(of_volume.gid()));
@@ -204,33 +205,53 @@ fn copy_owner_and_mode(model: &fs::Metadata, dir: &File) -> io::Result<()> {
     tolerate_refusal(dir.set_permissions(model.permissions()))
 }
 
-/// Whether `dir` is missing, or is empty and was never filled.
-fn is_new(dir: &Path) -> io::Result<bool> {
+/// Whether `dir` is missing, or has no data and was never filled.
+fn is_new(dir: &Path, may_write: bool) -> io::Result<bool> {
     let dir = match open(dir, OFlags::DIRECTORY) {
         Ok(dir) => dir,
         Err(error) => return Ok(error.kind() == ErrorKind::NotFound),
     };
-    // An NFS server may refuse root, and a copy that cannot succeed would block the container.
-    let is_denied =
-        |name| access(path_of(&dir).join(name), Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS);
-    let is_unfilled = match fgetxattr(&dir, FILLED, &mut [0; 0]) {
-        Ok(_) => false,
-        Err(rustix::io::Errno::NODATA) if !is_denied(".") && !is_denied("..") => true,
-        Err(_) => is_bare(&dir.metadata()?),
+    let has_no_mark = match fgetxattr(&dir, FILLED, &mut [0; 0]) {
+        Ok(_) => return Ok(false),
+        Err(error) => error == rustix::io::Errno::NODATA,
     };
-    Ok(is_unfilled && is_vacant(&dir, MAX_DEPTH))
+    // An NFS server may refuse root, and a copy that cannot succeed would block the container.
+    let write_access = [".", ".."].map(|name| access(path_of(&dir).join(name), Access::WRITE_OK));
+    let is_denied = write_access.contains(&Err(rustix::io::Errno::ACCESS));
+    let is_read_only = !may_write || write_access.contains(&Err(rustix::io::Errno::ROFS));
+    if (!has_no_mark || is_denied) && !is_bare(&dir.metadata()?) {
+        return Ok(false);
+    }
+
+    let is_of_root = |entry: &fs::Metadata| ROOTS.contains(&entry.uid());
+    let is_leftover = |entry: &fs::Metadata| {
+        if is_denied || is_read_only {
+            // A new directory that cannot be filled is hidden by Docker's volume, whose files are
+            // deleted with the container. So any sign that somebody uses the directory counts.
+            if entry.is_dir() { is_of_root(entry) } else { is_bare(entry) }
+        } else if has_no_mark {
+            // The mode of a mount point depends on runc's version, and an init container may run
+            // `chown -R`, so neither tells anything.
+            true
+        } else {
+            // This file system cannot store the mark. An owner is the only sign that a pod has used
+            // the directory, and has deleted the image's files on purpose.
+            is_of_root(entry)
+        }
+    };
+    Ok(is_vacant(&dir, MAX_DEPTH, &is_leftover))
 }
 
-/// Whether `dir` holds only directories and empty files. Their owners and modes tell nothing:
-/// those of a mount point depend on runc's version, and an init container may run `chown -R`.
-fn is_vacant(dir: &File, depth: usize) -> bool {
+/// Whether `dir` holds only directories and empty files, which all pass `is_leftover`.
+fn is_vacant(dir: &File, depth: usize, is_leftover: &dyn Fn(&fs::Metadata) -> bool) -> bool {
     let has_no_data = |entry: io::Result<fs::DirEntry>| {
         let file = open(&entry?.path(), OFlags::PATH)?;
         let found = file.metadata()?;
-        io::Result::Ok(match found.is_dir() {
-            true => depth > 0 && is_vacant(&file, depth - 1),
+        let is_empty = match found.is_dir() {
+            true => depth > 0 && is_vacant(&file, depth - 1, is_leftover),
             false => found.is_file() && found.len() == 0,
-        })
+        };
+        io::Result::Ok(is_empty && is_leftover(&found))
     };
     fs::read_dir(path_of(dir))
         .is_ok_and(|mut entries| entries.all(|entry| has_no_data(entry).unwrap_or(false)))
@@ -331,7 +352,7 @@ mod tests {
         }
 
         fn is_due(&self) -> bool {
-            is_due(&self.at(""), Path::new("data")).unwrap()
+            is_due(&self.at(""), Path::new("data"), true).unwrap()
         }
 
         fn count(&self, dir: &str) -> usize {
@@ -447,6 +468,16 @@ mod tests {
             }
             assert!(!claim.is_due());
         }
+    }
+
+    #[test]
+    fn a_container_that_cannot_copy_uses_a_directory_that_a_pod_has_prepared() {
+        let Some(claim) = Fixture::new(0) else { return };
+        let is_due_if_read_only = || is_due(&claim.at(""), Path::new("data"), false).unwrap();
+        fs::create_dir_all(claim.at("data/db")).unwrap();
+        assert!(is_due_if_read_only(), "this may be a mount point");
+        chown(claim.at("data/db"), Some(999), None).unwrap();
+        assert!(!is_due_if_read_only());
     }
 
     #[test]

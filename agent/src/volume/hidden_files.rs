@@ -93,12 +93,16 @@ impl Search<'_> {
             return Ok(modified <= filled_at);
         }
         // Release 0.1.5 wrote no record, and some file systems cannot store one. Then the times of
-        // the files must do. What a pod of this image has written is newer than the image's file.
+        // the files must do.
+        if !metadata.is_dir() && metadata.created().is_ok() {
+            return Ok(!was_written_in_place(&metadata));
+        }
+        // What a pod of this image has written is newer than the image's file.
         if modified > in_image.modified()? {
             return Ok(false);
         }
         if !metadata.is_dir() {
-            return Ok(!was_written_in_place(&metadata));
+            return Ok(true);
         }
         for entry in fs::read_dir(path_of(on_claim))? {
             let child = entry?.metadata()?;
