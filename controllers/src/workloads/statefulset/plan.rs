@@ -165,18 +165,24 @@ impl View<'_> {
     /// and unready.
     fn delays(&self, ahead: i32, pod: &Pod) -> bool {
         let Some(other) = self.pods.get(&ahead) else { return true };
-        if self.is_outdated(other) || !pods::is_active(other) {
+        if !pods::is_active(other) {
             return true;
         }
-        // The other pod has the right template, and may be unready only because it needs `pod`.
+        // The user has given up the template of a failed update, by a rollback or a correction.
+        let is_abandoned = revision_of(pod) != self.current;
+        let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
+        let needs_repair = is_abandoned && is_broken;
+        if self.is_outdated(other) {
+            // A pod that the failed update never reached may be unready only because it needs `pod`.
+            let was_never_reached = revision_of(other) == self.current;
+            return !(needs_repair && was_never_reached);
+        }
+        // The other pod has the right template, and may also be unready only because it needs `pod`.
         // If it is newer than `pod`, it may instead be a replacement that is still starting.
         let is_rollback = self.current == self.update;
         let is_newer = other.metadata.creation_timestamp > pod.metadata.creation_timestamp;
         let was_never_reached = is_rollback && !is_newer;
-        // The user has given up the template of a failed update, by a rollback or a correction.
-        let is_abandoned = revision_of(pod) != self.current;
-        let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
-        !(was_never_reached || (is_abandoned && is_broken))
+        !(was_never_reached || needs_repair)
     }
 
     fn availability(&self, pod: &Pod) -> Availability {

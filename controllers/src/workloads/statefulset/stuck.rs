@@ -3,7 +3,10 @@
 //! Only an error in the pod's status counts as evidence. The time that a pod has waited does not,
 //! because a large image or a volume may take any time.
 
-use k8s_openapi::api::core::v1::{ContainerStateWaiting, ContainerStatus, Pod, PodSpec};
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Container, ContainerStateWaiting, ContainerStatus, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::{conditions, messages, reasons};
 
 use crate::framework::pods;
@@ -58,7 +61,7 @@ fn is_unschedulable(pod: &Pod) -> bool {
 }
 
 /// Whether `template` selects other nodes, tolerates more taints, or requests other resources.
-/// Admission adds tolerations and requests to a pod, so only those of the template are compared.
+/// Admission adds tolerations to a pod, so only those of the template are compared.
 fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
     let node_affinity = |spec: &PodSpec| spec.affinity.clone()?.node_affinity;
     if pod.node_selector != template.node_selector || node_affinity(pod) != node_affinity(template)
@@ -69,11 +72,19 @@ fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
     if template.tolerations.iter().flatten().any(|wanted| !tolerations.contains(wanted)) {
         return true;
     }
-    pod.containers.iter().zip(&template.containers).any(|(observed, desired)| {
-        let observed = observed.resources.clone().unwrap_or_default().requests.unwrap_or_default();
-        let desired = desired.resources.clone().unwrap_or_default().requests.unwrap_or_default();
-        desired.iter().any(|(resource, amount)| observed.get(resource) != Some(amount))
-    })
+    requests(pod) != requests(template)
+}
+
+/// The requests of each container. A limit without a request counts as the request, as in a pod.
+fn requests(spec: &PodSpec) -> Vec<BTreeMap<String, Quantity>> {
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let requests_of = |container: &Container| {
+        let resources = container.resources.clone().unwrap_or_default();
+        let mut requests = resources.limits.unwrap_or_default();
+        requests.extend(resources.requests.unwrap_or_default());
+        requests
+    };
+    containers.map(requests_of).collect()
 }
 
 fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {

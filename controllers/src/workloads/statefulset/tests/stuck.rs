@@ -61,6 +61,9 @@ fn an_unschedulable_pod_is_replaced_if_the_template_has_other_needs() {
     for (template, expected) in [
         (json!({"containers": requests("2")}), ""),
         (json!({"containers": requests("1")}), "-0"),
+        (json!({"containers": [{"name": "web"}]}), "-0"),
+        (json!({"containers": [{"name": "web", "resources": {"limits": {"cpu": "2"}}}]}), ""),
+        (json!({"containers": [{"name": "web", "resources": {"limits": {"cpu": "1"}}}]}), "-0"),
         (json!({"containers": requests("2"), "nodeSelector": {"disk": "ssd"}}), "-0"),
         (json!({"containers": requests("2"), "tolerations": [{"key": "new"}]}), "-0"),
     ] {
@@ -86,6 +89,7 @@ fn a_parallel_set_repairs_a_pod_that_the_unready_ones_above_it_need() {
         ("a ready pod", "old", [pod(0, "bad", "ready"), ready(1), untouched(2)], ""),
         ("a crashing pod", "old", [crashing(0), ready(1), successor(2, "old")], "-0"),
         ("corrected, crashing", "new", [crashing(0), ready(1), successor(2, "new")], "-0"),
+        ("corrected, all unready", "new", [crashing(0), untouched(1), successor(2, "new")], "-0"),
         ("corrected, slow", "new", [bad(0), ready(1), successor(2, "new")], ""),
     ] {
         let mut set = set(3);
