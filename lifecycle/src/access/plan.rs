@@ -42,6 +42,20 @@ impl Later {
     fn get(&self, key: &str) -> Option<Value> {
         get(self.state.as_ref()?, key)
     }
+
+    /// Whether a command has recorded this revocation, but has ended before it deleted the object.
+    fn is_unfinished(&self, revocation: &Revocation) -> bool {
+        let Some(object) = self.get(&Access::of(revocation).key()) else { return false };
+        let is_deleted = !meta::text(&object, "deletionTimestamp").is_empty();
+        meta::uid(&object) == revocation.uid
+            && !is_deleted
+            && self.record.entries.contains(revocation)
+    }
+
+    /// Whether the binding with this key names `subject`.
+    fn binds(&self, key: &str, subject: &Subject) -> bool {
+        self.get(key).is_some_and(|object| Binding::of(&object).subjects.contains(subject))
+    }
 }
 
 /// A user's account or a join token.
@@ -84,6 +98,14 @@ pub(super) struct Valid {
     pub(super) exists_later: bool,
 }
 
+/// A subject that is taken out of a binding, in the words of a message.
+#[derive(Debug)]
+pub(super) struct Unbound {
+    pub(super) subject: String,
+    pub(super) binding: String,
+    pub(super) edit_command: Option<String>,
+}
+
 /// The changes to an earlier state, with the facts that the user must learn.
 #[derive(Debug, Default)]
 pub struct Plan {
@@ -91,8 +113,7 @@ pub struct Plan {
     changes: BTreeMap<String, Option<Value>>,
     pub(super) revoked: Vec<Revoked>,
     pub(super) valid: Vec<Valid>,
-    /// The descriptions of each subject that is taken out of a binding, and of that binding.
-    pub(super) unbound: Vec<(String, String)>,
+    pub(super) unbound: Vec<Unbound>,
 }
 
 impl Plan {
@@ -102,6 +123,7 @@ impl Plan {
         let earlier_record = earlier_secret.as_ref().map(Record::of_secret).unwrap_or_default();
         let mut record = earlier_record.clone();
         record.add(&later.record.entries);
+        record.entries.retain(|revocation| !later.is_unfinished(revocation));
 
         // The new state gets the whole record, because the next restore will replace that state.
         let mut plan = Self::default();
@@ -124,9 +146,12 @@ impl Plan {
                     has_successor: successor.is_some(),
                 });
             }
+            if successor.is_some() {
+                plan.valid.push(Valid { access: access.clone(), exists_later: true });
+            }
             plan.revoke(access, earlier, successor);
         }
-        plan.unbind(earlier, &removed_users);
+        plan.unbind(earlier, later, &removed_users);
         plan.find_valid(earlier, later);
         plan
     }
@@ -159,7 +184,7 @@ impl Plan {
     }
 
     /// Repeats what `skiff user remove` has done to the bindings.
-    fn unbind(&mut self, earlier: &Snapshot, users: &[RemovedUser]) {
+    fn unbind(&mut self, earlier: &Snapshot, later: &Later, users: &[RemovedUser]) {
         if users.is_empty() {
             return;
         }
@@ -167,16 +192,25 @@ impl Plan {
             let prefix = object_keys::prefix(RBAC_GROUP, resource, "");
             for (key, mut object) in list(earlier, &prefix) {
                 let binding = Binding::of(&object);
-                let (lost, kept): (Vec<&Subject>, Vec<&Subject>) = binding
-                    .subjects
-                    .iter()
-                    .partition(|subject| users.iter().any(|user| user.unbinds(&binding, subject)));
+                let is_lost = |subject: &&Subject| {
+                    users.iter().any(|user| {
+                        // A user who was added again may also have got this role again.
+                        let is_granted_again = user.has_successor && later.binds(&key, subject);
+                        user.unbinds(&binding, subject) && !is_granted_again
+                    })
+                };
+                let (lost, kept): (Vec<&Subject>, Vec<&Subject>) =
+                    binding.subjects.iter().partition(is_lost);
                 if lost.is_empty() {
                     continue;
                 }
                 // `skiff user add` repairs the user's own binding, so that needs no line.
                 for subject in lost.iter().filter(|subject| !is_own_role(&binding, subject)) {
-                    self.unbound.push((binding.describe_subject(subject), binding.describe()));
+                    self.unbound.push(Unbound {
+                        subject: binding.describe_subject(subject),
+                        binding: binding.describe(),
+                        edit_command: binding.edit_command(),
+                    });
                 }
                 if !kept.is_empty() {
                     object.put(&["subjects"], json!(kept));

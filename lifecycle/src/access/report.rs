@@ -7,17 +7,19 @@ use std::path::Path;
 
 use skiff_advice::quote;
 
-use super::plan::{Access, Plan, Revoked};
+use super::plan::{Access, Plan, Revoked, Unbound};
 
 impl Plan {
     /// Lists the access that stays revoked, with the commands that grant it again.
     pub fn report_revoked(&self, dir: &Path) -> Vec<String> {
         let flag = dir_flag(dir);
         let mut lines = Vec::from_iter(self.revoked.iter().map(|entry| revoked_line(entry, &flag)));
-        for (subject, binding) in &self.unbound {
+        for Unbound { subject, binding, edit_command } in &self.unbound {
+            let how = edit_command.as_ref().map(|command| format!(" with `{command}`"));
             lines.push(format!(
-                "{subject} stays out of {binding}, because a user was removed; if it needs that \
-                 role, bind the role again"
+                "{subject} stays out of {binding}, because the removal of a user took it out; to \
+                 grant that role again, add the subject to the binding{}",
+                how.unwrap_or_default()
             ));
         }
         lines

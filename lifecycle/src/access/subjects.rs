@@ -27,7 +27,7 @@ pub struct Binding {
 }
 
 /// A user, a group or a ServiceAccount in a binding.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Subject {
     kind: String,
@@ -84,6 +84,20 @@ impl Binding {
         }
         let name = format!("{}/{}", self.namespace, self.name);
         format!("RoleBinding {} (role {role})", escaped(&name))
+    }
+
+    /// The command that opens the binding in an editor. A binding's name may be any text, so there
+    /// is a command only for a name that needs no quotes.
+    pub(super) fn edit_command(&self) -> Option<String> {
+        let name = &self.name;
+        let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "-.:_".contains(symbol);
+        if name.starts_with('-') || !name.chars().all(is_plain) {
+            return None;
+        }
+        Some(match self.namespace.as_str() {
+            "" => format!("skiffctl edit clusterrolebinding {name}"),
+            namespace => format!("skiffctl edit rolebinding {name} -n {namespace}"),
+        })
     }
 
     /// Names one of the binding's subjects in a message.

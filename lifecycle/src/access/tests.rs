@@ -159,10 +159,36 @@ async fn access_that_was_granted_again_is_kept() {
     cluster.create(TOKEN, "t2", json!({})).await;
     let new_backup = cluster.backup();
 
-    for (backup, subjects) in [(&old_backup, [1, 0, 6]), (&new_backup, [1, 1, 6])] {
-        cluster.restore(backup).await;
+    let new_state = Later::of_state(new_backup.clone());
+    // The removal has emptied this binding, unless the user has filled it again.
+    cluster.create(PASSED_ON, "b2", json!({})).await;
+    let state_without_role = Later::of_state(cluster.backup());
+
+    for (backup, later, subjects) in [
+        (&old_backup, &state_without_role, [1, 0, 6]),
+        (&old_backup, &new_state, [1, 1, 6]),
+        (&new_backup, &new_state, [1, 1, 6]),
+    ] {
+        let plan = cluster.go_back(backup, later).await;
+        let valid = plan.report_valid(Path::new("/d"), "the store may be old").join("\n");
+        assert!(valid.contains("user ann") && valid.contains("token abcdef"), "{valid}");
         assert_eq!([ACCOUNT, TOKEN].map(|key| cluster.uid(key).unwrap()), ["2", "t2"]);
         assert_eq!(cluster.subjects(), subjects);
+    }
+}
+
+#[tokio::test]
+async fn a_removal_that_was_interrupted_before_the_deletion_revokes_nothing() {
+    let mut cluster = Cluster::new().await;
+    let backup_before = cluster.backup();
+    cluster.revoke(Action::PurgeUser).await;
+    cluster.create(ACCOUNT, "1", json!({})).await;
+    let backup_after = cluster.backup();
+
+    for backup in [&backup_before, &backup_after] {
+        cluster.go_back(backup, &Later::of_state(backup_after.clone())).await;
+        assert_eq!(cluster.uid(ACCOUNT).as_deref(), Some("1"));
+        assert_eq!(cluster.subjects(), [1, 1, 6]);
     }
 }
 

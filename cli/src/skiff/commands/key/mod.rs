@@ -101,6 +101,14 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
             (RecoveryKey::create(file)?, "created")
         }
     };
+    let is_present_key = |master: &PathBuf| {
+        RecoveryKey::of_master(master).is_ok_and(|own| own.as_ref() == Some(&key))
+    };
+    ensure!(
+        !replace || !masters.iter().any(is_present_key),
+        "{shown} holds the present recovery key, so it cannot replace that key; for a new key, name \
+         a file that does not exist"
+    );
     let mut replaced = Vec::new();
     for master in &masters {
         // A damaged copy is replaced too.

@@ -149,11 +149,14 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
 
     let grants = Grants::read(client).await?;
     users.iter().for_each(|user| grants.warn_at_addition(user));
-    if changes.revoke {
-        record(dir, client, &users, revoked::Action::RevokeKubeconfigs).await?;
-    }
     account::ensure_shared(client).await?;
+    // Several users are added at once, but they share one record of revocations.
+    let record_lock = &tokio::sync::Mutex::new(());
     let added = stream::iter(&users).map(|user| async move {
+        if changes.revoke {
+            let _guard = record_lock.lock().await;
+            record(dir, client, user, revoked::Action::RevokeKubeconfigs).await?;
+        }
         account::add(client, user, changes).await.with_context(|| format!("cannot add {user}"))?;
         account::token(client, user, days).await
     });
@@ -207,9 +210,9 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
     }
     eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
     let action = if purge { revoked::Action::PurgeUser } else { revoked::Action::RemoveUser };
-    record(dir, client, names, action).await?;
     let grants = Grants::read(client).await?;
     for user in names {
+        record(dir, client, user, action).await?;
         let removed = account::remove(client, user, purge, &grants).await;
         removed.with_context(|| format!("cannot remove {user}"))?;
         let fate = if purge {
@@ -222,19 +225,17 @@ async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> a
     Ok(())
 }
 
-/// Records that the accounts of `users` are about to be revoked.
+/// Records that the account of `user` is about to be revoked. Each user is recorded separately, so
+/// that an interrupted command has not recorded the users that it never reached.
 async fn record(
     dir: &Path,
     client: &Client,
-    users: &[String],
+    user: &str,
     action: revoked::Action,
 ) -> anyhow::Result<()> {
-    let mut entries = Vec::new();
-    for user in users {
-        let account = account::accounts(client).get_opt(user).await?;
-        entries.push(Revocation::new(action, user, account.and_then(|account| account.uid())));
-    }
-    revocations::record(dir, client, &entries).await
+    let account = account::accounts(client).get_opt(user).await?;
+    let uid = account.and_then(|account| account.uid());
+    revocations::record(dir, client, &[Revocation::new(action, user, uid)]).await
 }
 
 fn name(text: &str) -> anyhow::Result<String> {
