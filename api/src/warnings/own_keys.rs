@@ -7,9 +7,11 @@
 
 use serde_json::Value;
 
-use super::{Warnings, items};
+use super::Warnings;
+use super::without_effect::find;
+use crate::field::Path;
 use crate::gateway::{self, authority};
-use crate::{mesh, node, volume};
+use crate::{mesh, meta, node, volume};
 
 /// The map that a key belongs in.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -113,97 +115,101 @@ const KEYS: &[OwnKey] = &[
     },
 ];
 
+const WORKLOADS: &[&str] =
+    &["DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
+
+/// The kinds that contain a template, the template's field, and the kind that is made from it.
+const TEMPLATES: &[(&[&str], &str, &str)] = &[
+    (WORKLOADS, "spec.template", "Pod"),
+    (&["CronJob"], "spec.jobTemplate.spec.template", "Pod"),
+    (&["PodTemplate"], "template", "Pod"),
+    (&["StatefulSet"], "spec.volumeClaimTemplates[]", "PersistentVolumeClaim"),
+    (&["Pod"], "spec.volumes[].ephemeral.volumeClaimTemplate", "PersistentVolumeClaim"),
+];
+
 /// Warns about Skiff's keys in an object, and in the templates that the object contains.
 pub(super) fn warn(kind: &str, object: &Value, warnings: &mut Warnings) {
-    check_object(kind, "", object, warnings);
+    check_object(kind, object, None, warnings);
 }
 
 /// Warns about a custom object, if its kind is one of the Gateway API.
 pub(super) fn custom(object: &Value, warnings: &mut Warnings) {
-    let api_version = object["apiVersion"].as_str().unwrap_or_default();
-    if api_version.split_once('/').is_some_and(|(group, _)| group == gateway::GROUP) {
-        warn(object["kind"].as_str().unwrap_or_default(), object, warnings);
+    if let Some(gvk) = meta::gvk(object)
+        && gvk.group == gateway::GROUP
+    {
+        warn(gvk.kind, object, warnings);
     }
 }
 
-/// Checks an object or a template. `prefix` is empty, or a path that ends with a dot.
-fn check_object(kind: &str, prefix: &str, object: &Value, warnings: &mut Warnings) {
+/// Checks a whole object, or the template at `path`.
+fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
     for key in KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
-        match key.place {
-            Place::Label | Place::Annotation => key.check_metadata(prefix, object, warnings),
-            Place::TlsOption => key.check_listeners(object, warnings),
-        }
+        key.check(object, path, warnings);
     }
-    let spec = &object["spec"];
-    match kind {
-        "Pod" => check_ephemeral_volumes(prefix, spec, warnings),
-        "PodTemplate" => check_object("Pod", "template.", &object["template"], warnings),
-        "CronJob" => {
-            let template = &spec["jobTemplate"]["spec"]["template"];
-            check_pod_template(object, "spec.jobTemplate.spec.template.", template, warnings);
-        }
-        "DaemonSet" | "Deployment" | "Job" | "ReplicaSet" | "ReplicationController" => {
-            check_pod_template(object, "spec.template.", &spec["template"], warnings);
-        }
-        "StatefulSet" => {
-            check_pod_template(object, "spec.template.", &spec["template"], warnings);
-            for (path, claim) in items(&spec["volumeClaimTemplates"], "spec.volumeClaimTemplates") {
-                check_object("PersistentVolumeClaim", &format!("{path}."), claim, warnings);
+    for (_, field, template_kind) in TEMPLATES.iter().filter(|(kinds, ..)| kinds.contains(&kind)) {
+        find(object, field, path, &mut |template, template_path| {
+            check_object(template_kind, template, Some(template_path), warnings);
+            if *template_kind == "Pod" {
+                check_mesh_label(object, template, template_path, warnings);
             }
-        }
-        _ => {}
+        });
     }
 }
 
-fn check_pod_template(workload: &Value, prefix: &str, template: &Value, warnings: &mut Warnings) {
-    check_object("Pod", prefix, template, warnings);
-
-    // `kubectl label deployment` is a likely mistake, because pods do not inherit that label.
-    let has_label = |object: &Value| object["metadata"]["labels"].get(mesh::LABEL).is_some();
+/// `kubectl label deployment` is a likely mistake, because pods do not inherit that label.
+fn check_mesh_label(
+    workload: &Value,
+    template: &Value,
+    template_path: &Path<'_>,
+    warnings: &mut Warnings,
+) {
+    let has_label = |object: &Value| meta::label(object, mesh::LABEL).is_some();
     if has_label(workload) && !has_label(template) {
-        let path = format!("metadata.labels[{}]", mesh::LABEL);
-        let advice = format!("pods do not inherit this label; set it in {prefix}metadata.labels");
-        warnings.at(&path, &advice);
+        let advice =
+            format!("pods do not inherit this label; set it in {template_path}.metadata.labels");
+        warnings.at(&format!("metadata.labels[{}]", mesh::LABEL), &advice);
     }
 }
 
-fn check_ephemeral_volumes(prefix: &str, pod_spec: &Value, warnings: &mut Warnings) {
-    for (index, volume) in crate::untyped::items(&pod_spec["volumes"]).iter().enumerate() {
-        if let Some(claim) = volume["ephemeral"].get("volumeClaimTemplate") {
-            let prefix = format!("{prefix}spec.volumes[{index}].ephemeral.volumeClaimTemplate.");
-            check_object("PersistentVolumeClaim", &prefix, claim, warnings);
+impl Place {
+    /// The field of the map.
+    fn field(self) -> &'static str {
+        match self {
+            Self::Label => "metadata.labels",
+            Self::Annotation => "metadata.annotations",
+            Self::TlsOption => "spec.listeners[].tls.options",
         }
     }
 }
 
 impl OwnKey {
-    fn check_metadata(&self, prefix: &str, object: &Value, warnings: &mut Warnings) {
+    fn check(&self, object: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
         let name = self.name;
-        let metadata = &object["metadata"];
-        let is_label = self.place == Place::Label;
-        let right_map = if is_label { "labels" } else { "annotations" };
-        let wrong_map = if is_label { "annotations" } else { "labels" };
-
-        if let Some(value) = metadata[right_map][name].as_str() {
+        let right_field = self.place.field();
+        let mut is_in_right_place = false;
+        find(object, right_field, path, &mut |map, map_path| {
+            let Some(value) = map.get(name).and_then(Value::as_str) else { return };
+            is_in_right_place = true;
             if let Some(problem) = self.problem_with(value) {
-                warnings.at(&format!("{prefix}metadata.{right_map}[{name}]"), &problem);
+                warnings.at(&format!("{map_path}[{name}]"), &problem);
             }
-        } else if metadata[wrong_map].get(name).is_some() {
-            let problem = format!(
-                "Skiff ignores this key among the {wrong_map}; set it in the {right_map}, to {}",
-                self.choices()
-            );
-            warnings.at(&format!("{prefix}metadata.{wrong_map}[{name}]"), &problem);
+        });
+        if is_in_right_place {
+            return;
         }
-    }
 
-    fn check_listeners(&self, object: &Value, warnings: &mut Warnings) {
-        for (path, listener) in items(&object["spec"]["listeners"], "spec.listeners") {
-            let value = listener["tls"]["options"][self.name].as_str();
-            if let Some(problem) = value.and_then(|value| self.problem_with(value)) {
-                warnings.at(&format!("{path}.tls.options[{}]", self.name), &problem);
+        let wrong_place = match self.place {
+            Place::Label | Place::TlsOption => Place::Annotation,
+            Place::Annotation => Place::Label,
+        };
+        find(object, wrong_place.field(), path, &mut |map, map_path| {
+            if map.get(name).is_some() {
+                let choices = self.choices();
+                let problem =
+                    format!("Skiff ignores this key here; set it in {right_field}, to {choices}");
+                warnings.at(&format!("{map_path}[{name}]"), &problem);
             }
-        }
+        });
     }
 
     fn problem_with(&self, value: &str) -> Option<String> {
@@ -281,7 +287,7 @@ mod tests {
             (
                 "Namespace",
                 json!({"metadata": {"annotations": {mesh::LABEL: "enabled"}}}),
-                "set it in the labels",
+                "set it in metadata.labels",
             ),
         ];
         for (kind, object, expected) in cases {

@@ -16,11 +16,11 @@ use skiff_api::{conditions, meta};
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
 
-use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::model::Model;
 use crate::objects::Objects;
 use crate::publish::address::has_slices;
+use crate::publish::node_of;
 
 /// Time for the DaemonSet's controller to create a pod that replaces the only gateway.
 const AWAIT_REPLACEMENT: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ impl Awaited {
             return Self::Nothing;
         }
         let own_pod = objects.value(&Key::new(Kind::Pod, skiff_api::gateway::NAMESPACE, own_name));
-        let own_node = own_pod["spec"]["nodeName"].text();
+        let own_node = node_of(&own_pod);
 
         let mut has_other_pods = false;
         for (key, stored) in objects.list(Kind::Pod, "") {
@@ -60,7 +60,7 @@ impl Awaited {
             }
             has_other_pods = true;
             // A pod that is not yet scheduled may be meant for this node.
-            let node = pod["spec"]["nodeName"].text();
+            let node = node_of(&pod);
             let may_be_successor = node.is_empty() || node == own_node;
             if may_be_successor && !conditions::is_true(conditions::of(&stored.status()), "Ready") {
                 return Self::Handover;

@@ -84,7 +84,7 @@ fn split_step(field: &str) -> (&str, Option<&str>, &str) {
 }
 
 /// Calls `found` with each value of a field and its path.
-fn find(
+pub(super) fn find(
     value: &Value,
     field: &str,
     path: Option<&Path<'_>>,

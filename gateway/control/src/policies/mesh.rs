@@ -237,7 +237,7 @@ fn find_pods(
         }
         return Found { pods: Some(Pods::default()), lacks_port: false, problem: None };
     }
-    let present = reader.get(target).map(|service| Selection::of_spec(&service["spec"]));
+    let present = reader.get(target).map(|service| Selection::new(&service));
     let cause = match &present {
         None => format!("{target} {DOES_NOT_EXIST}"),
         Some(selection) if selection.selector.is_empty() && needs_pods => {

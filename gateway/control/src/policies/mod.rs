@@ -137,13 +137,8 @@ impl BackendTls {
     }
 }
 
-fn plan_traffic(
-    reader: &Reader<'_>,
-    isolation: &Isolation,
-    last_selections: &LastSelections,
-    key: &Key,
-    object: &Value,
-) -> Traffic {
+/// The targets of a TrafficPolicy.
+fn traffic_targets(key: &Key, object: &Value) -> Vec<Target> {
     // The kind alone decides: a wrong group must not leave a route unprotected.
     let targets = object["spec"]["targetRefs"].list().iter().filter_map(|target| {
         let kind = Kind::ALL.iter().find(|kind| target["kind"] == kind.name())?;
@@ -152,11 +147,22 @@ fn plan_traffic(
             target["sectionName"].text().to_owned(),
         ))
     });
+    targets.collect()
+}
+
+fn plan_traffic(
+    reader: &Reader<'_>,
+    isolation: &Isolation,
+    last_selections: &LastSelections,
+    key: &Key,
+    object: &Value,
+) -> Traffic {
     let has = |field: &str| !object["spec"][field].is_null();
     let lists_addresses = has("allow") || has("deny");
     let guards_requests = ["basicAuth", "apiKey", "jwt", "externalAuth"].into_iter().any(has)
         || matches!(object["spec"]["fixedResponse"]["status"].as_u64(), Some(401 | 403));
-    let (targets, spec) = (Vec::from_iter(targets), &object["spec"]);
+    let targets = traffic_targets(key, object);
+    let spec = &object["spec"];
     let (mut policy, mut error) = translate(reader, isolation, spec);
     if mesh::MESH_ONLY.into_iter().any(has) {
         policy.invalid = Some("mutualTLS and authorization need a Service or Namespace".into());

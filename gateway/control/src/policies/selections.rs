@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 use skiff_api::mesh::LAST_SELECTORS;
 use skiff_api::{conditions, meta};
 
+use super::traffic_targets;
 use crate::json::Json as _;
 use crate::kind::{Key, Kind};
 use crate::objects::{Changes, Object, Objects};
@@ -88,13 +89,12 @@ impl OfPolicy {
         let stored = read_status(&policy.status());
 
         let mut selections = ByService::new();
-        for target in object["spec"]["targetRefs"].list() {
-            if target["kind"] != Kind::Service.name() {
+        for (target, _) in traffic_targets(key, &object) {
+            if target.kind != Kind::Service {
                 continue;
             }
-            let name = target["name"].text();
-            let service = objects.get(&Key::new(Kind::Service, &key.namespace, name));
-            let present = service.and_then(Selection::of_service);
+            let name = &*target.name;
+            let present = objects.get(&target).and_then(Selection::of_service);
             // This process may have missed the Service's last change, and so may the status.
             let in_memory = before.and_then(|before| before.selections.get(name));
             let earlier = stored.get(name).into_iter().chain(in_memory);
@@ -108,8 +108,9 @@ impl OfPolicy {
 }
 
 impl Selection {
-    /// Reads the `spec` of a Service. The selector may be empty.
-    pub(super) fn of_spec(spec: &Value) -> Self {
+    /// Reads a Service. The selector may be empty.
+    pub(super) fn new(service: &Value) -> Self {
+        let spec = &service["spec"];
         let mut ports = Map::new();
         for port in spec["ports"].list() {
             let name = port["name"].text();
@@ -132,18 +133,19 @@ impl Selection {
 
     /// Returns `None` for a Service without a selector.
     fn of_service(service: &Object) -> Option<Self> {
-        let mut selection = Self::of_spec(&service.value()["spec"]);
+        let mut selection = Self::new(&service.value());
         selection.revision = service.revision.parse().unwrap_or_default();
         (!selection.selector.is_empty()).then_some(selection)
     }
 
     fn from_json(entry: &Value) -> Option<Self> {
         // An empty selector would match all pods of the namespace.
-        let selector = entry["selector"].as_object().filter(|selector| !selector.is_empty())?;
+        let selector =
+            entry.get("selector")?.as_object().filter(|selector| !selector.is_empty())?;
         Some(Self {
             selector: selector.clone(),
-            ports: entry["ports"].as_object().cloned().unwrap_or_default(),
-            revision: entry["revision"].as_u64().unwrap_or_default(),
+            ports: entry.get("ports")?.as_object()?.clone(),
+            revision: entry.get("revision")?.as_u64()?,
         })
     }
 
@@ -154,10 +156,11 @@ impl Selection {
 
 /// The selections that are stored in a policy's status.
 fn read_status(status: &Value) -> ByService {
-    let Some(condition) = conditions::find(conditions::of(status), LAST_SELECTORS) else {
+    let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
+    let Some(message) = condition.and_then(|condition| condition.get("message")) else {
         return ByService::new();
     };
-    let stored: Value = serde_json::from_str(condition["message"].text()).unwrap_or_default();
+    let stored: Value = serde_json::from_str(message.text()).unwrap_or_default();
     let selections = stored
         .entries()
         .filter_map(|(service, entry)| Some((service.clone(), Selection::from_json(entry)?)));

@@ -15,7 +15,7 @@ use skiff_api::untyped::Place as _;
 use skiff_api::{messages, reasons};
 use skiff_gateway::table::Port;
 
-use super::{Pod, View, Write};
+use super::{Pod, View, Write, node_of};
 use crate::json::{Json as _, contains};
 use crate::kind::{Key, Kind};
 use crate::objects::{Objects, SERVICE_LABEL};
@@ -212,7 +212,7 @@ impl View<'_> {
         }
         for (key, stored) in self.objects.list(Kind::Pod, "") {
             let pod = stored.value();
-            if meta::is_deleting(&pod) && nodes.contains(pod["spec"]["nodeName"].text()) {
+            if meta::is_deleting(&pod) && nodes.contains(node_of(&pod)) {
                 slices.extend(slice_keys(service, &key.name));
             }
         }

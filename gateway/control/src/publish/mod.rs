@@ -68,11 +68,16 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
             addresses,
             host_ports: serde_json::from_str(pod["metadata"]["annotations"][HOST_PORTS].text())
                 .unwrap_or_default(),
-            node: pod["spec"]["nodeName"].text().to_owned(),
+            node: node_of(&pod).to_owned(),
             owner: pod["metadata"]["ownerReferences"][0].clone(),
         })
     });
     pods.collect()
+}
+
+/// The name of a pod's node. It is empty until the pod is scheduled.
+pub(super) fn node_of(pod: &Value) -> &str {
+    pod["spec"]["nodeName"].text()
 }
 
 /// The state from which writes are planned.
