@@ -63,6 +63,9 @@ pub fn main() -> ExitCode {
     if name.is_some_and(|name| name.file_name() == Some(OsStr::new("skiffctl"))) {
         return crate::skiffctl::main();
     }
+    if let Some(code) = skiff_gateway_control::run_startup_probe_if_asked() {
+        return code;
+    }
     let arguments = match config_file::expand(std::env::args_os().collect()) {
         Ok(arguments) => arguments,
         Err(error) => return fail(&error, USAGE),

@@ -21,7 +21,7 @@ use crate::member::Membership;
 use crate::model::{HostPorts, Model};
 use crate::objects::{Changes, Objects};
 use crate::publish::address::{BALANCER, Bound, Reach, explain_in_use};
-use crate::publish::{Pod, View, ready_pods};
+use crate::publish::{Pod, View, host_ports_of, ready_pods};
 use crate::settings::Settings;
 use crate::shutdown::{Awaited, Shutdown};
 use crate::startup_probe::Started;
@@ -31,8 +31,10 @@ use crate::writer::Writer;
 
 /// Pause before another attempt at a busy port. The kernel does not tell when it is free.
 const REBIND: Duration = Duration::from_secs(5);
+/// Time for a busy old pod to hand over its admin port. After that, it counts as unable to do so.
+const AWAIT_HANDOVER: Duration = Duration::from_secs(15);
 /// Longest wait for a busy admin port. It covers the old pod's whole grace period.
-const AWAIT_ADMIN_PORT: Duration = Duration::from_secs(45);
+const AWAIT_ADMIN_PORT: Duration = Duration::from_secs(60);
 /// Time for running requests at a stop.
 const DRAIN: Duration = Duration::from_secs(10);
 /// The same after a change of address, with which most connections have died.
@@ -80,6 +82,8 @@ pub async fn run_until_moved(
             _ = shutdown.signalled() => return Ok(None),
             served = serve_admin(&proxy, admin, token, when_busy) => served?,
         }
+        // If the probe has not run yet, it can now wait for the first table after all.
+        started = Started::default();
     }
     info!(addresses = ?config.addresses, "the gateway starts");
     let mut tasks = JoinSet::new();
@@ -157,7 +161,8 @@ pub async fn run_until_moved(
     Ok(None)
 }
 
-/// Opens the admin port. While another process has it, calls `when_busy` and tries again.
+/// Opens the admin port. While another process has it, tries again, and after some time also calls
+/// `when_busy`.
 async fn serve_admin(
     proxy: &Proxy,
     admin: SocketAddr,
@@ -172,7 +177,9 @@ async fn serve_admin(
                 if error.kind() == io::ErrorKind::AddrInUse
                     && began.elapsed() < AWAIT_ADMIN_PORT =>
             {
-                when_busy();
+                if began.elapsed() >= AWAIT_HANDOVER {
+                    when_busy();
+                }
                 sleep(Duration::from_millis(200)).await;
             }
             Err(error) => {
@@ -251,8 +258,10 @@ impl State {
         if has_changed_pods {
             self.update_pods();
         }
-        let new_ports = self.own_pod().map(|own| &own.host_ports);
-        let new_ports = new_ports.filter(|ports| **ports != self.host_ports).cloned();
+        // The first table must already spare these ports, although the pod is not ready yet.
+        let own_name = self.config.pod.as_deref().filter(|_| has_changed_pods);
+        let new_ports = own_name.and_then(|name| host_ports_of(&self.objects, name));
+        let new_ports = new_ports.filter(|ports| *ports != self.host_ports);
         if !translated.is_empty() || new_ports.is_some() {
             if let Some(ports) = new_ports {
                 self.host_ports = ports;

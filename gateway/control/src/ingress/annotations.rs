@@ -287,7 +287,8 @@ fn is_harmless(name: &str, value: &str) -> bool {
     let is_listed_with = |value: &str| is_among(&format!("{name}={value}"), HARMLESS);
     is_among(name, HARMLESS)
         || is_listed_with(&value.to_lowercase())
-        || flag(value).is_some_and(|is_on| is_listed_with(&is_on.to_string()))
+        || (flag(value) == Some(true) && is_listed_with("true"))
+        || (means_no(value) && is_listed_with("false"))
 }
 
 pub(super) fn parse<T: FromStr<Err: Display>>(text: &str) -> ConfigResult<T> {

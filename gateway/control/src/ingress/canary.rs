@@ -1,11 +1,11 @@
 //! Canary annotations: a second Ingress takes a part of a path's requests.
 
 use http::HeaderName;
-use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch};
+use skiff_gateway::table::{Backend, Condition, Pattern, Route, ValueMatch, invalid};
 
 use super::annotations::Annotations;
-use crate::settings::Dialect;
-use crate::settings::means_no;
+use crate::problem::Effect;
+use crate::settings::{Dialect, flag, means_no};
 
 /// Indexes of the backends in the joined route.
 const MAIN: usize = 0;
@@ -21,11 +21,15 @@ pub(super) struct Canary {
 impl Canary {
     pub(super) fn read(annotations: &mut Annotations<'_>) -> Option<Self> {
         // A canary has no guards of its own, so with an invalid value it must not serve by itself.
-        let value = annotations.peek("canary")?;
-        // This call reports an invalid value.
-        annotations.flag("canary");
+        let value = annotations.text("canary")?;
         if means_no(value) {
             return None;
+        }
+        if flag(value).is_none() {
+            let error = invalid!(
+                "annotation canary: {value:?} is neither true nor false; it counts as true"
+            );
+            annotations.warn(Effect::Ignored, error);
         }
         let switches = || {
             [("always", CANARY), ("never", MAIN)]

@@ -561,3 +561,24 @@ fn other_processes_learn_the_last_selector_from_the_status() {
     late.put(Kind::TrafficPolicy, "a/p", &stored);
     assert!(late.protects("db", 8080) && !late.protects("previous", 8080));
 }
+
+#[test]
+fn a_policy_without_its_service_exempts_no_pod_from_mutual_tls() {
+    use skiff_gateway::table::traffic::MutualTls;
+
+    let mut mesh = Mesh::new();
+    let permissive = policy_for_db("uid", &Value::Null).replace("Strict", "Permissive");
+    mesh.put(Kind::TrafficPolicy, "a/p", &permissive);
+    let is_exempt = |mesh: &Mesh| {
+        let labels = Arc::new([("app".to_owned(), "db".to_owned())].into());
+        let pod = Workload { namespace: "a".into(), labels, ..Workload::default() };
+        let guards = mesh.table().guards(&pod, 8080);
+        let mut traffic = guards.iter().filter_map(|policy| policy.traffic.as_ref());
+        traffic.any(|traffic| traffic.access.mutual_tls == Some(MutualTls::Permissive))
+    };
+
+    mesh.put_db_service("db", 1);
+    assert!(is_exempt(&mesh));
+    mesh.delete_db_service();
+    assert!(!is_exempt(&mesh));
+}

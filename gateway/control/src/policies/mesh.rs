@@ -54,6 +54,8 @@ struct Pods {
     selector: Map<String, Value>,
     /// A number or a name.
     port: Option<Value>,
+    /// Whether the selector is the last one of a Service that no longer has it.
+    is_remembered: bool,
 }
 
 /// The pods of a target, and what is wrong with the target.
@@ -103,12 +105,23 @@ pub(super) fn attach(
         let cause = format!("{other} answers 500, because {name} needs a Service or Namespace");
         problems.push(Problem::new("Invalid", cause + "; give it a policy of its own"));
     }
-    let (at_server, mut guards) = (at_server.map(Arc::new), Vec::new());
+    let at_server = at_server.map(Arc::new);
+    // A policy that outlives its Service keeps protecting, but no longer admits plain text.
+    let without_service = match spec["mutualTLS"] == "Permissive" {
+        true => server_half().map(without_permissive).map(Arc::new),
+        false => at_server.clone(),
+    };
+    let mut guards = Vec::new();
     for target in targets.iter().filter(is_own) {
         let Found { pods, lacks_port, problem } =
             find_pods(reader, last_selections, target, at_server.is_some());
-        let policy =
-            if lacks_port { server_half().map(without_exemptions) } else { at_server.clone() };
+        let policy = if lacks_port {
+            server_half().map(without_exemptions)
+        } else if pods.as_ref().is_some_and(|pods| pods.is_remembered) {
+            without_service.clone()
+        } else {
+            at_server.clone()
+        };
         problems.extend(problem.map(|message| Problem::new("TargetNotFound", message)));
         let guard = pods.zip(policy).map(|(pods, policy)| Guard { pods, policy });
         guards.extend(guard.map(Arc::new));
@@ -131,7 +144,11 @@ impl Policies {
             }
         }
         for guards in all.values_mut() {
-            guards.sort_by_key(|it| (it.pods.selector.is_empty(), it.pods.port.is_none()));
+            guards.sort_by_key(|guard| {
+                let pods = &guard.pods;
+                // The policy of a Service that exists overrides that of a deleted Service.
+                (pods.selector.is_empty(), pods.is_remembered, pods.port.is_none())
+            });
         }
         MeshGuards(Arc::new(all))
     }
@@ -214,11 +231,16 @@ fn without_secrets(mut policy: Policy, spec: &Value) -> Policy {
 }
 
 /// A policy that has lost its port covers all ports, where it must not undo other policies.
-fn without_exemptions(mut policy: Policy) -> Arc<Policy> {
+fn without_exemptions(policy: Policy) -> Arc<Policy> {
+    let mut policy = without_permissive(policy);
     let access = &mut policy.traffic_mut().access;
-    access.mutual_tls.take_if(|mode| *mode == MutualTls::Permissive);
     access.authorization.iter_mut().flat_map(|it| &mut it.allow).for_each(Vec::clear);
     Arc::new(policy)
+}
+
+fn without_permissive(mut policy: Policy) -> Policy {
+    policy.traffic_mut().access.mutual_tls.take_if(|mode| *mode == MutualTls::Permissive);
+    policy
 }
 
 /// Finds the pods of a target. If a Service no longer selects any, its last selector is used.
@@ -250,9 +272,12 @@ fn find_pods(
     }
     let Some(last) = last_selections.get(reader.subject, &target.name) else {
         let advice = "target a Service that has a selector, or the Namespace";
-        return Found::nothing(format!("{cause}, so the policy protects no pod of it; {advice}"));
+        return Found::nothing(format!("{cause}, so this target protects no pod; {advice}"));
     };
     let mut found = pods_at_port(last, target, section);
+    if let Some(pods) = &mut found.pods {
+        pods.is_remembered = true;
+    }
     let mut problem = format!(
         "{cause}; the policy still protects the pods with the labels {}, which the Service selected \
          last, until you delete the policy or change its targetRefs",
@@ -272,5 +297,9 @@ fn pods_at_port(selection: &Selection, service: &Key, section: &str) -> Found {
     let problem = lacks_port.then(|| {
         format!("{service} has no port {section}; the policy guards all ports, and allows nothing, until you correct sectionName")
     });
-    Found { pods: Some(Pods { selector: selection.selector.clone(), port }), lacks_port, problem }
+    Found {
+        pods: Some(Pods { selector: selection.selector.clone(), port, is_remembered: false }),
+        lacks_port,
+        problem,
+    }
 }

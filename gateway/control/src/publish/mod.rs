@@ -47,7 +47,6 @@ pub(super) struct Pod {
     pub(super) name: String,
     /// Those of its node, one for each family.
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) host_ports: HostPorts,
     node: String,
     /// Reference to the DaemonSet.
     owner: Value,
@@ -66,13 +65,19 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
         (is_ready && !addresses.is_empty() && !meta::is_deleting(&pod)).then_some(Pod {
             name: key.name.to_string(),
             addresses,
-            host_ports: serde_json::from_str(pod["metadata"]["annotations"][HOST_PORTS].text())
-                .unwrap_or_default(),
             node: node_of(&pod).to_owned(),
             owner: pod["metadata"]["ownerReferences"][0].clone(),
         })
     });
     pods.collect()
+}
+
+/// The ports that other pods use on the node of the gateway's pod `name`, if that pod exists.
+pub(super) fn host_ports_of(objects: &Objects, name: &str) -> Option<HostPorts> {
+    let pod = objects.get(&Key::new(Kind::Pod, skiff_api::gateway::NAMESPACE, name))?;
+    let pod = pod.value();
+    let annotation = pod["metadata"]["annotations"][HOST_PORTS].text();
+    Some(serde_json::from_str(annotation).unwrap_or_default())
 }
 
 /// The name of a pod's node. It is empty until the pod is scheduled.
