@@ -6,8 +6,8 @@ import re
 from cluster import DATA, KEY, Backup, Cluster, serves
 from machines import Machine, Said, each, eventually, note
 
-# These change nothing, or only supply a capital.
-SIDE_COMMANDS = re.compile(r"skiff (status|check|member list|token create)|--list")
+# These change nothing, only supply a capital, or manage access instead of repairing a master.
+SIDE_COMMANDS = re.compile(r"skiff (status|check|member list|token |user )|--list")
 # Kills a background command once it changes the store, which takes too short a time for a random delay to hit.
 KILL_MIDWAY = f"""repair=$!; exec 3<> <(:)
     while [ -e /proc/$repair ]; do [ ! -e {DATA}/store/RESTORING ] || kill -9 0; read -t 0.002 -u 3 || true; done; wait $repair"""
