@@ -283,7 +283,11 @@ mod tests {
                 "spec.volumeClaimTemplates[0].metadata.annotations[",
             ),
             ("Pod", json!({"spec": {"volumes": [volume]}}), "spec.volumes[0].ephemeral."),
-            ("Deployment", pod, "set it in spec.template.metadata.labels"),
+            (
+                "Deployment",
+                json!({"metadata": {"labels": {mesh::LABEL: "enabled"}}, "spec": {"template": {}}}),
+                "set it in spec.template.metadata.labels",
+            ),
             (
                 "Namespace",
                 json!({"metadata": {"annotations": {mesh::LABEL: "enabled"}}}),
