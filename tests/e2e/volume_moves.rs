@@ -291,6 +291,11 @@ fn back_up_alone(volume: &Volume<'_>) -> String {
 #[test]
 fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
     let lab = LAB.get();
+    // Its pod may belong to the same workload, so it must not be scaled to 0 either.
+    let neighbour = Volume::new(&lab, "neighbour", "local");
+    neighbour.add_pod(None);
+    neighbour.wait_for_pod("logs", "kept");
+
     for claim in ["by-restore", "by-import", "created-again"] {
         step(claim);
         let volume = Volume::new(&lab, claim, "local");
@@ -301,7 +306,9 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
         shell(&volume.dir("node-1"), "echo today > photo");
         lab.kubectl_line(&format!("delete pvc {claim} --wait=false")).ok();
 
-        assert!(volume.ctl("move", "--to node-2").refused().contains("do not stop that pod yet"));
+        for used in [&volume, &neighbour] {
+            assert!(used.ctl("move", "--to node-2").refused().contains("do not stop that pod yet"));
+        }
         let first = if claim == "by-import" { volume.ctl("import", "in.tgz") } else { restore() };
         assert!(first.refused().contains("The files are safe now"));
         assert!(restore().refused().contains("is being deleted"));
@@ -322,6 +329,7 @@ fn a_claim_that_is_being_deleted_keeps_its_newest_files() {
         assert_eq!(bound, volume.name);
         assert_eq!(shell(&volume.dir("node-1"), "cat photo"), "today");
     }
+    lab.kubectl_line("delete pod neighbour").ok();
 }
 
 #[test]

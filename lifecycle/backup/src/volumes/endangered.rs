@@ -62,12 +62,13 @@ impl Endangered {
         // pods stop, but they may use further claims.
         let is_own_claim_deleted =
             claims.iter().any(|claim| claim.name_any() == own_claim && is_deleted(claim));
+        let stops_whole_workload = scales_down || is_own_claim_deleted;
         let mut sets = Vec::new();
-        if scales_down || is_own_claim_deleted {
+        if stops_whole_workload {
             sets = sets_that_delete_claims(client, namespace, &pods).await?;
         }
         claims.retain(|claim| {
-            let loses_its_pods = is_own_claim_deleted || pods.iter().any(|pod| uses(pod, claim));
+            let loses_its_pods = stops_whole_workload || pods.iter().any(|pod| uses(pod, claim));
             let goes_with_its_replica = sets.iter().any(|set| is_claim_of_replica(claim, set));
             (is_deleted(claim) && loses_its_pods) || goes_with_its_replica
         });
@@ -95,8 +96,9 @@ impl Endangered {
     pub fn warning(&self) -> String {
         let names: Vec<String> = self.0.iter().map(ResourceExt::name_any).collect();
         format!(
-            "claim {} is being deleted, or will be deleted by a scale-down, which erases its \
-             files. To keep the files, first run `skiffctl patch pv {} -p '{RETAIN_PATCH}'`",
+            "stopping the pods could erase the files of {}, because their claims are being deleted \
+             or would be deleted by a scale-down. To keep the files, first run `skiffctl patch pv \
+             {} -p '{RETAIN_PATCH}'`",
             self.claim_names(),
             names.join(" ")
         )
