@@ -144,11 +144,7 @@ impl Policies {
             }
         }
         for guards in all.values_mut() {
-            guards.sort_by_key(|guard| {
-                let pods = &guard.pods;
-                // The policy of a Service that exists overrides that of a deleted Service.
-                (pods.selector.is_empty(), pods.is_remembered, pods.port.is_none())
-            });
+            guards.sort_by_key(|guard| (guard.pods.selector.is_empty(), guard.pods.port.is_none()));
         }
         MeshGuards(Arc::new(all))
     }
