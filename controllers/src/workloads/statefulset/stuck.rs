@@ -61,7 +61,7 @@ fn is_unschedulable(pod: &Pod) -> bool {
 }
 
 /// Whether `template` selects other nodes, tolerates more taints, or requests other resources.
-/// Admission adds tolerations to a pod, so only those of the template are compared.
+/// Admission adds tolerations and requests to a pod, so only those of the template are compared.
 fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
     let node_affinity = |spec: &PodSpec| spec.affinity.clone()?.node_affinity;
     if pod.node_selector != template.node_selector || node_affinity(pod) != node_affinity(template)
@@ -72,7 +72,9 @@ fn is_scheduled_differently(pod: &PodSpec, template: &PodSpec) -> bool {
     if template.tolerations.iter().flatten().any(|wanted| !tolerations.contains(wanted)) {
         return true;
     }
-    requests(pod) != requests(template)
+    requests(pod).iter().zip(requests(template)).any(|(observed, desired)| {
+        desired.iter().any(|(resource, amount)| observed.get(resource) != Some(amount))
+    })
 }
 
 /// The requests of each container. A limit without a request counts as the request, as in a pod.

@@ -61,7 +61,8 @@ fn an_unschedulable_pod_is_replaced_if_the_template_has_other_needs() {
     for (template, expected) in [
         (json!({"containers": requests("2")}), ""),
         (json!({"containers": requests("1")}), "-0"),
-        (json!({"containers": [{"name": "web"}]}), "-0"),
+        // The pod's request may come from a LimitRange.
+        (json!({"containers": [{"name": "web"}]}), ""),
         (json!({"containers": [{"name": "web", "resources": {"limits": {"cpu": "2"}}}]}), ""),
         (json!({"containers": [{"name": "web", "resources": {"limits": {"cpu": "1"}}}]}), "-0"),
         (json!({"containers": requests("2"), "nodeSelector": {"disk": "ssd"}}), "-0"),
