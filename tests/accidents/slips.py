@@ -3,7 +3,17 @@
 import dataclasses
 import re
 
-from cluster import DATA, DEFAULT, INSTALL, KEY, Cluster, members, request, secrets_on, serves
+from cluster import (
+    DATA,
+    DEFAULT,
+    INSTALL,
+    KEY,
+    Cluster,
+    members,
+    request,
+    secrets_on,
+    serves,
+)
 from machines import Machine, each, eventually
 from user import User, advice_in
 
