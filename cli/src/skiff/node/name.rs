@@ -28,8 +28,8 @@ fn warn_of_volumes(data_dir: &Path, last: &str) {
     let claims = skiff_agent::volume::claims::on_disk(data_dir);
     if !claims.is_empty() {
         tracing::warn!(
-            "the node gets a new name, but the volumes of {} belong to the node {last}, so their \
-             pods cannot start; to use them again, run `skiff down` and start with --node-name {last}",
+            "the node gets a new name, but its volumes keep the name under which they were created. \
+             If the pods of {} do not start, run `skiff down` and start with --node-name {last}",
             claims.join(", ")
         );
     }
