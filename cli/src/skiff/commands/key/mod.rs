@@ -102,7 +102,7 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
         }
     };
     let is_present_key = |master: &PathBuf| {
-        RecoveryKey::of_master(master).is_ok_and(|own| own.as_ref() == Some(&key))
+        RecoveryKey::of_master(master).is_ok_and(|saved| saved.as_ref() == Some(&key))
     };
     ensure!(
         !replace || !masters.iter().any(is_present_key),
