@@ -109,6 +109,8 @@ RestartSec=1
 RestartPreventExitStatus={NEEDS_REPAIR}
 # Without a quorum a master waits for the others.
 TimeoutStartSec=infinity
+# Only Skiff gets SIGTERM, because it still runs programs such as nft while it stops.
+KillMode=mixed
 # Pods are processes of Docker and keep running when this stops.
 LimitNOFILE=1048576
 TasksMax=infinity
