@@ -100,7 +100,8 @@ pub async fn run_with_issuer(
     let (runtime_tx, runtime_rx) = watch::channel(Some("not asked yet".to_owned()));
     let registered = Agent::register(config, options, client, runtime_rx, &mut tasks).await?;
     let Some(mut agent) = registered else { return Ok(()) };
-    let (node, api_back) = (agent.node.clone(), agent.api_back.clone());
+    let node = agent.node.clone();
+    let api_back = agent.api_back.clone();
 
     // Start the parts that need no pod network.
     agent.start_eviction();
@@ -168,7 +169,8 @@ impl<'a> Agent<'a> {
         let Some(registered) = node.register(&tasks.cancel).await? else { return Ok(None) };
 
         let network_tx = watch::Sender::new(Some("waiting for the node's podCIDR".to_owned()));
-        let (shutdown_tx, api_back) = (watch::Sender::new(false), Arc::new(Notify::new()));
+        let shutdown_tx = watch::Sender::new(false);
+        let api_back = Arc::new(Notify::new());
         let health = Health {
             runtime_rx: Some(runtime_rx),
             network_rx: Some(network_tx.subscribe()),
@@ -199,7 +201,9 @@ impl<'a> Agent<'a> {
     fn start_eviction(&mut self) {
         let Self { config, runtime, images, workers, recorder, tasks, .. } = self;
         tasks.spawn("images", images.clone().keep_room(tasks.token()));
-        let (config, runtime, images) = (config.clone(), runtime.clone(), images.clone());
+        let config = config.clone();
+        let runtime = runtime.clone();
+        let images = images.clone();
         let evictor = Evictor::new(config, runtime, images, workers.clone(), recorder.clone());
         tasks.spawn("evictor", evictor.run(self.node.pressures(), tasks.token()));
     }
@@ -339,7 +343,8 @@ impl<'a> Agent<'a> {
         let Self { config, tasks, .. } = self;
         let hardware = Facts::read(&config.hardware_root);
         let offers = devices::offer::find(&hardware, self.runtime.as_ref(), config).await;
-        let (devices, node) = (Arc::new(Devices::open(config, offers)), self.node.clone());
+        let devices = Arc::new(Devices::open(config, offers));
+        let node = self.node.clone();
         node.set_devices(devices.clone());
         let changed = move || node.devices_changed.notify_one();
         tasks.spawn("device plug-ins", devices.plugins.clone().run(changed, tasks.token()));
@@ -362,7 +367,8 @@ impl<'a> Agent<'a> {
         tasks.spawn("network policies", enforcing);
         let reporting = node.clone().report_policies(policies.failures());
         tasks.spawn("status of network policies", reporting);
-        let (mesh, workers) = (Mesh::new(config, client.clone()), self.workers.clone());
+        let mesh = Mesh::new(config, client.clone());
+        let workers = self.workers.clone();
         workers.add_ons.get_or_init(|| vec![mesh.clone()]);
         tasks.spawn_cancellable("mesh", mesh.run(move || workers.wake_all()));
         policies
@@ -499,7 +505,9 @@ fn backend(
     workers: Arc<PodWorkers>,
     metrics: Metrics,
 ) -> server::backend::Node {
-    let (listed, counted, node) = (workers.clone(), workers.clone(), config.node_name.clone());
+    let listed = workers.clone();
+    let counted = workers.clone();
+    let node = config.node_name.clone();
     let pods = move || {
         let items = listed.pods();
         let items: Vec<_> = items.iter().map(AsRef::as_ref).collect();

@@ -130,11 +130,9 @@ mod tests {
         let store = Store::memory().await.unwrap();
         assert_eq!(stored(&store), None, "a new cluster");
         let server = skiff_apiserver::start(config, store.clone()).await.unwrap();
-        let (admin, node) = (
-            server.client(UserInfo::loopback()),
-            server
-                .client(UserInfo::new("system:node:n1", ["system:nodes", "system:authenticated"])),
-        );
+        let admin = server.client(UserInfo::loopback());
+        let node = server
+            .client(UserInfo::new("system:node:n1", ["system:nodes", "system:authenticated"]));
         let masters = |ports: &[u16]| -> Vec<SocketAddr> {
             ports.iter().map(|port| ([10, 0, 0, 1], *port).into()).collect()
         };
@@ -150,8 +148,10 @@ mod tests {
 
         let (learnt_tx, mut learnt_rx) = mpsc::unbounded_channel();
         let learnt = move |info: &ClusterSettings| learnt_tx.send(info.masters.clone()).unwrap();
-        let (cancel, copy) = (CancellationToken::new(), dir.path().to_owned());
-        let (following, stop) = (node.clone(), cancel.clone());
+        let cancel = CancellationToken::new();
+        let copy = dir.path().to_owned();
+        let following = node.clone();
+        let stop = cancel.clone();
         let follower = tokio::spawn(async move { follow(following, &copy, learnt, stop).await });
         assert_eq!(learnt_rx.recv().await, Some(masters(&[1])));
         publish(&admin, &info(&[1, 2, 3])).await.unwrap();
@@ -162,7 +162,8 @@ mod tests {
         follower.await.unwrap();
         assert_eq!(remembered_masters(dir.path()), masters(&[2, 3]), "for the next start");
 
-        let (seen, roles) = (store.revision(), Api::<Role>::namespaced(admin, NAMESPACE));
+        let seen = store.revision();
+        let roles = Api::<Role>::namespaced(admin, NAMESPACE);
         let label = Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}));
         roles.patch(NAME, &PatchParams::default(), &label).await.unwrap();
         changed(&store, seen).await.unwrap();

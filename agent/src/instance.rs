@@ -168,7 +168,8 @@ fn field(data_dir: &Path, name: &str) -> Option<String> {
 
 /// The recorded id, unless the record is damaged or a copy.
 fn recorded(data_dir: &Path) -> Option<String> {
-    let (id, home) = (field(data_dir, "id")?, PathBuf::from(field(data_dir, "path")?));
+    let id = field(data_dir, "id")?;
+    let home = PathBuf::from(field(data_dir, "path")?);
     let is_copy = home.join(FILE).exists() && !is_same_place(&home, data_dir);
     (!is_copy && !id.is_empty()).then_some(id)
 }
@@ -259,7 +260,8 @@ mod tests {
             fs::create_dir_all(place.join(pod)).unwrap();
         }
         let refusal = |at: &Path, instance: &str, is_running| {
-            let (instance, uid) = (instance.into(), "a".into());
+            let instance = instance.into();
+            let uid = "a".into();
             let pod = PodFiles { instance, uid, data_dir: data.clone(), is_running };
             refuse_copy(at, &[pod]).err().map(|error| error.to_string())
         };

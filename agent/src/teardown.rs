@@ -185,7 +185,8 @@ async fn remove_in_order(
     mut ids: Vec<String>,
     data_dir: &Path,
 ) -> Vec<Result<(), RuntimeError>> {
-    let (mut first, mut pods) = (Vec::<String>::new(), BTreeSet::new());
+    let mut first = Vec::<String>::new();
+    let mut pods = BTreeSet::new();
     for uid in volume::csi::down::pods(data_dir) {
         let of_pod = BTreeMap::from([(labels::POD_UID.to_owned(), uid.clone())]);
         if let Ok(found) = runtime.ids(&of_pod).await

@@ -58,7 +58,9 @@ async fn serve(
 
 /// A pull secret with this UID and a unique password.
 fn secret(uid: &str) -> PullSecret {
-    let (username, password, registry) = ("u".into(), uid.into(), "docker.io".into());
+    let username = "u".into();
+    let password = uid.into();
+    let registry = "docker.io".into();
     PullSecret { uid: uid.into(), credentials: Credentials { username, password, registry } }
 }
 
@@ -76,7 +78,8 @@ async fn images_are_fetched_from_other_nodes() {
     let [has, lacks] = [Arc::new(FakeRuntime::new()), Arc::new(FakeRuntime::new())];
     has.add_image("web:1");
     has.add_remote_image("private:1");
-    let (has, lacks) = (Images::new(has), Images::new(lacks));
+    let has = Images::new(has);
+    let lacks = Images::new(lacks);
     has.pull("private:1", &[secret("theirs")], &|_| ()).await.unwrap();
     serve(&joined[0], "has", &dir.path().join("has"), has, &cancel).await;
     serve(&joined[1], "lacks", &dir.path().join("lacks"), lacks, &cancel).await;

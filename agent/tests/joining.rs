@@ -162,7 +162,8 @@ fn move_days(days: i64) {
 async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
     move_days(-300);
     let cluster = Cluster::start().await;
-    let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
+    let token = cluster.token().await;
+    let data = cluster.dir.path().join("n1");
     skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
 
     move_days(-30);
@@ -196,7 +197,8 @@ async fn a_node_outlives_a_boot_in_the_past_and_a_long_suspend() {
 async fn an_expired_node_names_the_command_for_a_token() {
     move_days(-300);
     let cluster = Cluster::start().await;
-    let (token, data) = (cluster.token().await, cluster.dir.path().join("n1"));
+    let token = cluster.token().await;
+    let data = cluster.dir.path().join("n1");
     let joined = skiff_agent::join(&cluster.url, Some(&token), &data, "n1", |_| ()).await.unwrap();
     move_days(300);
     let fresh = cluster.dir.path().join("n2");

@@ -8,7 +8,8 @@ use std::fmt;
 /// Reads indexes below `end` strictly, as users may write them: sorted, and none twice.
 /// Returns their number.
 pub fn check(text: &str, end: i32) -> Result<i32, String> {
-    let (mut previous, mut count) = (None, 0);
+    let mut previous = None;
+    let mut count = 0;
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let number = |text: &str| match text.parse::<i32>() {
             Ok(number) if number >= end => Err(format!("too large index: {text:?}")),
@@ -26,7 +27,8 @@ pub fn check(text: &str, end: i32) -> Result<i32, String> {
                 ));
             }
             Some((first, last)) => {
-                let (first, last) = (number(first)?, number(last)?);
+                let first = number(first)?;
+                let last = number(last)?;
                 if first >= last {
                     return Err(unsorted(first, last));
                 }
@@ -52,7 +54,8 @@ impl Indexes {
     pub fn parse(text: &str, end: i32) -> Self {
         let read = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (first.trim().parse::<i32>().ok()?, last.trim().parse().ok()?);
+            let first = first.trim().parse::<i32>().ok()?;
+            let last = last.trim().parse().ok()?;
             let last = end.saturating_sub(1).min(last);
             (first >= 0 && first <= last).then_some((first, last))
         };
@@ -104,10 +107,12 @@ impl Indexes {
     }
 
     fn shared(&self, other: &Self) -> Vec<(i32, i32)> {
-        let (mut own, mut others) = (self.0.iter().peekable(), other.0.iter().peekable());
+        let mut own = self.0.iter().peekable();
+        let mut others = other.0.iter().peekable();
         let mut shared = Vec::new();
         while let (Some(one), Some(two)) = (own.peek(), others.peek()) {
-            let (first, last) = (one.0.max(two.0), one.1.min(two.1));
+            let first = one.0.max(two.0);
+            let last = one.1.min(two.1);
             if first <= last {
                 shared.push((first, last));
             }

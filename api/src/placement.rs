@@ -95,7 +95,8 @@ pub fn is_tolerated(tolerations: &[Toleration], taint: &Taint) -> bool {
 
 /// Whether a pod with this toleration accepts the taint.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let (key, effect) = (text(&toleration.key), text(&toleration.effect));
+    let key = text(&toleration.key);
+    let effect = text(&toleration.effect);
     if !effect.is_empty() && effect != taint.effect || !key.is_empty() && key != taint.key {
         return false;
     }

@@ -167,7 +167,9 @@ fn nanos(integer: &str, fraction: &str, power: Power) -> i128 {
     // 28 digits are more than the bound on values has; later ones only decide
     // whether to round up. Reading stays linear in the text.
     const DIGITS: i128 = 10_i128.pow(28);
-    let (mut mantissa, mut exponent, mut rest) = (0_i128, 9_i32, false);
+    let mut mantissa = 0_i128;
+    let mut exponent = 9_i32;
+    let mut rest = false;
     for (index, digit) in integer.bytes().chain(fraction.bytes()).enumerate() {
         let in_fraction = index >= integer.len();
         if mantissa < DIGITS / 10 {
@@ -254,7 +256,8 @@ impl fmt::Display for Quantity {
 
 /// Takes out factors of a thousand; the exponent stays within `limit`.
 fn strip_thousands(nanos: i128, limit: i32) -> (i128, i32) {
-    let (mut value, mut exponent) = (nanos, -9);
+    let mut value = nanos;
+    let mut exponent = -9;
     while value % 1000 == 0 && exponent < limit {
         value /= 1000;
         exponent += 3;

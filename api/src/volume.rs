@@ -207,7 +207,8 @@ pub fn mismatch(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Result<(), &'static str> {
-    let (offer, ask) = (offer(volume), ask(claim));
+    let offer = offer(volume);
+    let ask = ask(claim);
     if volume.metadata.deletion_timestamp.is_some() {
         return Err("the volume is marked for deletion");
     }

@@ -45,9 +45,11 @@ fn updates_of_lists() {
         ),
     ];
     for (name, schema, new) in cases {
-        let (rules, schema) = (&Rules::new(&schema).unwrap(), &Schema::read(&schema));
+        let rules = &Rules::new(&schema).unwrap();
+        let schema = &Schema::read(&schema);
         grows_linearly(name, 400, |size| {
-            let (new, old) = (new(size), unchanged(size));
+            let new = new(size);
+            let old = unchanged(size);
             move || {
                 assert_eq!(validate::validate(&new, Some(&old), schema, ""), []);
                 assert_eq!(validate::duplicates(&new, schema, ""), []);

@@ -20,7 +20,8 @@ fn pod(table: &Table) -> Value {
     let mut pod = json!({ "metadata": { "labels": {} }, "spec": { "containers": [] } });
     for (place, value) in table {
         let mut parts = place.split('/');
-        let (kind, name) = (parts.next().unwrap(), parts.next().unwrap());
+        let kind = parts.next().unwrap();
+        let name = parts.next().unwrap();
         if kind == "label" {
             pod["metadata"]["labels"][name] = json!(value);
             continue;

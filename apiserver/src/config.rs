@@ -130,14 +130,16 @@ impl Config {
 
     /// Checks ranges, and settings that depend on each other.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let (service, cluster) = (self.service_cidr, self.cluster_cidr);
+        let service = self.service_cidr;
+        let cluster = self.cluster_cidr;
         if !service.families().eq(cluster.families()) {
             return Err(ConfigError::Cidr(format!(
                 "service CIDR {service} and cluster CIDR {cluster} must have the same IP families in the same order"
             )));
         }
         service.iter().zip(cluster.iter()).try_for_each(validate_ranges)?;
-        let (first, last) = (*self.node_port_range.start(), *self.node_port_range.end());
+        let first = *self.node_port_range.start();
+        let last = *self.node_port_range.end();
         if first < 1024 || first > last {
             return Err(ConfigError::NodePorts(first, last));
         }

@@ -368,7 +368,8 @@ pub(crate) fn internal(cause: impl ToString) -> ApiError {
 
 /// An `Invalid value` error about one field.
 pub(crate) fn invalid_field(field: &str, value: Value, detail: &str) -> FieldError {
-    let (field, detail) = (field.to_owned(), detail.to_owned());
+    let field = field.to_owned();
+    let detail = detail.to_owned();
     FieldError { field, reason: FieldReason::Invalid, value, detail }
 }
 

@@ -82,7 +82,8 @@ fn keep(resource: &'static Resource, mut object: Value) {
     let stored = resource.stored();
     stored.behaviour.prepare_create(&mut object);
     let errors = stored.behaviour.validate_create(&object);
-    let (group, plural) = (stored.group, stored.plural);
+    let group = stored.group;
+    let plural = stored.plural;
     if let Some(warn) = stored.warn {
         Warnings::about(&object, warn);
     }

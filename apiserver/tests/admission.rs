@@ -298,7 +298,8 @@ async fn a_claim_outside_a_newer_limit_range_can_be_deleted() {
     let limits = json!([{ "type": "PersistentVolumeClaim", "max": { "storage": "1Gi" } }]);
     let range = json!({ "metadata": { "name": "r" }, "spec": { "limits": limits } });
     server.post("/api/v1/namespaces/default/limitranges", range).await.expect(201);
-    let (claim, release) = (format!("{claims}/c"), json!({ "metadata": { "finalizers": null } }));
+    let claim = format!("{claims}/c");
+    let release = json!({ "metadata": { "finalizers": null } });
     server.patch(&claim, "merge-patch", release.clone()).await.expect(403);
     server.delete(&claim, Value::Null).await.expect(200);
     server.patch(&claim, "merge-patch", release).await.expect(200);

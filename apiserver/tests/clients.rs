@@ -128,7 +128,8 @@ async fn shutdown_answers_a_client_that_has_just_connected() {
         let (mut client, _) = relay.accept().await.unwrap();
         tokio::io::copy_bidirectional(&mut client, &mut connection).await
     });
-    let (map, params) = (serde_json::from_value(configmap("late")).unwrap(), PostParams::default());
+    let map = serde_json::from_value(configmap("late")).unwrap();
+    let params = PostParams::default();
     let ((), created) = tokio::join!(biased; server.server.shutdown(), maps.create(&params, &map));
     assert_eq!(created.unwrap().metadata.name.as_deref(), Some("late"));
 }
@@ -137,7 +138,8 @@ async fn shutdown_answers_a_client_that_has_just_connected() {
 async fn a_second_start_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = skiff_store::Store::memory().await.unwrap();
-    let (port, advertised) = (skiff_test_needs::Port::reserve(), crate::common::ADVERTISED);
+    let port = skiff_test_needs::Port::reserve();
+    let advertised = crate::common::ADVERTISED;
     let config = skiff_apiserver::Config::new(dir.path(), port.address(), advertised.into());
     skiff_apiserver::start(config.clone(), store.clone()).await.unwrap().shutdown().await;
     let revision = store.revision();

@@ -92,7 +92,8 @@ async fn an_object_gets_the_defaults_of_the_storage_version() {
 #[tokio::test]
 async fn a_new_object_needs_its_kind_and_gets_the_default_status() {
     let server = start().await;
-    let (mut definition, status) = (widgets(), json!({"phase": "Pending"}));
+    let mut definition = widgets();
+    let status = json!({"phase": "Pending"});
     let schema = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["properties"]["status"]["default"] = status.clone();
     server.post(DEFINITIONS, definition).await.expect(201);
@@ -385,7 +386,8 @@ async fn a_webhook_converts_between_versions() {
         let object = json!({"metadata": {"name": "p"}, "spec": spec});
         server.post(&format!("{ADMISSION}/{path}"), object).await.expect(201);
     }
-    let (one, to) = (format!("{newer}/a"), |new: &str| json!({"spec": {"new": new}}));
+    let one = format!("{newer}/a");
+    let to = |new: &str| json!({"spec": {"new": new}});
     server.patch(&one, "merge-patch", to("x")).await.expect(422);
     assert_eq!(server.patch(&one, "merge-patch", to("b")).await.expect(200)["spec"]["new"], "bc");
     drop(hook);

@@ -82,7 +82,8 @@ async fn a_lagging_master_catches_up_before_refusing() {
     late.server.shutdown().await;
     network.cut(lagging);
     ahead.delete(&format!("{bindings}/ann"), Value::Null).await.expect(200);
-    let (late, stale) = (serve_on(at(lagging)).await, format!("{maps}?resourceVersion=0"));
+    let late = serve_on(at(lagging)).await;
+    let stale = format!("{maps}?resourceVersion=0");
     let header = HEADER;
     let as_ann = async |uri| {
         late.send_as(ann(), http::Method::GET, uri, &[(header.as_str(), ANY)], "").await
@@ -116,7 +117,8 @@ async fn authorization_passes_revisions_without_events() {
     let etcd = EtcdServer::start();
     let leader = etcd.store().await;
     let store = Store::etcd(etcd.config()).await.unwrap();
-    let (cache, before) = (PolicyCache::new(store.clone()), store.revision());
+    let cache = PolicyCache::new(store.clone());
+    let before = store.revision();
     let check = async {
         // The election takes revisions.
         leader.close().await.unwrap();

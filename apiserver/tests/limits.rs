@@ -22,7 +22,8 @@ async fn restart(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
         (Ipv4Addr::LOCALHOST, 0).into(),
         common::ADVERTISED.into(),
     );
-    let (pki, mut limits) = (api.server.pki().clone(), Limits::default());
+    let pki = api.server.pki().clone();
+    let mut limits = Limits::default();
     change(&mut limits);
     api.server.shutdown().await;
     api.server = skiff_apiserver::serve_with(config, limits, pki, api.store.clone()).await.unwrap();
@@ -47,7 +48,8 @@ async fn writes_stop_at_the_quota_and_resume_after_a_deletion() {
 
     let refusal = api.post(MAPS, configmap("b")).await.expect(507);
     assert!(refusal["message"].as_str().unwrap().contains("--store-quota"), "{refusal}");
-    let (a, more) = (format!("{MAPS}/a"), |bytes| json!({"data": {"more": "v".repeat(bytes)}}));
+    let a = format!("{MAPS}/a");
+    let more = |bytes| json!({"data": {"more": "v".repeat(bytes)}});
     api.patch(&a, "merge-patch", more(5_000)).await.expect(507);
     api.patch(&a, "merge-patch", more(5)).await.expect(200);
     let metrics = api.get("/metrics").await.expect(200);
@@ -77,7 +79,8 @@ async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
     let running = json!({"status": {"phase": "Running"}});
     api.patch(&format!("{PODS}/b/status"), "merge-patch", running).await.expect(200);
     let api = restart(api, |limits| limits.store_bytes = Some(1)).await;
-    let (a, label) = (format!("{PODS}/a"), json!({"metadata": {"labels": {"x": "y"}}}));
+    let a = format!("{PODS}/a");
+    let label = json!({"metadata": {"labels": {"x": "y"}}});
     api.patch(&a, "merge-patch", label).await.expect(507);
     api.patch(&format!("{MAPS}/a"), "merge-patch", json!({"data": {"k": "v".repeat(590_000)}}))
         .await
@@ -94,8 +97,8 @@ async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
     api.delete(&a, json!({"gracePeriodSeconds": 0})).await.expect(200);
     api.get(&a).await.expect(404);
 
-    let (headers, lease) =
-        ([("content-type", "application/json")], json!({"metadata": {"name": "n"}}));
+    let headers = [("content-type", "application/json")];
+    let lease = json!({"metadata": {"name": "n"}});
     api.send_as(node(), Method::POST, LEASES, &headers, lease.to_string()).await.expect(201);
     let holder = json!({"spec": {"holderIdentity": "another"}});
     api.patch(&format!("{LEASES}/n"), "merge-patch", holder).await.expect(200);
@@ -178,8 +181,8 @@ async fn an_overview_reports_each_write_of_its_own_namespace() {
     api.post("/api/v1/namespaces/mine/pods", pod("web")).await.expect(201);
     assert_eq!(next_ids().await, ["Pod/mine/web"]);
     // The item stays the same, but the page has to read the object again.
-    let (path, label) =
-        ("/api/v1/namespaces/mine/pods/web", json!({"metadata": {"labels": {"a": "b"}}}));
+    let path = "/api/v1/namespaces/mine/pods/web";
+    let label = json!({"metadata": {"labels": {"a": "b"}}});
     api.patch(path, "merge-patch", label).await.expect(200);
     assert_eq!(next_ids().await, ["Pod/mine/web"]);
 }

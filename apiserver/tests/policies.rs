@@ -388,7 +388,8 @@ async fn policies_see_webhook_configurations_but_no_reviews_or_policies() {
 #[tokio::test]
 async fn a_long_chain_of_variables_is_evaluated() {
     let server = start().await;
-    let (open, close) = ("[".repeat(20), "]".repeat(20) + &"[0]".repeat(20));
+    let open = "[".repeat(20);
+    let close = "]".repeat(20) + &"[0]".repeat(20);
     let mut variables = vec![json!({ "name": "v0", "expression": "object.data.k == 'good'" })];
     variables.extend((0..150).map(|n| {
         json!({ "name": format!("v{}", n + 1), "expression": format!("{open}variables.v{n}{close}") })

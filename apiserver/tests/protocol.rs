@@ -65,8 +65,8 @@ async fn compacted_revisions_are_410() {
 #[tokio::test]
 async fn events_are_served_by_two_api_groups() {
     let server = start().await;
-    let (old, new) =
-        ("/api/v1/namespaces/default/events", "/apis/events.k8s.io/v1/namespaces/default/events");
+    let old = "/api/v1/namespaces/default/events";
+    let new = "/apis/events.k8s.io/v1/namespaces/default/events";
     let event = json!({
         "metadata": {"name": "e", "labels": {"testevent": "yes"}},
         "eventTime": "2026-01-01T00:00:00.123456Z",
@@ -195,7 +195,8 @@ async fn service_account_tokens_are_verifiable_by_openid() {
     let part = |n: usize| -> Value {
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(parts[n]).unwrap()).unwrap()
     };
-    let (head, claims) = (part(0), part(1));
+    let head = part(0);
+    let claims = part(1);
     assert_eq!(claims["sub"], "system:serviceaccount:default:default");
     assert_eq!(claims["aud"], json!(["somebody"]));
     assert_eq!(claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap(), 600);

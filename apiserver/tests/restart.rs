@@ -77,7 +77,8 @@ async fn a_master_starts_although_its_writes_are_refused() {
 
 #[tokio::test]
 async fn local_comes_back_without_displacing_the_default_class() {
-    let (first, default) = (start().await, skiff_api::volume::DEFAULT_CLASS);
+    let first = start().await;
+    let default = skiff_api::volume::DEFAULT_CLASS;
     appears(&first, CLASS).await;
     let metadata = json!({"name": "own", "annotations": {default: "true"}});
     let own = json!({"metadata": metadata, "provisioner": "example.com/disks"});
@@ -92,7 +93,8 @@ async fn local_comes_back_without_displacing_the_default_class() {
 
 #[tokio::test]
 async fn local_learns_to_expand_and_static_volumes_keep_the_name_shared() {
-    let (first, shared) = (start().await, CLASS.replace("local", "shared"));
+    let first = start().await;
+    let shared = CLASS.replace("local", "shared");
     appears(&first, CLASS).await;
     first.delete(&shared, Value::Null).await.expect(200);
     let mut local = first.get(CLASS).await.expect(200);

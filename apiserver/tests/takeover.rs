@@ -91,7 +91,8 @@ async fn another_release_takes_over_a_definition_with_its_objects() {
 
 #[tokio::test]
 async fn objects_that_are_older_than_a_helm_release_outlive_it() {
-    let (server, path) = (start_with(with_bundle).await, format!("{DEFINITIONS}/{ROUTES}"));
+    let server = start_with(with_bundle).await;
+    let path = format!("{DEFINITIONS}/{ROUTES}");
     let built_in = server.get(&path).await.expect(200);
     let route = json!({"apiVersion": "a.example/v1", "kind": "Route", "metadata": {"name": "r"}, "spec": {"host": "h"}});
     let route = server.post("/apis/a.example/v1/routes", route).await.expect(201);
@@ -121,13 +122,15 @@ async fn the_right_to_create_is_not_enough_for_a_takeover() {
     let rules = json!({"rules": [{"apiGroups": ["*"], "resources": ["*"], "verbs": ["create"]}]});
     server.patch(rbac, "merge-patch", rules).await.expect(200);
     let jane = UserInfo::new("jane", ["system:authenticated"]);
-    let (media, body) = ([("content-type", "application/json")], definition("v2", json!({})));
+    let media = [("content-type", "application/json")];
+    let body = definition("v2", json!({}));
     server.send_as(jane, Method::POST, DEFINITIONS, &media, body.to_string()).await.expect(409);
 }
 
 #[tokio::test]
 async fn metrics_server_answers_while_it_is_available() {
-    let (path, pods) = (format!("{SERVICES}/{METRICS}"), "/apis/metrics.k8s.io/v1beta1/pods");
+    let path = format!("{SERVICES}/{METRICS}");
+    let pods = "/apis/metrics.k8s.io/v1beta1/pods";
     for by_apply in [false, true] {
         let server = start().await;
         let behind = https::serve(|_, _| Box::pin(async { json_answer(&json!("original")) })).await;

@@ -194,7 +194,8 @@ spec:
   containers: [{name: c, image: i, stdin: yes}]
   securityContext: {<<: {runAsUser: 5}}
   volumes: [{name: v, configMap: {name: m, defaultMode: 0644}}]";
-    let (pods, yaml) = ("/api/v1/namespaces/default/pods", "application/yaml");
+    let pods = "/api/v1/namespaces/default/pods";
+    let yaml = "application/yaml";
     let made = server.send(Method::POST, pods, &[("content-type", yaml)], pod).await;
     let made = made.expect(201);
     assert_eq!(made["spec"]["containers"][0]["stdin"], true);
@@ -285,7 +286,8 @@ async fn concurrent_patches_are_all_applied() {
     let uri = format!("{MAPS}/race");
     let patches = (0..20).map(|n| {
         let data = json!({"data": {format!("k{n}"): "v"}});
-        let (server, uri) = (&server, &uri);
+        let server = &server;
+        let uri = &uri;
         async move { server.patch(uri, "merge-patch", data).await.expect(200) }
     });
     futures::future::join_all(patches).await;

@@ -70,7 +70,8 @@ impl Front {
 
     pub(crate) async fn ask(self, request: &Request) -> anyhow::Result<u16> {
         let ask = async {
-            let (mut stream, mut answer) = (self.connect().await?, Vec::new());
+            let mut stream = self.connect().await?;
+            let mut answer = Vec::new();
             stream.write_all(&serde_json::to_vec(request)?).await?;
             stream.shutdown().await?;
             stream.read_to_end(&mut answer).await?;

@@ -54,13 +54,15 @@ pub struct Election {
 impl Election {
     /// The election of the scheduler.
     pub fn scheduler(client: Client, without: &Without) -> Self {
-        let (api, is_candidate) = (Api::namespaced(client, "kube-system"), !without.scheduler());
+        let api = Api::namespaced(client, "kube-system");
+        let is_candidate = !without.scheduler();
         Self { api, name: "kube-scheduler", is_candidate, without: without.clone() }
     }
 
     /// The election of the controller manager.
     pub fn manager(client: Client, without: &Without) -> Self {
-        let (name, is_candidate) = ("kube-controller-manager", !without.manager());
+        let name = "kube-controller-manager";
+        let is_candidate = !without.manager();
         Self { name, is_candidate, ..Self::scheduler(client, without) }
     }
 
@@ -97,7 +99,9 @@ impl Election {
     async fn campaign(&self, holder_tx: watch::Sender<Option<Holder>>) -> Infallible {
         let only = watcher::Config::default().fields(&format!("metadata.name={}", self.name));
         let mut changes = Reflector::new(self.api.clone(), only);
-        let (mut observed, mut renewed, mut due) = (Lease::default(), Instant::now(), None);
+        let mut observed = Lease::default();
+        let mut renewed = Instant::now();
+        let mut due = None;
         loop {
             let change = match due.take() {
                 Some(due) => timeout_at(due, changes.next()).await.ok(),
@@ -135,8 +139,8 @@ impl Election {
 
     /// Takes or releases a Lease that no other program holds.
     async fn ensure(&self, observed: &mut Lease) -> kube::Result<()> {
-        let (desired, params) =
-            (self.plan(observed, jiff::Timestamp::now()), PostParams::default());
+        let desired = self.plan(observed, jiff::Timestamp::now());
+        let params = PostParams::default();
         if observed.metadata.uid.is_none() {
             *observed = self.api.create(&params, &desired).await?;
         } else if desired != *observed {

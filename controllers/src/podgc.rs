@@ -52,7 +52,8 @@ pub(crate) struct PodCollector {
 impl PodCollector {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let nodes = caches.nodes.clone();
         queue.watches(&caches.pods, move |old, new| {
             let Some(pod) = new else { return Vec::new() };
@@ -296,7 +297,8 @@ mod tests {
         let context = testing::context(client);
         let (controller, _queue) = PodCollector::new(&context);
         let pod = testing::ready_pod("a", Timestamp::UNIX_EPOCH);
-        let (task, node) = (Task::Pod(Key::of(&pod.metadata)), testing::node(vec![]));
+        let task = Task::Pod(Key::of(&pod.metadata));
+        let node = testing::node(vec![]);
         context.caches.pods.apply(pod);
         let waiting = testing::settle(&*controller, &task);
         tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_err();

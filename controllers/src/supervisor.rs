@@ -118,7 +118,8 @@ async fn run_once(
         RecorderOptions { warns: true, is_rate_limited: true, ..RecorderOptions::default() };
     let (recorder, write_events) = Recorder::new(client.clone(), recording);
     let caches = Arc::new(Caches::new());
-    let (config, watched) = (Arc::new(config), options.watched.clone());
+    let config = Arc::new(config);
+    let watched = options.watched.clone();
     let context = Context { client, caches, events: recorder, config, watched };
 
     // Triggers are set before the caches start, so no change is missed. Passes start
@@ -187,7 +188,8 @@ fn controllers(context: &Context, options: Options, cancel: &CancellationToken) 
     let recount = quotas.0.on_deletion(&quotas.1);
     let namespaces = Namespaces::new(context);
     // Only the garbage collector sees the deletions of every kind.
-    let (queue, known) = (namespaces.1.clone(), caches.namespaces.clone());
+    let queue = namespaces.1.clone();
+    let known = caches.namespaces.clone();
     let deleted: resource_quota::Deleted = Arc::new(move |group, plural, namespace| {
         recount(group, plural, namespace);
         if Namespaces::is_terminating(&known, namespace) {

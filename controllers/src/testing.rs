@@ -26,10 +26,12 @@ pub(crate) type Asked = Arc<Mutex<Vec<(String, Value)>>>;
 /// A fake server that answers with these codes in turn, then always with the last
 /// one. The answer to a successful write is the object in its body.
 pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
-    let (asked, count) = (Asked::default(), Arc::new(Mutex::new(0)));
+    let asked = Asked::default();
+    let count = Arc::new(Mutex::new(0));
     let log = Arc::clone(&asked);
     let service = tower::service_fn(move |request: http::Request<Body>| {
-        let (log, count) = (Arc::clone(&log), Arc::clone(&count));
+        let log = Arc::clone(&log);
+        let count = Arc::clone(&count);
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect_bytes().await.unwrap();
@@ -55,7 +57,8 @@ pub(crate) fn server<const N: usize>(codes: [u16; N]) -> (Client, Asked) {
 
 /// Empty caches around a client.
 pub(crate) fn context(client: Client) -> Context {
-    let (caches, config) = (Arc::new(Caches::new()), Arc::new(Config::default()));
+    let caches = Arc::new(Caches::new());
+    let config = Arc::new(Config::default());
     Context { client, caches, events: Recorder::silent(), config, watched: Default::default() }
 }
 

@@ -116,7 +116,8 @@ impl Controller for TokenSecrets {
     const NAME: &'static str = "serviceaccount-token";
 
     async fn pass(&self, task: &Task) -> Result<Next, Error> {
-        let (Context { caches, config, .. }, key) = (&self.context, &task.secret);
+        let Context { caches, config, .. } = &self.context;
+        let key = &task.secret;
         let Some(secret) = caches.token_secrets.get(key) else {
             return self.remove_reference(task).await.map(|()| Next::OnChange);
         };
@@ -155,7 +156,8 @@ impl Controller for TokenSecrets {
 impl TokenSecrets {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context, issue: IssueToken) -> (Arc<Self>, Queue<Task>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.token_secrets, |old, new| new.or(old).map(Task::of));
         let secrets = caches.token_secrets.clone();
         queue.watches(&caches.accounts, move |old, new| {

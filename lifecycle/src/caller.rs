@@ -27,7 +27,8 @@ pub(crate) async fn wait_for_peer(ca: &CertificateAuthority, own: SocketAddr) ->
     let verifier = Arc::new(ClientVerifier::new(ca).ok()?);
     let config =
         tls::server_config(Arc::new(CurrentCertificate::new(&leaf).ok()?), verifier.clone());
-    let (tls, listener) = (TlsAcceptor::from(config.ok()?), TcpListener::bind(own).await.ok()?);
+    let tls = TlsAcceptor::from(config.ok()?);
+    let listener = TcpListener::bind(own).await.ok()?;
     let greeting = async |stream: TcpStream| {
         let stream = tls.accept(stream).await.ok()?;
         verifier.verify(stream.get_ref().1.peer_certificates()?, skiff_clock::now()).ok()?;

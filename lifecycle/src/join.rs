@@ -115,7 +115,8 @@ pub(crate) fn save(
     let ours =
         keys.into_iter().filter(|(name, _)| skiff_files::data_dir::is_ours(&format!("pki/{name}")));
     let files = keys::Files::from_iter(ours.map(|(name, text)| (name, text.into_bytes())));
-    let (dir, store) = (pki::dir(data_dir), store_dir(data_dir));
+    let dir = pki::dir(data_dir);
+    let store = store_dir(data_dir);
     let replaces_keys = keys::would_replace(&dir, &files);
     let mut former = None;
     // A store that has received nothing only needs the new id.
@@ -129,7 +130,8 @@ pub(crate) fn save(
     keys::install(&dir, &files)?;
     disk::set_family(data_dir, service_cidr.family())?;
     let former_hash = Membership::read(data_dir).ok().flatten().and_then(|saved| saved.token_hash);
-    let (token_hash, url) = (token.map(hash).or(former_hash), Some(url.to_owned()));
+    let token_hash = token.map(hash).or(former_hash);
+    let url = Some(url.to_owned());
     Membership { id, cluster_cidr, service_cidr, token_hash, url }.save(data_dir)?;
     disk::write(&data_dir.join(record::KNOWN), b"")?;
     disk::remove(&data_dir.join(record::FILE))?;
@@ -150,7 +152,8 @@ mod tests {
     #[test]
     fn a_join_keeps_other_keys_and_spends_its_token_with_the_first_snapshot() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, ranges) = (dir.path(), "10.1.0.0/16".parse().unwrap());
+        let dir = dir.path();
+        let ranges = "10.1.0.0/16".parse().unwrap();
         let own = pki::encryption_key(dir).unwrap();
         let join = || {
             let keys = vec![("sealing.key".into(), "new".into()), ("../other".into(), "".into())];

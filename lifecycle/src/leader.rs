@@ -112,7 +112,8 @@ impl Leader {
             Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
         options.dns = Some(dns);
         // The node of a `skiff up` is silent until its master is ready, which is no fault of it.
-        let (ages, longest) = (self.store.ages(), self.ready_at.elapsed());
+        let ages = self.store.ages();
+        let longest = self.ready_at.elapsed();
         options.watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));
         options.without = match holder {
             Holder::Skiff => self.without.clone(),

@@ -120,7 +120,8 @@ impl Answer {
     async fn of(url: &str, client: Client) -> Option<Self> {
         let request = http::Request::get("/livez").header(cluster_id::HEADER, cluster_id::ANY);
         let response = client.send(request.body(Body::empty()).ok()?).await.ok()?;
-        let (url, stamp) = (url.to_owned(), Stamp::read(response.headers()));
+        let url = url.to_owned();
+        let stamp = Stamp::read(response.headers());
         (response.status() != http::StatusCode::UNAUTHORIZED).then_some(Self {
             url,
             client,

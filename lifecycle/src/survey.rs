@@ -54,7 +54,8 @@ impl<'a> Survey<'a> {
             true if !uses_etcd && disk::is_joining(data_dir) => State::Joining,
             true => State::Unreadable,
         };
-        let (keys, membership) = (Keys::read(&pki::dir(data_dir)), Membership::read(data_dir));
+        let keys = Keys::read(&pki::dir(data_dir));
+        let membership = Membership::read(data_dir);
         let error = keys.as_ref().err().or(membership.as_ref().err());
         let detail = error.map(|error| format!("{error:#}")).unwrap_or_default();
         let other_backend = if uses_etcd { Recorded::BuiltIn } else { Recorded::Etcd };
@@ -76,7 +77,8 @@ impl<'a> Survey<'a> {
             (true, false) => Peers::None,
             (true, true) => Peers::Unknown,
         };
-        let (has_joined, is_copy) = (disk::has_joined(data_dir), own.is_copy(data_dir));
+        let has_joined = disk::has_joined(data_dir);
+        let is_copy = own.is_copy(data_dir);
         let facts =
             Facts { recorded, store, has_joined, has_keys, has_pods: false, is_copy, peers };
         Self {
@@ -169,7 +171,8 @@ impl<'a> Survey<'a> {
     async fn ask_own_master(&mut self) -> Option<()> {
         let url = disk::read(&self.data_dir.join(pki::URL_FILE)).ok()??;
         let answer = peers::ask_all(self.keys.as_ref()?, &[url].into(), true).await.pop()?;
-        let (group, stamp) = (&answer.status.as_ref()?.group, answer.stamp.as_ref()?);
+        let group = &answer.status.as_ref()?.group;
+        let stamp = answer.stamp.as_ref()?;
         // Seen from another network namespace, the URL may lead to another master.
         if group.member != self.own.member && self.facts.recorded != Recorded::Etcd {
             return None;

@@ -23,7 +23,8 @@ pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
 /// Whether so many insertions, deletions, replacements or swaps make two texts equal.
 fn is_within(slips: usize, a: &[u8], b: &[u8]) -> bool {
     let common = a.iter().zip(b).take_while(|(a, b)| a == b).count();
-    let (a, b) = (&a[common..], &b[common..]);
+    let a = &a[common..];
+    let b = &b[common..];
     if slips == 0 || a.is_empty() || b.is_empty() {
         return a.len() + b.len() <= slips;
     }

@@ -24,7 +24,8 @@ pub fn spans(
     now: Timestamp,
 ) -> BTreeMap<String, Value> {
     let mut spans = BTreeMap::new();
-    let (mut request, mut previous) = (None, None);
+    let mut request = None;
+    let mut previous = None;
     let mut previous_of = HashMap::new();
     for step in &trace.steps {
         let end = match (step.state, step.time) {

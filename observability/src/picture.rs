@@ -90,7 +90,8 @@ pub fn packets(cluster: &Cluster, reports: &Reports) -> BTreeMap<String, u64> {
 }
 
 fn status(object: &Object) -> (State, String) {
-    let (spec, status) = (&object.spec, &object.status);
+    let spec = &object.spec;
+    let status = &object.status;
     let done_if = |done| if done { State::Done } else { State::Waiting };
     let progress = |have: i64, desired: i64, word| {
         let has_failed = object.is("ReplicaFailure") || object.is("Failed");

@@ -74,7 +74,8 @@ impl Page {
     }
 
     fn pod(&mut self, pod: &Object) {
-        let (status, node) = (&pod.status, ("node", pod.spec.node_name.as_str()));
+        let status = &pod.status;
+        let node = ("node", pod.spec.node_name.as_str());
         let (kind, name) = pod.controller().map_or(("", ""), |owner| (&owner.kind, &owner.name));
         let host_network = pod.spec.host_network.to_string();
         let info = [
@@ -102,7 +103,8 @@ impl Page {
             self.resources("container_resource_limits", &[container, node], &one.resources.limits);
         }
         for one in &status.container_statuses {
-            let (container, state) = (("container", one.name.as_str()), &one.state);
+            let container = ("container", one.name.as_str());
+            let state = &one.state;
             self.sample("container_status_restarts_total", &[container], &one.restart_count);
             self.flag("container_status_ready", &[container], one.ready);
             for (name, state) in [
@@ -137,7 +139,8 @@ impl Page {
     }
 
     fn workload(&mut self, object: &Object) {
-        let (status, desired) = (&object.status, object.spec.replicas.unwrap_or(1));
+        let status = &object.status;
+        let desired = object.spec.replicas.unwrap_or(1);
         let numbers: &[(&str, i64)] = match object.kind {
             Kind::Deployment => &[
                 ("spec_replicas", desired),

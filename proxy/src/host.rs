@@ -124,7 +124,8 @@ pub(crate) async fn ensure_own_routes(own: &[IpAddr]) -> Result<(), HostError> {
 
 async fn ensure_routes_from(source: IpAddr, link: u32, own: &[IpAddr]) -> Result<(), HostError> {
     let family = Family::of(source);
-    let (handle, source) = (connect()?, RouteAttribute::PrefSource(source.into()));
+    let handle = connect()?;
+    let source = RouteAttribute::PrefSource(source.into());
     let mut missing = BTreeSet::from_iter(own.iter().copied().map(IpNet::from));
     missing.retain(|net| Family::of(*net) == family);
     for route in observe_routes(&handle, family).await? {
@@ -176,7 +177,8 @@ pub(crate) fn route_notices(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices
 fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMessage>> {
     let family = Family::of(service_cidr);
     let to = |network, link| route::to(network, None, ROUTE_PROTOCOL).output_interface(link);
-    let (mut routes, mut link) = (Vec::new(), LOOPBACK);
+    let mut routes = Vec::new();
+    let mut link = LOOPBACK;
     if family == Family::V6 {
         routes.push(to(local::loopback(family), LOOPBACK).kind(RouteType::Local).build());
         let uplink = uplink(family, node_ips)?.or(uplink(family, family.offline().into())?);

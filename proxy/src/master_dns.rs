@@ -46,7 +46,8 @@ async fn serve(
     client: Client,
     kubelets: watch::Receiver<BTreeSet<IpAddr>>,
 ) -> anyhow::Result<Infallible> {
-    let (view, (listed_tx, listed_rx)) = (Arc::default(), watch::channel(false));
+    let view = Arc::default();
+    let (listed_tx, listed_rx) = watch::channel(false);
     let server = DnsServer::bind_at(address, zone, Arc::clone(&view), listed_rx, Some(kubelets))?;
     info!(%address, "serving cluster DNS for kubelets");
     tokio::select! {

@@ -121,8 +121,10 @@ impl Rules {
         }
         // The table may have this chain under either name; see `spare`.
         let dns = plan_base(&self.base).chains.remove_entry("dns");
-        let (mut commands, table) = (Vec::new(), Table::of(family, TABLE));
-        let (mut observed, mut desired) = (Fragment::default(), Fragment::default());
+        let mut commands = Vec::new();
+        let table = Table::of(family, TABLE);
+        let mut observed = Fragment::default();
+        let mut desired = Fragment::default();
         for (name, chain) in base.chains.into_iter().chain(dns) {
             let refuses = matches!(&*name, "refuse" | "rejection") && !self.spared.is_empty();
             if name.starts_with("dns") || name == "loopback-guard" || refuses {

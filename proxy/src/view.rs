@@ -487,7 +487,8 @@ mod tests {
     #[test]
     fn only_changes_of_used_fields_affect_a_service() {
         let mut view = View::default();
-        let (web, web_1) = (ObjectName::new("a", "web"), ObjectName::new("a", "web-1"));
+        let web = ObjectName::new("a", "web");
+        let web_1 = ObjectName::new("a", "web-1");
         let service = Service { cluster_ips: vec![[10, 96, 0, 5].into()], ..Service::default() };
         assert!(view.put_service(&web, service.clone()));
         assert!(!view.put_service(&web, service.clone()));

@@ -191,7 +191,8 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
     if skipped(ROOT) {
         return;
     }
-    let (node, other) = (Arc::new(Namespace::new()), Namespace::new());
+    let node = Arc::new(Namespace::new());
+    let other = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &other, ("eth0", "192.0.2.20/24"));
     node.ip("route add default via 192.0.2.20");
     other.ip("route add default via 192.0.2.10");
@@ -207,7 +208,9 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
              tcp dport 81 dnat to 10.244.1.1:8080; }}; }}"
         ));
     }
-    let (mut balancer, mut own, mut slice) = (web(), web(), web_slice(1, "10.244.1.2"));
+    let mut balancer = web();
+    let mut own = web();
+    let mut slice = web_slice(1, "10.244.1.2");
     balancer["spec"]["type"] = "LoadBalancer".into();
     balancer["spec"]["ports"][0]["nodePort"] = 30080.into();
     balancer["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.10"}]}});
@@ -226,9 +229,12 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
         accounts: vec![json!({"metadata": {"name": "ann"}})],
         ..Api::default()
     };
-    let (dir, cancel) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+    let dir = tempfile::tempdir().unwrap();
+    let cancel = CancellationToken::new();
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
-    let (config, there, stop) = (config(dir.path()), Arc::clone(&node), cancel.clone());
+    let config = config(dir.path());
+    let there = Arc::clone(&node);
+    let stop = cancel.clone();
     let run = move || async move { skiff_proxy::run(config, api.client(), ready_tx, stop).await };
     let proxy = thread::spawn(move || there.block_on(run).unwrap());
     futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
@@ -261,7 +267,8 @@ fn watch_events_reach_rules_and_dns() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
     node.exec("sysctl -q -w net.ipv4.ip_forward=1");
     let one = plug_pod(&node, 1, [10, 244, 1, 1].into());
@@ -277,7 +284,8 @@ fn watch_events_reach_rules_and_dns() {
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
     let cancel = CancellationToken::new();
     let proxy = {
-        let (api, cancel) = (api.clone(), cancel.clone());
+        let api = api.clone();
+        let cancel = cancel.clone();
         let run = move || async move {
             skiff_proxy::run(config, api.client(), ready_tx, cancel).await.unwrap();
         };
@@ -360,7 +368,8 @@ fn names_are_not_denied_before_the_services_are_listed() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
     let dir = tempfile::tempdir().unwrap();
     let web_name = "web.shop.svc.cluster.local.";
@@ -370,7 +379,8 @@ fn names_are_not_denied_before_the_services_are_listed() {
     let early_reply = |delay: Duration| {
         let api = Api { services: vec![web()], ..Api::default() };
         let paused = Arc::clone(&api.pause).try_lock_owned().unwrap();
-        let (config, cancel) = (config(dir.path()), CancellationToken::new());
+        let config = config(dir.path());
+        let cancel = CancellationToken::new();
         let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
         let stop = cancel.clone();
         let run = move || async move {
@@ -419,7 +429,8 @@ fn machines_in_the_service_range_keep_their_connections() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.20/24"));
     node.ip("route add default via 192.0.2.20");
     outside.ip("address add 10.96.7.7 dev lo");
@@ -432,7 +443,8 @@ fn machines_in_the_service_range_keep_their_connections() {
     let (_, mut early) = node.connect("10.96.7.7:22").unwrap();
 
     let dir = tempfile::tempdir().unwrap();
-    let (config, cancel) = (config(dir.path()), CancellationToken::new());
+    let config = config(dir.path());
+    let cancel = CancellationToken::new();
     let (ready_tx, mut ready_rx) = tokio::sync::watch::channel(false);
     let stop = cancel.clone();
     let run = move || async move {

@@ -31,7 +31,8 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let (node, neighbour) = (Namespace::new(), Namespace::new());
+        let node = Namespace::new();
+        let neighbour = Namespace::new();
         node.join(("eth0", "192.0.2.10/24"), &neighbour, ("eth0", "192.0.2.20/24"));
         node.exec("sysctl -q -w net.ipv4.ip_forward=1");
         // Another host routes the service range to the node.
@@ -71,7 +72,8 @@ impl Scene {
     }
 
     fn sync(&self, dirty: &[ObjectName]) {
-        let (rules, view) = (Arc::clone(&self.rules), Arc::clone(&self.view));
+        let rules = Arc::clone(&self.rules);
+        let view = Arc::clone(&self.view);
         let dirty: BTreeSet<_> = dirty.iter().cloned().collect();
         self.node.block_on(move || async move {
             rules.lock().await.apply(&view, dirty).await.unwrap();
@@ -130,7 +132,9 @@ fn every_frontend_reaches_every_endpoint() {
     let scene = Scene::new();
     scene.put(&service(), &[pod(1), pod(2)]);
     let both = names(&["one", "two"]);
-    let (node, pod, neighbour) = (&scene.node, &scene.one, &scene.neighbour);
+    let node = &scene.node;
+    let pod = &scene.one;
+    let neighbour = &scene.neighbour;
     assert_eq!(scene.who(node, VIP), both, "a host without a default route");
     neighbour.ip("route add 203.0.113.7/32 via 192.0.2.10");
     node.ip("route add default via 192.0.2.20");
@@ -172,7 +176,8 @@ fn packets_to_an_endpoint_outside_the_pod_network_are_marked_for_the_firewall() 
     if skipped(ROOT) {
         return;
     }
-    let (scene, nas) = (Scene::new(), Namespace::new());
+    let scene = Scene::new();
+    let nas = Namespace::new();
     scene.node.join(("eth1", "198.51.100.10/24"), &nas, ("eth0", "198.51.100.1/24"));
     nas.serve("nas", 8080);
     scene.node.nft(
@@ -196,7 +201,8 @@ fn a_published_port_in_the_service_range_is_neither_marked_nor_masqueraded() {
     if skipped(ROOT) {
         return;
     }
-    let (scene, container) = (Scene::new(), Namespace::new());
+    let scene = Scene::new();
+    let container = Namespace::new();
     scene.node.join(("docker0", "198.51.100.10/24"), &container, ("eth0", "198.51.100.1/24"));
     container.ip("route add default via 198.51.100.10");
     container.serve("container", 80);
@@ -291,7 +297,8 @@ fn udp_clients_reach_new_endpoints_after_a_restart() {
     }
     let scene = Scene::new();
     let node_port = "192.0.2.10:30080";
-    let (early, udp) = (scene.neighbour.udp_client(), scene.two.udp_client());
+    let early = scene.neighbour.udp_client();
+    let udp = scene.two.udp_client();
     scene.put(&service(), &[]);
     ask(&early, node_port).unwrap_err();
     scene.put(&service(), &[pod(1)]);
@@ -436,7 +443,8 @@ fn reloading_all_rules_interrupts_no_connection() {
     let scene = Scene::new();
     scene.put(&service(), &[pod(1)]);
     let (_, mut stream) = scene.two.connect(VIP).unwrap();
-    let (rules, view) = (Rules::new(base(), context()), Arc::clone(&scene.view));
+    let rules = Rules::new(base(), context());
+    let view = Arc::clone(&scene.view);
     scene.node.block_on(move || async move {
         let mut rules = rules;
         rules.apply_base().await.unwrap();

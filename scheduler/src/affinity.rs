@@ -23,7 +23,8 @@ impl Terms {
     /// Compiles the terms of a pod in `namespace`; `None` if it has none.
     pub(crate) fn of(spec: &PodSpec, namespace: &str) -> Option<Self> {
         let affinity = spec.affinity.as_ref()?;
-        let (near, apart) = (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
+        let near = affinity.pod_affinity.as_ref();
+        let apart = affinity.pod_anti_affinity.as_ref();
         if near.is_none() && apart.is_none() {
             return None;
         }

@@ -172,7 +172,8 @@ impl Assessment {
     }
 
     fn assess(&mut self, index: usize, cluster: &Cluster) {
-        let (pod, real) = (&self.pod, &cluster.nodes()[index]);
+        let pod = &self.pod;
+        let real = &cluster.nodes()[index];
         let with_nominees = real.with_nominees(pod.priority);
         let node = with_nominees.as_ref().unwrap_or(real);
         self.nodes[index].take();
@@ -253,7 +254,8 @@ impl Assessment {
 
     /// The values by which the nodes that fit are scored.
     pub(crate) fn preferences(&self, fits: &[usize], cluster: &Cluster) -> Vec<Raw> {
-        let (mut soft, mut weighted) = (Vec::new(), Vec::new());
+        let mut soft = Vec::new();
+        let mut weighted = Vec::new();
         for (rule, counts) in &self.rules {
             match rule {
                 Rule::SoftSpread(constraint) => soft.push((constraint, counts)),

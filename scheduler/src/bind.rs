@@ -168,7 +168,9 @@ impl Binder {
             uid: Some(pod.uid.clone()),
             ..ObjectReference::default()
         };
-        let (component, regarding, reason) = (SCHEDULER_NAME, reference(pod), reason.into());
+        let component = SCHEDULER_NAME;
+        let regarding = reference(pod);
+        let reason = reason.into();
         let action = Some((action, related.map(reference).map(Box::new)));
         self.recorder.send(Event { component, regarding, severity, reason, message, action });
     }
@@ -203,7 +205,8 @@ impl Binder {
         let patch = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}});
         let deletion = DeleteParams::default()
             .preconditions(Preconditions { uid: Some(victim.uid.clone()), resource_version: None });
-        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+        let params = PatchParams::default();
+        let patch = Patch::Strategic(patch);
         let evicted = async {
             retry_unknown(|| api.patch_status(&victim.name, &params, &patch)).await?;
             retry_unknown(|| api.delete(&victim.name, &deletion)).await
@@ -281,7 +284,8 @@ mod tests {
         }));
         let patch = |report| {
             let pod = PodInfo::of(&pod).unwrap();
-            let (message, report) = ("no room".to_owned(), Some(report));
+            let message = "no room".to_owned();
+            let report = Some(report);
             let refused = Refused { message, report, nomination: Nomination::Set("a".into()) };
             refusal(&pod, &refused, jiff::Timestamp::UNIX_EPOCH)
         };

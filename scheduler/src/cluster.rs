@@ -170,7 +170,8 @@ impl Cluster {
                 if *old == new && !storage_changed {
                     return false;
                 }
-                let (moved, changed) = (old.labels != new.labels, !old.fits_same_pods(&new));
+                let moved = old.labels != new.labels;
+                let changed = !old.fits_same_pods(&new);
                 self.images.remove(&old);
                 self.images.add(&new);
                 self.nodes[index].properties = Arc::new(new);
@@ -356,8 +357,9 @@ mod tests {
             let containers = json!([{"name": "c", "command": ["sleep"], "volumeMounts": mounts}]);
             pod(name, json!({"volumes": volumes, "containers": containers}))
         };
-        let (mut specs, mut first, mut second) =
-            (SharedSpecs::default(), replica("a"), replica("b"));
+        let mut specs = SharedSpecs::default();
+        let mut first = replica("a");
+        let mut second = replica("b");
         specs.share("set", &mut first);
         specs.share("set", &mut second);
         assert!(Arc::ptr_eq(&first.spec, &second.spec));

@@ -65,7 +65,8 @@ impl Decisions {
             );
             return Explanation { message, ..scheduled };
         };
-        let (fitting, nodes) = (placement.fitting, placement.nodes);
+        let fitting = placement.fitting;
+        let nodes = placement.nodes;
         let message = match fitting {
             1 => format!("Node {node} was the only one of {nodes} that was considered and fits."),
             _ if placement.ended_early => {
@@ -221,7 +222,8 @@ fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -
                 placement.fitting,
                 placement.nodes
             );
-            let (verdict, fitting) = (Verdict::Schedulable, placement.fitting);
+            let verdict = Verdict::Schedulable;
+            let fitting = placement.fitting;
             return Explanation { verdict, message, fitting, ..result };
         }
         Err(why) => why,
@@ -238,7 +240,8 @@ fn explain_pending(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluster) -
         return Explanation { message, changes: vec!["add a node".into()], ..result };
     }
     let assessment = placer.assess(pod, cluster);
-    let (minimums, volumes) = (assessment.minimums(), cluster.volumes());
+    let minimums = assessment.minimums();
+    let volumes = cluster.volumes();
     let wants = cluster.wants(pod).unwrap_or_default();
     let mut refused = Vec::new();
     for (index, real) in nodes.iter().enumerate() {
@@ -343,7 +346,8 @@ fn short_of(resource: &str, pod: &PodInfo, node: &NodeInfo) -> String {
             let has = amount(has);
             change = format!("request at most {has} {name} instead of {}", amount(wants));
         } else {
-            let (more, free) = (amount(wants.saturating_sub(free)), amount(free));
+            let more = amount(wants.saturating_sub(free));
+            let free = amount(free);
             change = format!("free {more} {name}, or request at most {free}");
         }
     });

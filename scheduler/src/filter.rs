@@ -282,7 +282,8 @@ pub(crate) fn each_request(
     node: &NodeInfo,
     mut check: impl FnMut(&str, i64, i64, i64),
 ) {
-    let (has, used) = (&node.properties.allocatable, &node.requested);
+    let has = &node.properties.allocatable;
+    let used = &node.requested;
     let mut each = |name: &str, wants: i64, has: i64, used: i64| {
         if wants > 0 {
             check(name, wants, has, used);

@@ -144,7 +144,8 @@ impl Placer {
         let Some(best) = ranking.first() else {
             return Err(unschedulable(refusals.finish(), None));
         };
-        let (fitting, ended_early) = (self.fits.len(), candidates.has_enough());
+        let fitting = self.fits.len();
+        let ended_early = candidates.has_enough();
         Ok(Placement { node: best.node.clone(), nodes, fitting, ended_early, ranking })
     }
 

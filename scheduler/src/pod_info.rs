@@ -133,7 +133,8 @@ impl PodInfo {
             return (self.requests.cpu_milli, self.requests.memory_bytes);
         }
         // During a resize it may still have more than its spec says.
-        let (asked, has) = (Resources::nominal(&self.spec), &self.requests);
+        let asked = Resources::nominal(&self.spec);
+        let has = &self.requests;
         (asked.cpu_milli.max(has.cpu_milli), asked.memory_bytes.max(has.memory_bytes))
     }
 }

@@ -118,7 +118,8 @@ impl Queue {
     pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>) {
         let Some(queued) = self.pods.get_mut(&pod.uid) else {
             self.arrivals += 1;
-            let (uid, order) = (pod.uid.clone(), (Reverse(pod.priority), self.arrivals));
+            let uid = pod.uid.clone();
+            let order = (Reverse(pod.priority), self.arrivals);
             self.active.insert(order, uid.clone());
             let queued = QueuedPod {
                 pod,
@@ -338,17 +339,16 @@ mod tests {
 
     /// Takes all active pods and marks them as unschedulable.
     fn refuse_all(queue: &mut Queue, changes: Changes, now: Instant) -> Vec<String> {
-        let (taken, hint): (Vec<_>, _) = (
-            std::iter::from_fn(|| queue.pop()).collect(),
-            QueueingHint { changes, is_local: false },
-        );
+        let taken: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
+        let hint = QueueingHint { changes, is_local: false };
         taken.iter().for_each(|pod| queue.mark_unschedulable(&pod.uid, hint, now));
         taken.iter().map(|pod| pod.name.clone()).collect()
     }
 
     #[test]
     fn priority_then_arrival() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         for (name, priority) in [("a", 0), ("b", 0), ("urgent", 10)] {
             queue.upsert(waiting(name, priority));
         }
@@ -361,7 +361,8 @@ mod tests {
 
     #[test]
     fn an_unchanged_pod_stays_unschedulable() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.upsert(waiting("a", 0));
         refuse_all(&mut queue, Changes::ALL, now);
         queue.upsert(waiting("a", 0));
@@ -372,7 +373,8 @@ mod tests {
 
     #[test]
     fn changes_do_not_affect_a_pod_during_its_binding() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.upsert(waiting("a", 0));
         let taken = queue.pop().unwrap();
         queue.wake(Changes::ALL, now, |_| true);
@@ -383,7 +385,8 @@ mod tests {
 
     #[test]
     fn only_helpful_changes_make_a_pod_ready() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.upsert(waiting("a", 0));
         refuse_all(&mut queue, Changes::POD_GONE, now);
         let later = now + LONGEST_DELAY;
@@ -395,7 +398,8 @@ mod tests {
 
     #[test]
     fn a_pod_refused_by_nodes_alone_waits_for_one_that_fits() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.upsert(waiting("a", 0));
         let pod = queue.pop().unwrap();
         let hint = QueueingHint { changes: Changes::POD_GONE, is_local: true };
@@ -408,7 +412,8 @@ mod tests {
 
     #[test]
     fn pods_that_are_tried_again_queue_behind_new_ones() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         queue.upsert(waiting("old", 0));
         refuse_all(&mut queue, Changes::ALL, now);
         queue.upsert(waiting("new", 0));
@@ -418,7 +423,8 @@ mod tests {
 
     #[test]
     fn the_back_off_grows_with_each_refusal() {
-        let (mut queue, mut now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let mut now = Instant::now();
         queue.upsert(waiting("a", 0));
         let mut is_backing_off = Vec::new();
         for _ in 0..9 {
@@ -442,7 +448,8 @@ mod tests {
 
     #[test]
     fn an_unschedulable_pod_is_retried_after_minutes() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         assert_eq!(queue.flush(now), None, "no timer without pods");
         queue.upsert(waiting("a", 0));
         refuse_all(&mut queue, Changes::NODE, now);

@@ -34,7 +34,8 @@ impl Candidates {
         if nodes <= ENOUGH {
             return Self::all(nodes);
         }
-        let (next, step) = (scatter(seed) % nodes, long_step(nodes));
+        let next = scatter(seed) % nodes;
+        let step = long_step(nodes);
         Self { next, step, missing: ENOUGH, ..Self::all(nodes) }
     }
 
@@ -65,7 +66,8 @@ impl Iterator for Candidates {
 /// A step that reaches each of `count` indexes once, and all parts of them early.
 fn long_step(count: usize) -> usize {
     let is_coprime = |step: &usize| {
-        let (mut one, mut other) = (count, *step);
+        let mut one = count;
+        let mut other = *step;
         while other > 0 {
             (one, other) = (other, one % other);
         }

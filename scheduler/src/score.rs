@@ -106,7 +106,8 @@ fn room(pod: &PodInfo, node: &NodeInfo) -> i64 {
         let free = has.saturating_sub(used.saturating_add(wanted).max(0)).max(0);
         (has > 0).then(|| (i128::from(MAX) * i128::from(free) / i128::from(has)) as i64)
     };
-    let (has, (cpu, memory)) = (&node.properties.allocatable, pod.nominal());
+    let has = &node.properties.allocatable;
+    let (cpu, memory) = pod.nominal();
     match (free(has.cpu_milli, node.nominal.0, cpu), free(has.memory_bytes, node.nominal.1, memory))
     {
         (Some(cpu), Some(memory)) => (cpu + memory) / 2,
@@ -115,7 +116,9 @@ fn room(pod: &PodInfo, node: &NodeInfo) -> i64 {
 }
 
 fn balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let (has, used, wanted) = (&node.properties.allocatable, &node.requested, &pod.requests);
+    let has = &node.properties.allocatable;
+    let used = &node.requested;
+    let wanted = &pod.requests;
     // Such pods change no balance, so all of them would go to the same node.
     if wanted.cpu_milli == 0 && wanted.memory_bytes == 0 {
         return 0;
@@ -233,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_preference_outweighs_siblings_and_a_tie_goes_to_the_first_name() {
-        let (nodes, spec) = ([("a", json!({})), ("b", json!({}))], likes_nodes(&[(100, &["b"])]));
+        let nodes = [("a", json!({})), ("b", json!({}))];
+        let spec = likes_nodes(&[(100, &["b"])]);
         let siblings = ["x", "y", "z"].map(|name| (replica(name, spec.clone()), "b"));
         assert_eq!(place(&replica("p", spec), &cluster(&nodes, siblings.into())), Ok("b".into()));
         assert_eq!(place(&pod("p", json!({})), &cluster(&nodes, vec![])), Ok("a".into()));

@@ -20,7 +20,8 @@ impl Services {
             Change::Listing => return self.0.clear(),
             Change::Listed(_) => return,
         };
-        let (namespace, name) = (service.namespace().unwrap_or_default(), service.name_any());
+        let namespace = service.namespace().unwrap_or_default();
+        let name = service.name_any();
         let selectors = self.0.entry(namespace.clone()).or_default();
         match service.spec.and_then(|spec| spec.selector).filter(|_| exists) {
             Some(selector) => selectors.insert(name, selector.into_iter().collect()),

@@ -149,7 +149,8 @@ pub(crate) fn crowding(soft: &[(&Constraint, &Counts)], fits: &[usize]) -> Vec<O
     let mut costs = vec![0.0_f64; fits.len()];
     for (constraint, counts) in soft {
         let domains = counts.domains_of(fits.iter().copied().filter(is_rated));
-        let (per_pod, base) = (((domains + 2) as f64).ln(), (constraint.max_skew - 1) as f64);
+        let per_pod = ((domains + 2) as f64).ln();
+        let base = (constraint.max_skew - 1) as f64;
         for (cost, node) in costs.iter_mut().zip(fits) {
             *cost += counts.in_domain(*node).map_or(0.0, |pods| pods as f64 * per_pod + base);
         }

@@ -93,7 +93,8 @@ impl Counts {
     /// number of these domains.
     pub(crate) fn least(&self) -> (i64, usize) {
         let counted = self.by_domain.iter().zip(&self.members).filter(|(_, nodes)| **nodes > 0);
-        let (mut least, mut domains) = (i32::MAX, 0);
+        let mut least = i32::MAX;
+        let mut domains = 0;
         for (number, _) in counted {
             least = least.min(*number);
             domains += 1;

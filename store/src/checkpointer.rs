@@ -216,7 +216,8 @@ impl DiskCheckpointer {
         // another.
         let (jobs_tx, jobs_rx) = sync_channel(1);
         let (done_tx, done_rx) = sync_channel(1);
-        let (snapshots, cipher) = (work.snapshots.clone(), work.cipher.clone());
+        let snapshots = work.snapshots.clone();
+        let cipher = work.cipher.clone();
         let saved_bytes = work.shared.view.read().bytes;
         if work.is_oversized(saved_bytes) {
             // At once: it may have filled the disk that the first write needs.

@@ -288,7 +288,10 @@ impl Members {
         let mut ids = || -> Result<Vec<u64>, WireError> {
             (0..reader.count()?).map(|_| reader.u64()).collect()
         };
-        let (voters, learners, voters_outgoing, learners_next) = (ids()?, ids()?, ids()?, ids()?);
+        let voters = ids()?;
+        let learners = ids()?;
+        let voters_outgoing = ids()?;
+        let learners_next = ids()?;
         let flags = reader.u8()?;
         if flags > MORE | 1 {
             return Err(WireError::Invalid("unknown flags of members"));
@@ -327,7 +330,8 @@ impl Contact {
 
     /// Reads a contact from a record.
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, WireError> {
-        let (address, name) = (reader.text()?, reader.text()?);
+        let address = reader.text()?;
+        let name = reader.text()?;
         Ok(Self { address, name, promote: reader.flag()? })
     }
 }
@@ -359,8 +363,10 @@ impl Proposal {
     /// Reads what [`Proposal::encode`] wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = wire::open_frame(Kind::Change, bytes)?;
-        let (origin, seq) = (reader.u64()?, reader.u64()?);
-        let (tag, id) = (reader.u8()?, reader.u64()?);
+        let origin = reader.u64()?;
+        let seq = reader.u64()?;
+        let tag = reader.u8()?;
+        let id = reader.u64()?;
         let change = match tag {
             1 => Change::AddLearner { id, contact: Contact::decode(&mut reader)? },
             2 => Change::Promote { id, replaces: Some(reader.u64()?).filter(|id| *id != 0) },

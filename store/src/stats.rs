@@ -138,7 +138,8 @@ impl Counters {
         let bucket = SYNC_BUCKETS_MICROS.partition_point(|bound| *bound < micros);
         self.sync_buckets[bucket].fetch_add(1, Ordering::Relaxed);
         if took >= SLOW_SYNC {
-            let (mut last, now) = (self.slow_sync.lock(), Instant::now());
+            let mut last = self.slow_sync.lock();
+            let now = Instant::now();
             let warned = last.map(|last| last.warned).filter(|at| at.elapsed() < WARNING_PAUSE);
             if warned.is_none() {
                 tracing::warn!(?took, "the store's disk is slow, and each write waits for it");

@@ -35,7 +35,8 @@ fn entries(store: &Store) -> Vec<Arc<Entry>> {
 /// Backs `store` up during writes. Returns the file and the expected state.
 async fn back_up(store: &Store, dir: &Path) -> (PathBuf, Revision, Vec<Arc<Entry>>) {
     let backup = store.backup().await.unwrap();
-    let (contents, held) = (backup.contents(), entries(store));
+    let contents = backup.contents();
+    let held = entries(store);
     assert_eq!(contents.revision, store.revision());
     let mut file = Vec::new();
     for (n, piece) in backup.enumerate() {
@@ -54,7 +55,8 @@ async fn back_up(store: &Store, dir: &Path) -> (PathBuf, Revision, Vec<Arc<Entry
 
 #[tokio::test]
 async fn a_restored_store_continues_after_the_backup() {
-    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let old = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     let store = Store::open(config(old.path())).await.unwrap();
     fill(&store, 0, 400).await;
     let (backup, revision, held) = back_up(&store, old.path()).await;
@@ -114,7 +116,8 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
     let new = tempfile::tempdir().unwrap();
     let try_restore = |content: &[u8]| {
         std::fs::write(&path, content).unwrap();
-        let (inspected, restored) = (inspect(&path), restore(&config(new.path()), &path));
+        let inspected = inspect(&path);
+        let restored = restore(&config(new.path()), &path);
         assert!(!new.path().join("store").exists(), "nothing is left of a refused one");
         let restored = restored.unwrap_err();
         assert_eq!(inspected.unwrap_err().to_string(), restored.to_string());
@@ -146,7 +149,8 @@ async fn secrets_stay_encrypted_and_foreign_damaged_and_newer_files_are_refused(
 
 #[tokio::test]
 async fn a_restored_store_whose_snapshot_is_lost_does_not_start_empty() {
-    let (dir, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     let store = Store::open(config(dir.path())).await.unwrap();
     fill(&store, 0, 10).await;
     let (path, ..) = back_up(&store, dir.path()).await;

@@ -347,7 +347,8 @@ async fn repeated_rewrites_take_limited_space() {
     for round in 0..ROUNDS {
         let mut tasks = tokio::task::JoinSet::new();
         for n in 0..OBJECTS {
-            let (store, text) = (store.clone(), format!("{round} {value}"));
+            let store = store.clone();
+            let text = format!("{round} {value}");
             tasks.spawn(async move {
                 store.commit(put(&format!("key/{n}"), &text, false)).await.unwrap()
             });
@@ -365,11 +366,13 @@ async fn the_tree_of_large_values_is_measured_and_bounded() {
     const VALUE: u64 = 200_000;
     for (keys, rounds, writes) in [(1, 4, 20), (40, 1, 40)] {
         let dir = tempfile::tempdir().unwrap();
-        let (config, value) = (StoreConfig::new(dir.path(), [5; 32]), "z".repeat(VALUE as usize));
+        let config = StoreConfig::new(dir.path(), [5; 32]);
+        let value = "z".repeat(VALUE as usize);
         for round in 0..rounds {
             let store = Store::open(config.clone()).await.unwrap();
             for n in 0..writes {
-                let (key, text) = (format!("key/{}", n % keys), format!("{round} {n} {value}"));
+                let key = format!("key/{}", n % keys);
+                let text = format!("{round} {n} {value}");
                 store.commit(put(&key, &text, false)).await.unwrap();
             }
             store.clone().close().await.unwrap();

@@ -63,7 +63,8 @@ impl Cable {
     }
 
     fn mend(&mut self) {
-        let (listener, to) = (self.listener.clone(), self.to.clone());
+        let listener = self.listener.clone();
+        let to = self.to.clone();
         self.task = Some(tokio::spawn(async move {
             let mut streams = JoinSet::new();
             loop {
@@ -87,7 +88,8 @@ async fn a_start_passes_a_member_that_accepts_and_never_answers() {
     if skipped(ETCD) {
         return;
     }
-    let (etcd, hung) = (EtcdServer::start(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let etcd = EtcdServer::start();
+    let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = etcd.config();
     config.endpoints.insert(0, hung.local_addr().unwrap().to_string());
     leads(&Store::etcd(config).await.unwrap()).await;
@@ -132,7 +134,8 @@ async fn one_of_two_masters_leads_and_both_see_all_writes() {
         return;
     }
     let etcd = EtcdServer::start();
-    let (first, second) = (etcd.store().await, Store::etcd(etcd.config()).await.unwrap());
+    let first = etcd.store().await;
+    let second = Store::etcd(etcd.config()).await.unwrap();
     let term = first.leadership().borrow().term;
     let settled = |leadership: &skiff_store::Leadership| leadership.leader.is_some();
     in_time(second.leadership().wait_for(settled)).await.unwrap();
@@ -299,7 +302,8 @@ async fn tls_checks_both_sides() {
     if skipped(ETCD) {
         return;
     }
-    let (ours, foreign) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let foreign = Authority::new();
     let dir = tempfile::tempdir().unwrap();
     let (certificate, key) = ours.issue();
     let file = |name: &str, content: Vec<u8>| {
@@ -307,8 +311,9 @@ async fn tls_checks_both_sides() {
         std::fs::write(&path, content).unwrap();
         path.to_str().unwrap().to_owned()
     };
-    let (ca, certificate, key) =
-        (file("ca", ours.pem()), file("crt", certificate), file("key", key));
+    let ca = file("ca", ours.pem());
+    let certificate = file("crt", certificate);
+    let key = file("key", key);
     let etcd = EtcdServer::start_tls(&[
         "--client-cert-auth",
         "--trusted-ca-file",

@@ -19,7 +19,8 @@ fn opened_by(key: &[u8; 32], path: &Path) -> Vec<PathBuf> {
         return files.flat_map(|file| opened_by(key, &file.unwrap().path())).collect();
     }
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());
-    let (bytes, length) = (std::fs::read(path).unwrap(), 12 + VALUE.len() + 16);
+    let bytes = std::fs::read(path).unwrap();
+    let length = 12 + VALUE.len() + 16;
     let opens = memchr::memmem::find_iter(&bytes, &(length as u32).to_le_bytes())
         .filter_map(|at| bytes.get(at + 4..at + 4 + length))
         .any(|found| {
@@ -34,7 +35,8 @@ async fn a_former_key_opens_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let config = |key| StoreConfig::new(dir.path(), key);
     for round in 1..=4 {
-        let (old, new) = ([round; 32], [round + 1; 32]);
+        let old = [round; 32];
+        let new = [round + 1; 32];
         let store = Store::open(config(old)).await.unwrap();
         put(&store).await;
         store.use_key(&new).await.unwrap();
@@ -70,7 +72,9 @@ async fn a_former_key_opens_no_file() {
 #[tokio::test]
 async fn a_backup_keeps_its_key_and_is_restored_under_the_current_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, old, new) = (dir.path().join("backup"), [1; 32], [2; 32]);
+    let file = dir.path().join("backup");
+    let old = [1; 32];
+    let new = [2; 32];
     let store = Store::open(StoreConfig::new(dir.path().join("first"), old)).await.unwrap();
     put(&store).await;
     let backup = store.backup().await.unwrap();

@@ -25,8 +25,8 @@ fn resident() -> usize {
 async fn all(store: &Store, write: impl Fn(Key) -> Write) {
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..OBJECTS {
-        let (store, txn) =
-            (store.clone(), Txn::default().write(write(Key::from(format!("k/{n}")))));
+        let store = store.clone();
+        let txn = Txn::default().write(write(Key::from(format!("k/{n}"))));
         tasks.spawn(async move { drop(store.commit(txn).await.unwrap()) });
     }
     tasks.join_all().await;

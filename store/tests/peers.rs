@@ -96,7 +96,8 @@ impl Authority {
             async move {
                 loop {
                     let (tcp, _) = listener.accept().await.unwrap();
-                    let (acceptor, store) = (acceptor.clone(), store.clone());
+                    let acceptor = acceptor.clone();
+                    let store = store.clone();
                     tokio::spawn(async move {
                         if let Ok(stream) = acceptor.accept(tcp).await {
                             let _ = store.accept_peer(stream).await;

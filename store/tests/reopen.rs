@@ -97,7 +97,8 @@ async fn snapshots_and_truncation_lose_nothing() {
         fill(&store, 300).await;
         until_covered(&store, 1).await;
         let was = visible(&store);
-        let (snapshot, applied) = (store.stats().snapshot_index, store.stats().applied_index);
+        let snapshot = store.stats().snapshot_index;
+        let applied = store.stats().applied_index;
         store.close().await.unwrap();
         let store = Store::open(config.clone()).await.unwrap();
         assert_eq!(visible(&store), was);

@@ -232,7 +232,8 @@ async fn a_narrow_watch_misses_nothing_and_keeps_up_while_it_sleeps() {
         let ranges = vec![KeyRange::prefix("a/"), KeyRange::one("b/1")];
         let watch = store.watch_ranges(ranges, store.revision()).unwrap();
         let mut watch = watch.tagged(Tag::new("on", "me").unwrap());
-        let (mine, other) = (r#"{"on":"me"}"#, r#"{"on":"you"}"#);
+        let mine = r#"{"on":"me"}"#;
+        let other = r#"{"on":"you"}"#;
         let round = [
             (put("a/1", mine), true),
             (put("a/2", other), false),

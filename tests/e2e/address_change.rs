@@ -47,7 +47,8 @@ fn a_virtual_machine_advertises_its_second_network() {
 
     step("a printed kubeconfig works, also for a host that the certificate lacks");
     let file = tempfile::NamedTempFile::new().unwrap();
-    let (path, forwarded) = (file.path().to_str().unwrap(), url("127.0.0.9"));
+    let path = file.path().to_str().unwrap();
+    let forwarded = url("127.0.0.9");
     for (line, host) in
         [(&["kubeconfig"][..], SECOND), (&["kubeconfig", "--server", &forwarded], "127.0.0.9")]
     {

@@ -6,7 +6,8 @@ use skiff_tests::{Background, free_port, kubectl_in, run, skiff, words};
 
 #[test]
 fn the_api_server_runs_alone_and_only_on_its_own_store() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let server = |flags: &[&str]| {
         let mut command = skiff(&["server", "--api-port", &port.to_string(), "--data-dir"]);
         command.arg(dir.path()).args(flags);

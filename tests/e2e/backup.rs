@@ -28,7 +28,8 @@ fn backup_and_restore() {
     step("back up a running master");
     kubectl("create secret generic word --from-literal=word=TOP-SECRET").ok();
     kubectl("create configmap before --from-literal=a=1").ok();
-    let (path, dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
+    let path = file.to_str().unwrap();
+    let dir = data_dir.to_str().unwrap();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
     let said = lab.exec("master-1", &[&program, "backup", path, "--data-dir", dir]).ok();
     assert!(said.starts_with("skiff: backup of ") && said.contains(path), "{said}");
@@ -87,7 +88,8 @@ fn backup_and_restore() {
 fn a_node_that_the_backup_lacks_registers_again() {
     let before = Footprint::take();
     let lab = Lab::up(1);
-    let (data_dir, file) = (lab.path().join("master-1"), lab.path().join("state.backup"));
+    let data_dir = lab.path().join("master-1");
+    let file = lab.path().join("state.backup");
     let is_registered = |what| {
         lab.wait(what, LIMIT, &["get", "nodes", "-o", "name"], |said| said == "node/node-1");
         lab.kubectl(&["wait", "--for=condition=Ready", "node/node-1", "--timeout=60s"]).ok();
@@ -95,7 +97,8 @@ fn a_node_that_the_backup_lacks_registers_again() {
     lab.lab(&["stop", "node-1"]).ok();
     lab.kubectl(&["delete", "node", "node-1"]).ok();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
-    let (path, dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
+    let path = file.to_str().unwrap();
+    let dir = data_dir.to_str().unwrap();
     lab.exec("master-1", &[&program, "backup", path, "--data-dir", dir]).ok();
     lab.lab(&["start", "node-1"]).ok();
     is_registered("the node joins after the backup");

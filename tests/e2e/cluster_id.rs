@@ -59,7 +59,8 @@ fn masters_that_a_restore_left_behind_stop_until_they_join() {
     let root = lab.path();
     let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
-    let (file, dir) = (path("backup"), path("master-1"));
+    let file = path("backup");
+    let dir = path("master-1");
     lab.exec("master-1", &[&program, "backup", &file, "--data-dir", &dir]).ok();
     lab.kubectl_line("create configmap later").ok();
     order(&lab, "stop master-1");

@@ -61,7 +61,8 @@ fn a_pod_gets_file_systems_block_devices_and_inline_volumes() {
     let driver = install(&lab);
     shows(&lab, "get csinode node-1 -o jsonpath={..count}", "20");
     lab.kubectl_line("create secret generic login --from-literal=password=sesame").ok();
-    let (mut files, mut block) = (CsiDriver::volume("files"), CsiDriver::volume("block"));
+    let mut files = CsiDriver::volume("files");
+    let mut block = CsiDriver::volume("block");
     files[0]["spec"]["mountOptions"] = json!(["noatime"]);
     files[0]["spec"]["csi"]["nodeStageSecretRef"] =
         json!({"namespace": "default", "name": "login"});

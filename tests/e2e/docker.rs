@@ -124,7 +124,8 @@ fn pull_policies() {
     lab.docker(2).docker(&["tag", BUSYBOX, "own:1"]).ok();
     // Other nodes serve no digests.
     let digest = format!("skiff-example/busybox@sha256:{}", "1".repeat(64));
-    let (never, always) = (["nowhere:1", "Never"], ["own:1", "Always"]);
+    let never = ["nowhere:1", "Never"];
+    let always = ["own:1", "Always"];
     let cases = [
         ("here", ["own:1", "Never"], "", ""),
         ("never", never, "ErrImageNeverPull", "is not present with pull policy of Never"),

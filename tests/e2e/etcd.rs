@@ -34,8 +34,8 @@ impl Drop for Running {
 
 fn etcd(dir: &Path, port: u16) -> Command {
     let mut command = Command::new("etcd");
-    let (client, peer) =
-        (format!("http://127.0.0.1:{port}"), format!("http://127.0.0.1:{}", free_port()));
+    let client = format!("http://127.0.0.1:{port}");
+    let peer = format!("http://127.0.0.1:{}", free_port());
     command
         .args(["--name", "test", "--data-dir", dir.to_str().unwrap()])
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
@@ -63,7 +63,8 @@ fn serves(data_dir: &Path) {
 #[test]
 fn etcd_as_the_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (data_dir, etcd_port) = (dir.path().join("data"), free_port());
+    let data_dir = dir.path().join("data");
+    let etcd_port = free_port();
 
     step("without etcd, the server reports an error and ends");
     let refused = run(server(&data_dir, free_port(), etcd_port), None).refused();

@@ -74,7 +74,8 @@ fn failover_loses_no_acknowledged_write() {
     step("kill the leader under load");
     let stop = Arc::new(AtomicBool::new(false));
     let writer = std::thread::spawn({
-        let (kubeconfig, stop) = (lab.kubeconfig(), stop.clone());
+        let kubeconfig = lab.kubeconfig();
+        let stop = stop.clone();
         move || write(&kubeconfig, &stop)
     });
     eventually("some writes", LIMIT, || {
@@ -216,7 +217,8 @@ fn program() -> String {
 /// machines still reach it.
 fn isolate(lab: &Lab, isolated: &str) {
     for machine in lab.machines() {
-        let (name, address) = (&machine["name"], machine["address"].as_str().unwrap());
+        let name = &machine["name"];
+        let address = machine["address"].as_str().unwrap();
         if machine["role"] == "master" && name != isolated {
             let peer = format!("{address}/32");
             lab.exec(isolated, &["ip", "route", "add", "blackhole", &peer]).ok();
@@ -238,7 +240,8 @@ fn clients_leave_a_master_without_quorum() {
     isolate(&lab, "master-1");
     let url =
         |at: usize| format!("https://{}:6443", lab.machines()[at]["address"].as_str().unwrap());
-    let (alone, other) = (url(0), url(1));
+    let alone = url(0);
+    let other = url(1);
     eventually("it is not ready", LIMIT, || {
         let ask = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "3"];
         let said = lab.exec("node-1", &[&ask[..], &[&format!("{alone}/readyz")]].concat()).stdout;

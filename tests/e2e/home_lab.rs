@@ -86,7 +86,8 @@ fn backups_rotate(lab: &Lab, dir: &Path) {
         if Path::new(&early).exists() { Err("it exists".into()) } else { Ok(()) }
     });
     assert!(status(lab, &[]).contains("backup    master-1: "));
-    let (target, keys) = (tempfile::tempdir().unwrap(), lab.path().join("master-1/pki"));
+    let target = tempfile::tempdir().unwrap();
+    let keys = lab.path().join("master-1/pki");
     let mut restore = skiff(&["restore", &last().unwrap(), "--data-dir"]);
     restore.arg(target.path()).arg("--pki").arg(keys);
     run(restore, None).ok();
@@ -109,7 +110,8 @@ fn the_node_becomes_a_master(lab: &Lab) {
     let mut create = skiff(&["token", "create", "--master", "--data-dir"]);
     create.arg(lab.path());
     let token = run(create, None).ok();
-    let (first, own) = (address(lab, "master-1"), address(lab, "node-1"));
+    let first = address(lab, "master-1");
+    let own = address(lab, "node-1");
     let line = format!(
         "{} up --data-dir {} --join https://{first}:6443 --token {token} --bind-address {own}",
         skiff(&[]).get_program().display(),

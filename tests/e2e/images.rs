@@ -272,14 +272,16 @@ fn image_garbage_collection() {
 
     step("build one image, load one, and pull three");
     let archive = tempfile::NamedTempFile::new().unwrap();
-    let (docker, archive) = (lab.docker(1), archive.path().to_str().unwrap());
+    let docker = lab.docker(1);
+    let archive = archive.path().to_str().unwrap();
     make(docker, "theirs:1");
     make(docker, "loaded:1");
     docker.docker(&["save", "--output", archive, "loaded:1"]).ok();
     docker.docker(&["rmi", "loaded:1"]).ok();
     run(skiffctl(&lab.kubeconfig(), &["image", "load", archive]), None).ok();
     let pull = |lab: &mut Dockers, name: &str| {
-        let (docker, image) = (lab.docker(1), format!("{}/{name}:1", Registry::HOST));
+        let docker = lab.docker(1);
+        let image = format!("{}/{name}:1", Registry::HOST);
         make(docker, &image);
         registry.push(docker, &image, &image);
         lab.apply(&[pod(name, &image, "IfNotPresent", with("right"))]);

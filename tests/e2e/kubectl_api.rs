@@ -71,7 +71,8 @@ fn listed_explained_and_described(master: &Master) {
     for row in table.lines() {
         // Short names may be missing; the columns after them never are.
         let words: Vec<&str> = row.split_whitespace().collect();
-        let (name, version) = (words[0], words[words.len() - 3]);
+        let name = words[0];
+        let version = words[words.len() - 3];
         // Metrics are computed on request and have no schema.
         if !version.starts_with("metrics") {
             let explained =

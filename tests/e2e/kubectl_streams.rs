@@ -338,7 +338,8 @@ fn talk(side: &Side<'_>) {
 }
 
 fn bulk(side: &Side<'_>, directory: &Path) {
-    let (there, back) = (directory.join("there"), directory.join("back"));
+    let there = directory.join("there");
+    let back = directory.join("back");
     let text: String = (0..2_000_000).map(|n| format!("{n}\n")).collect();
     std::fs::write(&there, &text).unwrap();
     let words = ["exec", "-i", "web", "-c", "httpd", "--", "cat"];

@@ -46,7 +46,8 @@ fn footprint() -> String {
 #[test]
 fn pods_get_the_hosts_network_and_names_on_request() {
     need_root();
-    let (host, outside) = (Namespace::new(), Namespace::new());
+    let host = Namespace::new();
+    let outside = Namespace::new();
     host.join(("uplink", "198.51.100.1/24"), &outside, ("eth0", "198.51.100.2/24"));
     host.ip("route add default via 198.51.100.2");
     // It would refuse what the router took for a machine of the lab.

@@ -145,7 +145,8 @@ async fn kube_server_side_apply() {
             "metadata": {"name": "applied"}, "data": {"a": value},
         }))
     };
-    let (ours, theirs) = (PatchParams::apply("ours"), PatchParams::apply("theirs"));
+    let ours = PatchParams::apply("ours");
+    let theirs = PatchParams::apply("theirs");
     maps.patch("applied", &ours, &wanted("1")).await.unwrap();
     match maps.patch("applied", &theirs, &wanted("2")).await {
         Err(kube::Error::Api(status)) => assert_eq!(status.code, 409),

@@ -23,7 +23,8 @@ fn every_command_prints_what_the_readme_shows() {
         assert!(name == "README.md" || steps.concat().contains(&name), "no step uses {name}");
     }
 
-    let (lab, cache) = (Lab::up(2), tempfile::tempdir().unwrap());
+    let lab = Lab::up(2);
+    let cache = tempfile::tempdir().unwrap();
     let shell = |line: &str| {
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(format!("{CLIENTS}\n{line}")).current_dir(&directory);

@@ -150,7 +150,8 @@ fn on(lab: &Lab, master: &str, line: &str) -> Output {
 }
 
 fn in_dir(lab: &Lab, master: &str, dir: &str, line: &str) -> Output {
-    let (program, flag) = (skiff(&[]).get_program().to_owned(), ["--data-dir", dir]);
+    let program = skiff(&[]).get_program().to_owned();
+    let flag = ["--data-dir", dir];
     lab.exec(master, &[&[program.to_str().unwrap()], &words(line)[..], &flag].concat())
 }
 

@@ -40,8 +40,10 @@ fn writer(claim: &str, node: &str, gate: &str) -> Value {
 fn a_restored_pod_waits_for_late_and_newer_nodes() {
     let scratch = tempfile::tempdir().unwrap();
     let lab = Lab::up(2);
-    let (gate, master) = (scratch.path().to_str().unwrap(), lab.path().join("master-1"));
-    let (dir, file) = (master.to_str().unwrap(), format!("{gate}/backup"));
+    let gate = scratch.path().to_str().unwrap();
+    let master = lab.path().join("master-1");
+    let dir = master.to_str().unwrap();
+    let file = format!("{gate}/backup");
     let all_write = || {
         for [claim, ..] in CLAIMS {
             lab.wait("the writer", LIMIT, &["logs", claim], |said| said == "alone");

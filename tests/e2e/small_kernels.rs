@@ -49,10 +49,11 @@ impl Kernel {
 }
 
 fn call(client: &Sandbox, address: &str) -> Result<String, String> {
-    let (address, patience) = (address.parse().unwrap(), scaled(Duration::from_secs(1)));
+    let address = address.parse().unwrap();
+    let patience = scaled(Duration::from_secs(1));
     let called = client.run(|| {
-        let (mut stream, mut name) =
-            (TcpStream::connect_timeout(&address, patience)?, String::new());
+        let mut stream = TcpStream::connect_timeout(&address, patience)?;
+        let mut name = String::new();
         stream.read_to_string(&mut name).map(|_| name)
     });
     called.map_err(|error| error.to_string())
@@ -121,7 +122,8 @@ fn services_and_policies_need_neither_fib_nor_numgen() {
 
 #[test]
 fn the_start_names_a_missing_module() {
-    let (kernel, dir) = (Kernel::refusing("jhash"), tempfile::tempdir().unwrap());
+    let kernel = Kernel::refusing("jhash");
+    let dir = tempfile::tempdir().unwrap();
     let mut command = skiff(&["agent", "--server", "https://127.0.0.1:1", "--data-dir"]);
     command.arg(dir.path().join("data")).env("PATH", kernel.path());
     let said = run(command, None).refused();

@@ -60,7 +60,8 @@ fn policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     api.wait("the Deployment sleeps", "get pods -o name", str::is_empty);
     assert!(get("node-1", "wrong").starts_with("401"));
     // A gateway counts on its own if its peer stalls for a second. Then the next user tries.
-    let (mut sent, mut refused) = (1, 1);
+    let mut sent = 1;
+    let mut refused = 1;
     let is_exact = USERS.iter().any(|user| {
         let nodes = ["node-1", "node-2"].into_iter().cycle().take(8);
         let answers = Vec::from_iter(nodes.map(|node| get(node, &user.to_uppercase())));
@@ -79,7 +80,8 @@ fn policies_span_nodes(lab: &Lab, api: &Namespace<'_>) {
     assert!(is_exact, "the nodes share one limit");
 
     step("top routes and why");
-    let (sent, refused) = (sent.to_string(), refused.to_string());
+    let sent = sent.to_string();
+    let refused = refused.to_string();
     eventually("the counts of both nodes", LIMIT, || {
         let top = api.skiffctl("top routes --no-headers").result()?;
         top.split_whitespace()

@@ -76,7 +76,8 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     let shop = Namespace::new(&lab, "shop");
     shop.kubectl_with("apply -f -", WORKLOAD).ok();
     shop.kubectl("rollout status daemonset/web --timeout=60s").ok();
-    let (logs, quiet) = ("logs -l app=web -c lookups", ["resolved"; 3].join("\n"));
+    let logs = "logs -l app=web -c lookups";
+    let quiet = ["resolved"; 3].join("\n");
     shop.wait("names on all nodes", logs, |said| said == quiet);
     use_volume(&lab, "old", "first");
     let backup = lab.path().with_file_name("backup").to_str().unwrap().to_owned();
@@ -99,7 +100,8 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     let loads =
         Vec::from_iter(targets.into_iter().flat_map(|target| load_from_nodes(&lab, target)));
 
-    let (begun, mut writes) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut writes = 0;
     std::thread::scope(|scope| {
         let restarts = scope.spawn(|| {
             MACHINES.iter().for_each(|machine| restart(&new, &lab, machine));

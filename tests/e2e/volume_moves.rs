@@ -253,7 +253,8 @@ fn saved_objects_find_their_files_again() {
     let lab = LAB.get();
     let ctl = |line: &str| run(skiffctl(&lab.kubeconfig(), &words(line)), None);
     let volume = Volume::new(&lab, "saved", "local");
-    let (name, file) = (&volume.name, volume.scratch.path().join("saved.json"));
+    let name = &volume.name;
+    let file = volume.scratch.path().join("saved.json");
     std::fs::write(&file, ctl(&format!("get pv/{name} pvc/saved -o json")).ok()).unwrap();
     shell(&lab.path(), &format!("mv node-1/volumes/{name} ."));
     ctl(&format!("delete pvc/saved pv/{name} --ignore-not-found")).ok();
@@ -411,7 +412,8 @@ fn an_empty_copy_erases_files_only_after_a_warning() {
 #[test]
 fn archives_and_backups_bring_data_back() {
     let lab = LAB.get();
-    let (lost, kept) = (Volume::new(&lab, "lost", "local"), Volume::new(&lab, "kept", "shared"));
+    let lost = Volume::new(&lab, "lost", "local");
+    let kept = Volume::new(&lab, "kept", "shared");
     kept.ctl("move", "--to node-2").ok();
     kept.ctl("export", "out.tar").ok();
     shell(kept.scratch.path(), "head -c -1024 out.tar > cut.tar; tar -cf none.tar -T /dev/null");
@@ -432,8 +434,10 @@ fn archives_and_backups_bring_data_back() {
     shell(&empty.dir("node-2"), "rm ./*");
     lost.add_pod(None);
     lost.wait_for_pod("logs", "kept");
-    let (master, file) = (lab.path().join("master-1"), lost.scratch.path().join("backup"));
-    let (master, file) = (master.to_str().unwrap(), file.to_str().unwrap());
+    let master = lab.path().join("master-1");
+    let file = lost.scratch.path().join("backup");
+    let master = master.to_str().unwrap();
+    let file = file.to_str().unwrap();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
     let backup = |rest: &str| {
         let line = format!("{program} backup --volumes --data-dir {master} {rest}");

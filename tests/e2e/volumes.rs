@@ -117,7 +117,8 @@ fn a_claim_for_many_nodes_is_shared_without_set_up() {
 fn an_images_volume_below_a_claim_is_on_the_claim() {
     let lab = LAB.get();
     let own = Committed(format!("skiff-test-declared-{}", std::process::id()));
-    let (base, image) = ("skiff-example/busybox:latest", format!("{}:1", own.0));
+    let base = "skiff-example/busybox:latest";
+    let image = format!("{}:1", own.0);
     let build = "mkdir -p /data/db; echo image >/data/db/rows; chown -R 70:71 /data/db";
     docker(&["run", "--network=none", "--name", &own.0, base, "sh", "-c", build]).ok();
     docker(&["commit", "--change", "VOLUME /data/db/", &own.0, &image]).ok();
@@ -299,7 +300,8 @@ impl NestedMounts {
             command.args(words);
             run(command, None).ok()
         };
-        let (outer, inner) = (mounts.outer(), mounts.inner());
+        let outer = mounts.outer();
+        let inner = mounts.inner();
         mount(&["-t", "tmpfs", "skiff-e2e", outer.to_str().unwrap()]);
         mount(&["--make-shared", outer.to_str().unwrap()]);
         std::fs::create_dir(&inner).unwrap();

@@ -59,7 +59,8 @@ const ROUTES: [(&str, [&str; 2]); 2] = [
 /// Calls `seed` with the target and the parts of each input.
 pub(crate) fn each(mut seed: impl FnMut(&str, &[&[u8]])) {
     for sample in serde_yaml::from_str::<Vec<Value>>(SAMPLES).expect("the samples are YAML") {
-        let (object, change) = (&sample["object"], &sample["change"]);
+        let object = &sample["object"];
+        let change = &sample["change"];
         let mut changed = object.clone();
         skiff_api::patch::apply_merge(&mut changed, change);
         changed.put(&["status"], sample["status"].clone());
@@ -83,7 +84,8 @@ pub(crate) fn each(mut seed: impl FnMut(&str, &[&[u8]])) {
         text.split(" && ").for_each(|expression| seed("cel", &[expression.as_bytes()]));
     }
     seed("cel", &[b"[object]\0variables.v0 + [variables.v0]\0dyn(variables).v1"]);
-    let (mut random, mut choices) = (StdRng::seed_from_u64(0), [0; 300]);
+    let mut random = StdRng::seed_from_u64(0);
+    let mut choices = [0; 300];
     for _ in 0..3_000 {
         random.fill_bytes(&mut choices);
         seed("cel_functions", &[&choices]);

@@ -31,7 +31,8 @@ pub fn grows_linearly<F: Fn()>(name: &str, usual: usize, prepare: impl Fn(usize)
         (0..times).for_each(|_| work());
         (cpu_time() - start).as_secs_f64() / f64::from(times)
     };
-    let (small, large) = (prepare(usual), prepare(usual * 10));
+    let small = prepare(usual);
+    let large = prepare(usual * 10);
     let ratios = (0..5).map(|_| cost(&large, 1) / cost(&small, 10));
     let mut ratios = ratios.inspect(|ratio| println!("{name}: {ratio:.1}"));
     assert!(ratios.any(|ratio| ratio < 20.0), "{name}");

@@ -145,7 +145,8 @@ fn own_keys(by_users: bool) -> String {
         if !code.contains("skiff.dev/") {
             continue;
         }
-        let (source, mut comment) = (read(&path), String::new());
+        let source = read(&path);
+        let mut comment = String::new();
         for line in source.lines() {
             if let Some(text) = line.strip_prefix("///") {
                 comment += text;

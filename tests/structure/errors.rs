@@ -23,7 +23,8 @@ fn only_the_error_of_a_result_counts() {
 fn string_errors(code: &str) -> usize {
     let code = code.replace("->", "").replace(char::is_whitespace, "");
     let fails_with_text = |&(at, opening): &(usize, &str)| {
-        let (rest, mut depth) = (&code[at + opening.len()..], 1);
+        let rest = &code[at + opening.len()..];
+        let mut depth = 1;
         let end = rest.find(|c| {
             depth += i32::from(c == '<') - i32::from(c == '>');
             depth == 0

@@ -10,7 +10,8 @@ pub(crate) fn keep_current(page: &str, parts: &[(&str, String)]) {
     let observed = fs::read_to_string(&file).unwrap();
     let mut desired = observed.clone();
     for (name, text) in parts {
-        let (begin, end) = (format!("<!-- begin {name} -->"), format!("<!-- end {name} -->"));
+        let begin = format!("<!-- begin {name} -->");
+        let end = format!("<!-- end {name} -->");
         let (Some((before, _)), Some((_, after))) =
             (desired.split_once(&begin), desired.split_once(&end))
         else {
@@ -46,7 +47,8 @@ pub(crate) fn code_list(names: impl IntoIterator<Item = impl AsRef<str>>) -> Str
 
 /// Joins the lines of a text, and escapes Markdown's special characters outside backticks.
 pub(crate) fn plain(text: &str) -> String {
-    let (mut escaped, mut is_code) = (String::new(), false);
+    let mut escaped = String::new();
+    let mut is_code = false;
     for character in Vec::from_iter(text.split_whitespace()).join(" ").chars() {
         is_code ^= character == '`';
         if !is_code && r"\<[*~".contains(character) {

@@ -21,7 +21,8 @@ fn top_level_modules_have_no_circular_imports() {
     assert!(roots.len() > 20, "crates are found: {roots:?}");
     let mut complaints = Vec::new();
     for root in roots {
-        let (dir, graph) = (root.parent().unwrap(), graph(&root, "crate::"));
+        let dir = root.parent().unwrap();
+        let graph = graph(&root, "crate::");
         if dir.ends_with("agent/src") {
             assert!(graph["agent"].contains("pod"), "imports are found: {graph:?}");
         }

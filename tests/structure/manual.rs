@@ -57,7 +57,8 @@ fn no_link_is_dead() {
 
 #[test]
 fn every_mentioned_page_exists() {
-    let (root, mut dead) = (crate::repository(), Vec::new());
+    let root = crate::repository();
+    let mut dead = Vec::new();
     for file in all_files(root) {
         // Release notes name the pages of their time.
         let mut exempt = FOREIGN_PATHS.iter().chain(&["CHANGELOG.md"]);
@@ -81,7 +82,8 @@ fn mentions_are_found_in_messages_but_not_in_addresses() {
 
 /// Counts like `wc -w`, without the generated lists.
 fn written_words(page: &str) -> usize {
-    let (mut words, mut is_generated) = (0, false);
+    let mut words = 0;
+    let mut is_generated = false;
     for line in page.lines() {
         is_generated |= line.starts_with("<!-- begin ");
         words += if is_generated { 0 } else { line.split_whitespace().count() };
@@ -119,7 +121,8 @@ fn is_in(page: &str, folders: &[&str]) -> bool {
 fn all_files(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
-        let (name, metadata) = (entry.file_name(), entry.metadata().unwrap());
+        let name = entry.file_name();
+        let metadata = entry.metadata().unwrap();
         let name = name.to_string_lossy();
         let is_hidden = name.starts_with('.') && !matches!(&*name, ".github" | ".ci");
         if metadata.is_dir() && !is_hidden && name != "target" {
@@ -134,7 +137,9 @@ fn all_files(directory: &Path) -> Vec<PathBuf> {
 
 /// The page without its code blocks.
 fn prose(page: &Path) -> String {
-    let (text, mut fence, mut prose) = (read(page), None, String::new());
+    let text = read(page);
+    let mut fence = None;
+    let mut prose = String::new();
     for line in text.split_inclusive('\n') {
         let marks = line.trim_start().chars().take_while(|it| *it == '`').count();
         match fence {

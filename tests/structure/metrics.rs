@@ -117,7 +117,8 @@ fn declarations(code: &str) -> Vec<[String; 3]> {
     let is_name = |text: &str| {
         text.contains('_') && text.chars().all(|it| it.is_ascii_lowercase() || it == '_')
     };
-    let (literals, mut found) = (literals(code), Vec::new());
+    let literals = literals(code);
+    let mut found = Vec::new();
     for ((call, name), (between, help)) in literals.iter().zip(literals.iter().skip(1)) {
         if !(is_name(name) && between == "," && (help.contains(' ') || help.ends_with('.'))) {
             continue;
@@ -140,7 +141,8 @@ fn declarations(code: &str) -> Vec<[String; 3]> {
 fn literals(code: &str) -> Vec<(String, String)> {
     let code = code.replace(r"\\", "").replace("'\"'", "").replace("\\\"", "'");
     let pieces = Vec::from_iter(code.split('"'));
-    let (mut found, mut named) = (Vec::new(), BTreeMap::<&str, &str>::new());
+    let mut found = Vec::new();
+    let mut named = BTreeMap::<&str, &str>::new();
     for pair in pieces.chunks(2) {
         let mut before = String::new();
         for piece in pair[0].split_inclusive(['(', ',', ')']) {

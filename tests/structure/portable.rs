@@ -9,7 +9,8 @@ fn no_file_is_a_link_or_has_a_name_that_a_laptop_cannot_store() {
     let mut directories = vec![crate::repository().to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
-            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().to_lowercase());
+            let path = entry.path();
+            let name = entry.file_name().to_string_lossy().to_lowercase();
             if name.starts_with('.') || ["target", "node_modules"].contains(&name.as_str()) {
                 continue;
             }

@@ -246,7 +246,8 @@ impl Lab {
 
     /// Starts it.
     pub fn begin(&mut self, masters: u32, nodes: u32) {
-        let (masters, nodes) = (masters.to_string(), nodes.to_string());
+        let masters = masters.to_string();
+        let nodes = nodes.to_string();
         let output = self.lab(&["up", "--masters", &masters, "--nodes", &nodes]);
         assert_eq!(output.code, 0, "lab up failed: {}\n{}", output.stderr, self.logs());
         self.ready_line = output.ok();

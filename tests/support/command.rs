@@ -81,7 +81,8 @@ pub fn run(mut command: Command, input: Option<&str>) -> Output {
         // A program that fails early may not read everything.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let (pid, (ended, end)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
+    let pid = Pid::from_raw(child.id().cast_signed());
+    let (ended, end) = mpsc::channel();
     std::thread::spawn(move || ended.send(child.wait_with_output()));
     let limit = scaled(LIMIT);
     let Ok(output) = end.recv_timeout(limit) else {

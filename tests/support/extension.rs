@@ -15,10 +15,12 @@ pub fn deploy_extension(kubeconfig: &Path) {
     let files = tempfile::tempdir().expect("a directory");
     let names = vec!["extension.kube-system.svc".to_owned()];
     let made = rcgen::generate_simple_self_signed(names).expect("a certificate");
-    let (certificate, key) = (files.path().join("tls.crt"), files.path().join("tls.key"));
+    let certificate = files.path().join("tls.crt");
+    let key = files.path().join("tls.key");
     std::fs::write(&certificate, made.cert.pem()).expect("the certificate's file");
     std::fs::write(&key, made.signing_key.serialize_pem()).expect("the key's file");
-    let (certificate, key) = (certificate.display(), key.display());
+    let certificate = certificate.display();
+    let key = key.display();
     kubectl(&format!("create secret tls extension --cert {certificate} --key {key}")).ok();
     let program = example.join("server.py");
     kubectl(&format!("create configmap extension --from-file {}", program.display())).ok();

@@ -67,7 +67,8 @@ pub fn eventually<T>(
     limit: Duration,
     mut check: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let (limit, begun) = (scaled(limit), Instant::now());
+    let limit = scaled(limit);
+    let begun = Instant::now();
     loop {
         let attempt = Instant::now();
         match check() {

@@ -37,7 +37,8 @@ impl Load {
             .map(|_| {
                 let stop = stop.clone();
                 std::thread::spawn(move || {
-                    let (mut good, mut failures) = (0, Vec::new());
+                    let mut good = 0;
+                    let mut failures = Vec::new();
                     let mut due = Instant::now();
                     while !stop.load(Ordering::Relaxed) {
                         match fetch_within(target, "/", timeout) {

@@ -35,7 +35,8 @@ pub(crate) async fn find(
         mesh::NAME
     ));
     for pod in pods.list(&proxies.fields("status.phase=Running")).await? {
-        let (name, whole) = (pod.name_any(), LogParams::default());
+        let name = pod.name_any();
+        let whole = LogParams::default();
         if let Ok(Ok(log)) =
             tokio::time::timeout(scaled(LOG_TIMEOUT), pods.logs(&name, &whole)).await
         {

@@ -41,7 +41,8 @@ pub fn read_back(kubeconfig: &Path, namespace: Option<&str>) -> Result<(), Strin
     }
     let read = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let (runtime, begun) = (runtime.expect("a runtime"), Instant::now());
+        let runtime = runtime.expect("a runtime");
+        let begun = Instant::now();
         loop {
             match runtime.block_on(faults(kubeconfig)) {
                 Ok(wrong) if wrong.is_empty() => return Ok(()),

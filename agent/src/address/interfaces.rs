@@ -62,7 +62,8 @@ pub fn is_shared(address: IpAddr) -> bool {
 /// Each is in a /24 whose only router is `.2`. The routes give away a real network with these numbers.
 fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let [a, b, c, _] = ip.octets();
-    let (network, router) = (Ipv4Net::new_assert(ip, 24), Ipv4Addr::new(a, b, c, 2));
+    let network = Ipv4Net::new_assert(ip, 24);
+    let router = Ipv4Addr::new(a, b, c, 2);
     // Only default routes count: one to pods leads through any node.
     let is_way_out = routes.contains(&(Ipv4Net::default(), router));
     let has_way_out = routes.iter().any(|(to, via)| to.prefix_len() == 0 && !via.is_unspecified());

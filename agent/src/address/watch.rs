@@ -58,7 +58,8 @@ fn is_better(found: IpAddr, current: IpAddr, default: Option<IpAddr>, peer: IpAd
 pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
     let family = Family::of(current);
     let decided = || {
-        let (routed, own) = (of_default_route(family)?, own_in(family).ok()?);
+        let routed = of_default_route(family)?;
+        let own = own_in(family).ok()?;
         (!is_shared(own) && (own == routed || own != current)).then_some(own)
     };
     let corrected = async {

@@ -297,7 +297,8 @@ fn delegate(dir: &Path, controllers: &[&str]) -> io::Result<()> {
         let text = text.map_err(|error| named(error, file))?;
         Ok(text.split_whitespace().map(str::to_owned).collect())
     };
-    let (own, below) = (words("cgroup.controllers")?, words("cgroup.subtree_control")?);
+    let own = words("cgroup.controllers")?;
+    let below = words("cgroup.subtree_control")?;
     let missing = controllers.iter().filter(|one| own.contains(**one) && !below.contains(**one));
     let text: Vec<_> = missing.map(|controller| format!("+{controller}")).collect();
     if text.is_empty() {

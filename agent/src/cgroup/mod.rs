@@ -133,7 +133,8 @@ impl HostCgroups {
         match self.runtime.version().await?.cgroup_driver {
             Some(CgroupDriver::Cgroupfs) => {
                 let path = self.names.path(uid);
-                let (made, limits) = (path.clone(), limits.clone());
+                let made = path.clone();
+                let limits = limits.clone();
                 let make = move || {
                     hierarchies.make(&made, &limits, conversion)?;
                     hierarchies.limit_huge_pages(&made, &limits)
@@ -147,7 +148,8 @@ impl HostCgroups {
                 let unified = hierarchies.is_unified().then_some(conversion);
                 systemd.ensure(&slice, uid, limits, unified).await?;
                 // systemd does not manage huge pages.
-                let (made, limits) = (format!("{}/{slice}", files::SYSTEM_SLICE), limits.clone());
+                let made = format!("{}/{slice}", files::SYSTEM_SLICE);
+                let limits = limits.clone();
                 blocking(move || hierarchies.limit_huge_pages(&made, &limits)).await?;
                 Ok(slice)
             }
@@ -162,7 +164,8 @@ impl HostCgroups {
             Systemd::connect(None).await?.stop(&slice).await?;
         }
         if hierarchies.counts_huge_pages_apart() {
-            let (apart, slice) = (hierarchies.clone(), format!("{}/{slice}", files::SYSTEM_SLICE));
+            let apart = hierarchies.clone();
+            let slice = format!("{}/{slice}", files::SYSTEM_SLICE);
             blocking(move || apart.remove(&slice)).await?;
         }
         let path = self.names.path(uid);

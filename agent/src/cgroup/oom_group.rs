@@ -177,7 +177,8 @@ mod tests {
 
     /// Lets a cgroup appear at once with its files.
     fn appear(root: &Path, kills: u64, processes: &str) {
-        let (dir, events) = (root.join("files"), format!("oom 9\noom_kill {kills}\n"));
+        let dir = root.join("files");
+        let events = format!("oom 9\noom_kill {kills}\n");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join(SWITCH), "0\n").unwrap();
         fs::write(dir.join("memory.events.local"), events).unwrap();
@@ -188,8 +189,8 @@ mod tests {
     #[tokio::test]
     async fn the_switch_is_set_when_the_cgroup_appears_and_after_each_reset() {
         let root = tempfile::tempdir().unwrap();
-        let (groups, switch) =
-            (OomGroups::open(root.path()).unwrap(), root.path().join("c").join(SWITCH));
+        let groups = OomGroups::open(root.path()).unwrap();
+        let switch = root.path().join("c").join(SWITCH);
         groups.add("c", root.path().join("c"), Some(Instant::now()));
         let systemd = async {
             appear(root.path(), 0, "");

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn invalid_periods_are_refused() {
-        let (total, critical) = (seconds(5), seconds(6));
+        let total = seconds(5);
+        let critical = seconds(6);
         let error = GracePeriods::new(total, critical).unwrap_err();
         assert_eq!(error, GraceError::TooMuchForCritical { total, critical });
         let rank = |priority| Rank { priority, grace: total };

@@ -250,7 +250,9 @@ mod tests {
     #[test]
     fn devices_are_exclusive_until_released() {
         let devices = gpus(&["a", "b", "c"]);
-        let (one, two, late) = (pod("1", 1), pod("2", 2), pod("3", 1));
+        let one = pod("1", 1);
+        let two = pod("2", 2);
+        let late = pod("3", 1);
         devices.allocate(&one).unwrap();
         devices.allocate(&two).unwrap();
         devices.allocate(&one).expect("it has what it asks for");
@@ -273,7 +275,8 @@ mod tests {
         let devices = gpus(&["a", "b"]);
         devices.allocate(&pod("1", 2)).unwrap();
         devices.ends("1");
-        let (late, large) = (pod("2", 2), pod("3", 3));
+        let late = pod("2", 2);
+        let large = pod("3", 3);
         assert_eq!(devices.allocate(&late), Err(Refused::NotYet));
         assert!(matches!(devices.allocate(&large), Err(Refused::Short(_))), "it never will fit");
         let container = &late.spec.as_ref().unwrap().containers[0];

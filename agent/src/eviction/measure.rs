@@ -146,8 +146,8 @@ mod tests {
 
     #[tokio::test]
     async fn anonymous_volumes_count_only_in_the_ranking() {
-        let (runtime, dir) =
-            (crate::runtime::fake::FakeRuntime::new(), tempfile::tempdir().unwrap());
+        let runtime = crate::runtime::fake::FakeRuntime::new();
+        let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("rows"), [1; 1 << 16]).unwrap();
         runtime.add_image("db");
         runtime.add_anonymous_volume(dir.path());

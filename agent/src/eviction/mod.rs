@@ -113,7 +113,8 @@ impl Evictor {
     ) {
         // Checking disk limits can take minutes, so it runs beside the reaction to shortages.
         let (found, mut offenders) = mpsc::channel(1);
-        let (runtime, workers) = (self.runtime.clone(), self.workers.clone());
+        let runtime = self.runtime.clone();
+        let workers = self.workers.clone();
         let mut monitor =
             Box::pin(limit_monitor::run(self.config.clone(), runtime, workers, found));
         loop {

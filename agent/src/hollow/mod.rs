@@ -98,7 +98,8 @@ impl Hollow {
 
     /// Creates a node and its lease. Those of an earlier start are brought up to date.
     async fn register_one(&self, number: u32) -> kube::Result<()> {
-        let (name, now) = (name(number), Timestamp::now());
+        let name = name(number);
+        let now = Timestamp::now();
         let node = match self.nodes().create(&PostParams::default(), &new_node(number, now)).await {
             Err(kube::Error::Api(status)) if status.is_already_exists() => {
                 self.report(number).await?
@@ -161,7 +162,8 @@ impl Hollow {
         let mut pods = Reflector::new(Api::<Pod>::all(self.client.clone()), bound);
         let mut addresses = Addresses::default();
         let [statuses, deletions] = [POD_REPORTS; 2].map(Semaphore::new);
-        let (mut tasks, slots) = (JoinSet::new(), Arc::new(Slots { statuses, deletions }));
+        let mut tasks = JoinSet::new();
+        let slots = Arc::new(Slots { statuses, deletions });
         loop {
             let change = pods.next().await;
             while tasks.try_join_next().is_some() {}

@@ -122,7 +122,8 @@ mod tests {
     use super::*;
 
     fn secret(uid: &str, password: &str) -> PullSecret {
-        let (username, registry) = ("u".into(), "reg.example".into());
+        let username = "u".into();
+        let registry = "reg.example".into();
         let credentials = Credentials { username, password: password.into(), registry };
         PullSecret { uid: uid.into(), credentials }
     }

@@ -71,7 +71,8 @@ fn meant_by(server: &str) -> (&str, &str) {
 fn is_host(pattern: &str, host: &str) -> bool {
     let (pattern, wanted) = pattern.split_once(':').unwrap_or((pattern, ""));
     let (host, port) = host.split_once(':').unwrap_or((host, ""));
-    let (patterns, parts) = (pattern.split('.'), host.split('.'));
+    let patterns = pattern.split('.');
+    let parts = host.split('.');
     wanted == port
         && patterns.clone().count() == parts.clone().count()
         && patterns.zip(parts).all(|(pattern, part)| fits(pattern, part))
@@ -80,8 +81,10 @@ fn is_host(pattern: &str, host: &str) -> bool {
 /// Whether `text` matches a pattern with `*` for any text and `?` for any character.
 /// Backtracks only to the last `*`, so matching is never exponential.
 fn fits(pattern: &str, text: &str) -> bool {
-    let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-    let (mut at, mut read) = (0, 0);
+    let pattern = pattern.as_bytes();
+    let text = text.as_bytes();
+    let mut at = 0;
+    let mut read = 0;
     // Position to continue at when the text after the last `*` does not match.
     let mut again = None;
     while read < text.len() {

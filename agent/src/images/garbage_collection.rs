@@ -71,7 +71,8 @@ fn plan(
         .collect();
     idle.sort_by_key(|(brought, name, _)| (brought.used, *name));
     let mut freed: u64 = 0;
-    let (mut names, mut counted) = (Vec::new(), BTreeSet::new());
+    let mut names = Vec::new();
+    let mut counted = BTreeSet::new();
     for (_, name, image) in idle {
         if freed >= bytes {
             break;
@@ -299,7 +300,8 @@ mod tests {
 
     #[test]
     fn only_the_last_tag_frees_space() {
-        let (records, at) = (PullRecords::default(), Timestamp::UNIX_EPOCH);
+        let records = PullRecords::default();
+        let at = Timestamp::UNIX_EPOCH;
         let tags = vec!["a:1".to_owned(), "a:2".to_owned()];
         tags.iter().for_each(|tag| records.brought(tag, "sha256:a", Access::Everybody, at));
         let image = Image { id: "sha256:a".into(), tags, size: 10, ..Image::default() };
@@ -308,7 +310,8 @@ mod tests {
 
     #[tokio::test]
     async fn records_without_an_image_are_pruned() {
-        let (fake, at) = (Arc::new(FakeRuntime::new()), Timestamp::UNIX_EPOCH);
+        let fake = Arc::new(FakeRuntime::new());
+        let at = Timestamp::UNIX_EPOCH;
         let images = Images::new(fake.clone());
         for name in ["r.io/kept:1", "r.io/removed:1"] {
             images.records.brought(name, &format!("sha256:{name}"), Access::of([]), at);

@@ -272,10 +272,14 @@ impl Images {
             return Ok(Obtained { image: image.clone(), fallback: pull.fallback.clone() });
         }
         let (progress_tx, mut progress_rx) = watch::channel(None);
-        let (images, task_name) = (self.clone(), format!("pull of {name}"));
-        let (key, name, secrets) = (canonical(name), name.to_owned(), secrets.to_vec());
+        let images = self.clone();
+        let task_name = format!("pull of {name}");
+        let key = canonical(name);
+        let name = name.to_owned();
+        let secrets = secrets.to_vec();
         let mut pull = tokio::spawn(subtask(Work::Pod, move || task_name.clone(), async move {
-            let (began, publish) = (Instant::now(), |now| _ = progress_tx.send_replace(Some(now)));
+            let began = Instant::now();
+            let publish = |now| _ = progress_tx.send_replace(Some(now));
             let obtained = images.pull_now(&name, &secrets, &publish).await?;
             let pull = Some(Pull { began, secrets, fallback: obtained.fallback.clone() });
             *slot = Some(Known { image: obtained.image.clone(), at: Instant::now(), pull });
@@ -339,7 +343,8 @@ impl Images {
             }
         }
         why.dedup();
-        let (pod, error) = (Access::of(secrets), why.join("; "));
+        let pod = Access::of(secrets);
+        let error = why.join("; ");
         // Another node's copy may be older than a built, loaded or pulled image.
         let kept = own.or(known.filter(|image| self.records.is_original(image)));
         // The user may have built one while the registry was asked.

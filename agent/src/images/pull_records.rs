@@ -432,7 +432,8 @@ mod tests {
         let open = |node: &str| PullRecords::open(&dir.path().join(node));
         let alone = open("two");
         std::fs::write(dir.path().join("lab.json"), "").unwrap();
-        let (one, two) = (open("one"), open("two"));
+        let one = open("one");
+        let two = open("two");
         one.brought("a:1", "sha256:a", bearers("x"), Timestamp::UNIX_EPOCH);
         assert_eq!(alone.access(&image("sha256:a", &["a:1"])), Access::Everybody);
         assert_eq!(two.access(&image("sha256:a", &["a:1"])), bearers("x"));

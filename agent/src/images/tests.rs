@@ -31,7 +31,8 @@ impl Peers for Others {
                 Does::SendAnother => archive("b:1"),
                 Does::Send => archive("a:1"),
             };
-            let (node, access) = ((*node).to_owned(), Access::of(&[secret("theirs")]));
+            let node = (*node).to_owned();
+            let access = Access::of(&[secret("theirs")]);
             Ok(peers::Offer { node, access, tar })
         });
         Box::pin(stream::iter(offers))
@@ -39,7 +40,9 @@ impl Peers for Others {
 }
 
 fn secret(uid: &str) -> PullSecret {
-    let (username, password, registry) = (uid.into(), "p".into(), "docker.io".into());
+    let username = uid.into();
+    let password = "p".into();
+    let registry = "docker.io".into();
     PullSecret { uid: uid.into(), credentials: Credentials { username, password, registry } }
 }
 
@@ -156,7 +159,8 @@ async fn the_users_image_is_neither_replaced_nor_restricted() {
 async fn a_private_pull_needs_its_record_but_the_nodes_login_does_not() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("agent"), "no directory").unwrap();
-    let (fake, logins) = (Arc::new(FakeRuntime::new()), dir.path().join("config.json"));
+    let fake = Arc::new(FakeRuntime::new());
+    let logins = dir.path().join("config.json");
     fake.add_remote_image("a:1");
     let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
     let images = images.with_logins(logins.clone());
@@ -208,7 +212,8 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
             Box::pin(stream::pending())
         }
     }
-    let (fake, dir) = (Arc::new(FakeRuntime::new()), tempfile::tempdir().unwrap());
+    let fake = Arc::new(FakeRuntime::new());
+    let dir = tempfile::tempdir().unwrap();
     fake.add_image("a:1");
     let start = || Images::new(fake.clone()).with(Arc::new(Silent), PullRecords::open(dir.path()));
     assert!(
@@ -223,7 +228,8 @@ async fn an_interrupted_pull_does_not_withhold_the_users_image() {
 
 #[tokio::test]
 async fn a_pull_without_news_protects_the_image_from_garbage_collection() {
-    let (fake, before) = (Arc::new(FakeRuntime::new()), Timestamp::now());
+    let fake = Arc::new(FakeRuntime::new());
+    let before = Timestamp::now();
     fake.add_remote_image("a:1");
     let images = Images::new(fake);
     images.pull("a:1", &[], &|_| {}).await.unwrap();
@@ -251,7 +257,8 @@ async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
         (Origin::Registry, true, 1),
         (Origin::Loaded, true, 0),
     ] {
-        let (dir, fake) = (tempfile::tempdir().unwrap(), Arc::new(FakeRuntime::new()));
+        let dir = tempfile::tempdir().unwrap();
+        let fake = Arc::new(FakeRuntime::new());
         fake.add_image("a:1");
         let id = fake.image("a:1").await.unwrap().unwrap().id;
         let records = PullRecords::open(dir.path());
@@ -307,7 +314,8 @@ async fn a_removal_ends_the_first_pull_of_its_name() {
 
 #[tokio::test]
 async fn a_second_node_of_a_lab_records_its_own_login() {
-    let (fake, lab) = (Arc::new(FakeRuntime::new()), tempfile::tempdir().unwrap());
+    let fake = Arc::new(FakeRuntime::new());
+    let lab = tempfile::tempdir().unwrap();
     std::fs::write(lab.path().join("lab.json"), "").unwrap();
     fake.add_remote_image("a:1");
     let mut secrets = Vec::new();

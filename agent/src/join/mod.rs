@@ -247,14 +247,16 @@ mod tests {
 
     #[test]
     fn a_token_is_needed_until_the_node_is_in_its_cluster() {
-        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "system:node:n1");
         let certificate = params.self_signed(&key).unwrap();
         let token_for = |ca: &[u8]| {
             let pin: String = Sha256::digest(ca).iter().map(|byte| format!("{byte:02x}")).collect();
             format!("skiff1.{pin}.abcdef.0123456789abcdef")
         };
-        let (token, dir) = (token_for(certificate.der()), tempfile::tempdir().unwrap());
+        let token = token_for(certificate.der());
+        let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         crate::name::keep(dir, "n1").unwrap();
         assert!(!has_joined(dir, &token), "no identity");

@@ -112,14 +112,17 @@ mod tests {
 
     #[test]
     fn only_servers_of_the_pinned_ca_are_trusted() {
-        let (ours, foreign) = (authority(), authority());
+        let ours = authority();
+        let foreign = authority();
         let leaf = |ca: &CertifiedIssuer<'_, KeyPair>| {
             let key = KeyPair::generate().unwrap();
             let params = CertificateParams::new(vec!["api.example".to_owned()]).unwrap();
             params.signed_by(&key, ca).unwrap().der().clone()
         };
-        let (our_leaf, foreign_leaf) = (leaf(&ours), leaf(&foreign));
-        let (ours, foreign) = (ours.der().clone(), foreign.der().clone());
+        let our_leaf = leaf(&ours);
+        let foreign_leaf = leaf(&foreign);
+        let ours = ours.der().clone();
+        let foreign = foreign.der().clone();
         let chain = [our_leaf.clone(), ours.clone()];
         assert!(verify(&ours, &chain, "api.example").is_ok());
         assert!(verify(&ours, &chain, "other.example").is_err(), "another name");

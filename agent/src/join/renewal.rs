@@ -40,7 +40,8 @@ impl Renewal {
         CLIENT_RENEW_ERRORS.add(&[], 0);
         loop {
             CLIENT_TTL.count_down(self.identity.end());
-            let (timer, now) = (WallTimer::start(), skiff_clock::now());
+            let timer = WallTimer::start();
+            let now = skiff_clock::now();
             let due = self.identity.due(now);
             if due > now {
                 pauses = PAUSES;

@@ -58,7 +58,8 @@ impl Follower {
     }
 
     fn ensure_membership(&mut self, pod: &Pod, sandbox: &Sandbox<'_>) -> Option<Phase> {
-        let (mesh, Sandbox { addresses, handler, has_begun, .. }) = (&self.mesh, sandbox);
+        let mesh = &self.mesh;
+        let Sandbox { addresses, handler, has_begun, .. } = sandbox;
         let Some(pid) = sandbox.pid.filter(|_| !addresses.is_empty()) else {
             // First, or its task would bind new listeners.
             self.membership = None;

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn clients_never_take_a_member_for_an_outsider() {
-        let (new, member) = (json!([]), json!([{"type": CONDITION, "status": "True"}]));
+        let new = json!([]);
+        let member = json!([{"type": CONDITION, "status": "True"}]);
         let joining = || Some(Phase::Joining(String::new()));
         for (name, old, phase, is_held, expected, has_address) in [
             ("new, not looked at", &new, None, true, None, false),

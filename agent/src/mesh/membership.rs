@@ -67,7 +67,8 @@ impl Membership {
 }
 
 fn desired(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
-    let (meta, containers) = (&pod.metadata, all_containers(pod));
+    let meta = &pod.metadata;
+    let containers = all_containers(pod);
     let owner = meta.owner_references.iter().flatten().find(|one| one.controller == Some(true));
     let ports = containers
         .iter()

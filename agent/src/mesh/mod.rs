@@ -106,7 +106,8 @@ impl Mesh {
         if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
             return Ok(());
         }
-        let (name, namespaces) = (namespace(pod), Api::<Namespace>::all(self.client.clone()));
+        let name = namespace(pod);
+        let namespaces = Api::<Namespace>::all(self.client.clone());
         let cause = match timeout(ANSWER_TIMEOUT, namespaces.get(name)).await {
             Ok(Ok(found)) => {
                 self.labels_tx.send_modify(|labels| labels.put(&found));

@@ -66,7 +66,8 @@ impl Metric {
 
     /// Adds the time since `began` to a histogram.
     pub(crate) fn observe(self, labels: Labels<'_>, began: Instant) {
-        let (seconds, mut counts) = (began.elapsed().as_secs_f64(), COUNTS.lock());
+        let seconds = began.elapsed().as_secs_f64();
+        let mut counts = COUNTS.lock();
         let (buckets, sum) = self.entry(&mut counts.times, labels);
         buckets[BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
         *sum += seconds;
@@ -113,7 +114,8 @@ pub(super) fn families() -> Vec<Family> {
     fn borrowed(labels: &[(String, String)]) -> Vec<(&str, &str)> {
         labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
     }
-    let (counts, mut families) = (COUNTS.lock(), Vec::new());
+    let counts = COUNTS.lock();
+    let mut families = Vec::new();
     for (Metric(name, help), series) in &counts.numbers {
         // promtool refuses a counter without this suffix, which some of the kubelet's lack.
         let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };

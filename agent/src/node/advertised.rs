@@ -36,7 +36,8 @@ mod tests {
 
     #[test]
     fn advertised_resources_become_allocatable_until_they_are_withdrawn() {
-        let (cpu, gpu) = (("cpu", "4"), ("nvidia.com/gpu", "1"));
+        let cpu = ("cpu", "4");
+        let gpu = ("nvidia.com/gpu", "1");
         let dongles = |amount| ("example.com/dongle", amount);
         type Amounts<'a> = &'a [(&'a str, &'a str)];
         let cases: [(&str, Amounts<'_>, Amounts<'_>, Amounts<'_>, &[&str]); 4] = [

@@ -233,7 +233,8 @@ impl NodeAgent {
     /// Records an event if the machine has booted since the last status.
     fn report_reboot(&self, registered: &Node) {
         let known = registered.status.as_ref().and_then(|status| status.node_info.as_ref());
-        let (name, boot) = (&self.config.node_name, &self.machine.boot_id);
+        let name = &self.config.node_name;
+        let boot = &self.machine.boot_id;
         if condition::has_rebooted(known.map(|known| known.boot_id.as_str()), boot) {
             let message = format!("Node {name} has been rebooted, boot id: {boot}");
             self.recorder.node(registered, Severity::Warning, "Rebooted", message);
@@ -273,7 +274,8 @@ impl NodeAgent {
         gpus: &[String],
     ) -> NodeStatus {
         let pressures = self.measure_pressures(facts);
-        let (mut capacity, mut allocatable) = (self.capacity(), self.allocatable());
+        let mut capacity = self.capacity();
+        let mut allocatable = self.allocatable();
         if let Some(devices) = self.devices.get() {
             devices.plugins.report(&mut capacity, &mut allocatable);
         }

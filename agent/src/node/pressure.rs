@@ -94,7 +94,8 @@ pub(super) fn read(data_dir: &Path, runtime_dir: Option<&Path>) -> BTreeMap<Sign
     let lines = super::memory::read().unwrap_or_default();
     let memory = meminfo(&lines, "MemAvailable").zip(meminfo(&lines, "MemTotal"));
     let memory = memory.map(|(left, all)| Reading { left, all });
-    let (nodefs, imagefs) = (disk(data_dir), runtime_dir.and_then(disk));
+    let nodefs = disk(data_dir);
+    let imagefs = runtime_dir.and_then(disk);
     [
         (Signal::Memory, memory),
         (Signal::Nodefs, nodefs.map(|disk| disk.bytes)),

@@ -58,7 +58,8 @@ impl<'a> Reconciler<'a> {
             warn!("{warning}");
             agent.recorder.node(&registered, Severity::Warning, "MissingCgroupController", warning);
         }
-        let (begun, gpus) = (Instant::now(), known_gpus(&registered));
+        let begun = Instant::now();
+        let gpus = known_gpus(&registered);
         let mut observed = ObservedNode { facts_tx: agent.facts_tx.clone(), ..Default::default() };
         observed.update(registered);
         Self {

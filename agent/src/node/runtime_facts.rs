@@ -175,7 +175,8 @@ mod tests {
     async fn a_failing_list_of_images_is_no_outage() {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_image("a:1");
-        let (runtime, mut facts): (Arc<dyn Runtime>, _) = (fake.clone(), Facts::default());
+        let runtime: Arc<dyn Runtime> = fake.clone();
+        let mut facts = Facts::default();
         for _ in 0..2 {
             facts.outdate();
             facts.ask(&runtime, true);

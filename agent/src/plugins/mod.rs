@@ -118,7 +118,8 @@ fn scan(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socket>> {
 
 /// Registers the plug-in at `socket`, and deregisters it when dropped.
 async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
-    let (mut pause, mut logged) = (RETRY_MIN, String::new());
+    let mut pause = RETRY_MIN;
+    let mut logged = String::new();
     loop {
         match register(&socket, handlers).await.map_err(String::from) {
             Ok(_registration) => return std::future::pending().await,
@@ -240,7 +241,8 @@ mod tests {
     async fn a_registration_lasts_as_long_as_its_socket() {
         let dir = tempfile::tempdir().unwrap();
         let (log_tx, mut log_rx) = unbounded_channel();
-        let (log, socket) = (Log(log_tx), dir.path().join("a.sock"));
+        let log = Log(log_tx);
+        let socket = dir.path().join("a.sock");
         let mut expect = async |lines: &[&str]| {
             for line in lines {
                 assert_eq!(log_rx.recv().await.unwrap(), *line);

@@ -81,7 +81,8 @@ pub(crate) async fn write_status(
     status: &PodStatus,
 ) -> Result<Option<Revision>, StepError> {
     let patch = status_patch(pod, status).map_err(StepError::other)?;
-    let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+    let params = PatchParams::default();
+    let patch = Patch::Strategic(patch);
     match pods(client, pod).patch_status_for_metadata(fields::name(pod), &params, &patch).await {
         Err(kube::Error::Api(refused)) if matches!(refused.code, 404 | 409) => Ok(None),
         Err(error) => Err(error.into()),

@@ -51,7 +51,8 @@ pub fn container_limit(container: &Container) -> Option<&Quantity> {
 /// without a limit add nothing to the sum, but their use counts.
 pub fn pod_limit(pod: &Pod) -> Option<u64> {
     let limit = |one: &Container| container_limit(one).and_then(limit_bytes).unwrap_or(0);
-    let (mut sidecars, mut largest) = (0_u64, 0);
+    let mut sidecars = 0_u64;
+    let mut largest = 0;
     for init in spec(pod).init_containers.iter().flatten() {
         let together = sidecars.saturating_add(limit(init));
         largest = together.max(largest);

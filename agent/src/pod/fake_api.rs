@@ -174,7 +174,8 @@ impl FakeApi {
         let live = BroadcastStream::new(self.changes_tx.subscribe())
             .filter_map(|change| async { change.ok() });
         drop(inner);
-        let (path, query) = (path.to_owned(), query.clone());
+        let path = path.to_owned();
+        let query = query.clone();
         let frames = futures::stream::iter(missed).chain(live).filter_map(move |change| {
             let wanted = belongs(&change.path, &path) && selected(&change.object, &query);
             let line = format!("{{\"type\":\"{}\",\"object\":{}}}\n", change.kind, change.object);

@@ -34,7 +34,9 @@ impl ImageUsers {
     pub fn parse(passwd: &str, group: &str) -> Self {
         let user = |line: &str| {
             let fields: Vec<&str> = line.trim().split(':').collect();
-            let (name, uid, gid) = (fields.first()?, fields.get(2)?, fields.get(3)?);
+            let name = fields.first()?;
+            let uid = fields.get(2)?;
+            let gid = fields.get(3)?;
             Some(((*name).to_owned(), uid.parse().ok()?, gid.parse().ok()?))
         };
         let group_of = |line: &str| {

@@ -511,7 +511,8 @@ impl Manager {
         }
         let found = self.containers.get(&uid).map(Vec::as_slice).unwrap_or_default();
         let mut pod = vanished::recall(&self.ctx, &uid, found);
-        let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
+        let namespace = &pod.metadata.namespace;
+        let name = &pod.metadata.name;
         info!(uid, namespace, name, "pod is not in the API, removing its remains");
         if is_restored && !is_static_uid(&uid) && found.iter().any(Container::is_running) {
             pod = vanished::delete(&self.ctx, pod);

@@ -83,7 +83,8 @@ impl Objects {
 
     /// Whether a Service selects the pod; true until services are known.
     pub fn is_served(&self, pod: &Pod) -> bool {
-        let (namespace, labels) = (&pod.metadata.namespace, pod.metadata.labels.as_ref());
+        let namespace = &pod.metadata.namespace;
+        let labels = pod.metadata.labels.as_ref();
         self.services_rx.borrow().objects().is_none_or(|services| {
             services
                 .values()
@@ -169,7 +170,8 @@ where
         let users = Arc::<Mutex<BTreeSet<String>>>::default();
         let api = Api::<K>::namespaced(self.client.clone(), namespace);
         let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-        let (watchers, wake) = (users.clone(), self.wake.clone());
+        let watchers = users.clone();
+        let wake = self.wake.clone();
         let task = async move { follow(api, config, newest_tx, &watchers, &wake).await };
         Entry { newest_rx, users, _watch: AbortOnDropHandle::new(tokio::spawn(task.boxed())) }
     }

@@ -93,7 +93,8 @@ mod tests {
     #[test]
     fn the_first_pod_keeps_the_claim_until_it_ends() {
         let claims = ReadWriteOncePodClaims::default();
-        let (a, b) = (pod("a", json!({})), pod("b", json!({})));
+        let a = pod("a", json!({}));
+        let b = pod("b", json!({}));
         let here = [a.clone(), b.clone()];
         assert_eq!(claims.take(&a, "c", &here), Ok(()));
         assert_eq!(claims.take(&a, "c", &here), Ok(()), "it has it");
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn running_pods_keep_their_claims_after_a_restart() {
         let claims = ReadWriteOncePodClaims::default();
-        let (waits, runs) = (pod("waits", json!({"phase": "Pending"})), pod("runs", running()));
+        let waits = pod("waits", json!({"phase": "Pending"}));
+        let runs = pod("runs", running());
         let here = [waits.clone(), runs.clone()];
         assert!(claims.take(&waits, "c", &here).is_err(), "whoever asks first");
         assert_eq!(claims.take(&runs, "c", &here), Ok(()));

@@ -111,7 +111,8 @@ impl Worker {
 
         // Write it.
         self.reporting = true;
-        let (ctx, pod) = (self.ctx.clone(), base);
+        let ctx = self.ctx.clone();
+        let pod = base;
         self.spawn_job(async move {
             let result = api::write_status(&ctx.client, &pod, &computed).await;
             JobResult::Reported(Box::new(computed), result)
@@ -198,14 +199,16 @@ fn resize_event(
         conditions::find(status?.conditions.as_ref()?, kind).cloned()
     };
     let before_and_after = |kind: &str| {
-        let (old, new) = (find(known, kind), find(Some(computed), kind));
+        let old = find(known, kind);
+        let new = find(Some(computed), kind);
         let state = |PodCondition { reason, message, .. }| ResizeState { reason, message };
         (old.map(state), new.map(state))
     };
     if let (old, Some(new)) = before_and_after(status::RESIZE_PENDING)
         && old.as_ref() != Some(&new)
     {
-        let (reason, message) = (new.reason.unwrap_or_default(), new.message.unwrap_or_default());
+        let reason = new.reason.unwrap_or_default();
+        let message = new.message.unwrap_or_default();
         let event = if reason == "Deferred" { "ResizeDeferred" } else { "ResizeInfeasible" };
         return Some((Severity::Warning, event, format!("Pod resize {reason}: {message}")));
     }
@@ -309,7 +312,8 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": ready, "observedGeneration": generation},
                     {"type": "example.com/gate", "status": "True"}]}))
         };
-        let (since, known) = (Timestamp::UNIX_EPOCH, status(1, "True"));
+        let since = Timestamp::UNIX_EPOCH;
+        let known = status(1, "True");
         let held = |new: &PodStatus, since, now| held_until(Some(&known), new, since, now);
         let heard = status(2, "True");
         assert_eq!(held(&heard, Some(since), since), Some(since + ACK_DELAY));

@@ -93,7 +93,9 @@ pub fn judge(
                 return None;
             }
             let unit = if *name == "cpu" { 1 } else { 1000 };
-            let (asked, taken, capacity) = (asked / unit, taken / unit, capacity / unit);
+            let asked = asked / unit;
+            let taken = taken / unit;
+            let capacity = capacity / unit;
             let used =
                 if reason == "Deferred" { format!(", used: {taken}") } else { String::new() };
             let message = format!("{text}: {name}, requested: {asked}{used}, capacity: {capacity}");

@@ -126,7 +126,8 @@ fn parse(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
 
 /// The common mistake in a manifest that is valid YAML, but no valid pod.
 fn mistake_in(text: &str) -> Option<skiff_yaml::Error> {
-    let (written, fields) = (Written::first(text)?, Struct::named("core.v1.Pod")?);
+    let written = Written::first(text)?;
+    let fields = Struct::named("core.v1.Pod")?;
     let pod = written.value();
     if let Some(mistake) = mistakes::in_text(text).or_else(|| written.misread()) {
         return Some(mistake);

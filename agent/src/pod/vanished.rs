@@ -33,7 +33,8 @@ pub(super) async fn note(pod: &Pod, pod_dir: &Path) {
 }
 
 fn write(pod: &Pod, file: &Path) {
-    let (text, part) = (serde_json::json!(pod).to_string(), file.with_extension("new"));
+    let text = serde_json::json!(pod).to_string();
+    let part = file.with_extension("new");
     if let Err(error) = fs::write(&part, text).and_then(|()| fs::rename(part, file)) {
         tracing::warn!(%error, "the pod's hooks and claims are not noted");
     }
@@ -130,7 +131,8 @@ fn essentials(pod: &Pod) -> Pod {
         restart_policy: whole.restart_policy.clone(),
         ..Default::default()
     };
-    let (meta, whole) = (&pod.metadata, spec(pod));
+    let meta = &pod.metadata;
+    let whole = spec(pod);
     let mut metadata = ObjectMeta { managed_fields: None, ..meta.clone() };
     if let Some(annotations) = &mut metadata.annotations {
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");

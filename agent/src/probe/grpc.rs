@@ -194,7 +194,8 @@ mod tests {
             let (to, _) = serve(request, Some(message), "0").await;
             health(to, service, Duration::from_secs(5)).await.is_ok()
         };
-        let (empty, serving): (&[u8], &[u8]) = (&[0, 0, 0, 0, 0], &[0, 0, 0, 0, 2, 0x08, 0x01]);
+        let empty: &[u8] = &[0, 0, 0, 0, 0];
+        let serving: &[u8] = &[0, 0, 0, 0, 2, 0x08, 0x01];
         assert!(is_serving("", empty, serving).await);
         assert!(is_serving("ab", &[0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b'], serving).await);
         assert!(!is_serving("", empty, &[0, 0, 0, 0, 2, 0x08, 0x02]).await);

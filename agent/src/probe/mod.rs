@@ -458,7 +458,9 @@ mod tests {
         let container: Container =
             typed(json!({"name": "c", "readinessProbe": probe, "livenessProbe": probe}));
         let known = initial_health(&container, None);
-        let (about, age, since) = (About::default(), Duration::from_secs(900), Instant::now());
+        let about = About::default();
+        let age = Duration::from_secs(900);
+        let since = Instant::now();
         runtime.set_exec_code("ask", 1);
         probes.watch(Target { about, container, id, host: None, known, age }).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -515,7 +517,8 @@ mod tests {
             {"exec": {"command": ["sleep"]}, "initialDelaySeconds": 60, "periodSeconds": 5,
              "timeoutSeconds": 5, "failureThreshold": 3}}));
         let known = initial_health(&container, None);
-        let (about, age) = (About::default(), Duration::from_secs(50));
+        let about = About::default();
+        let age = Duration::from_secs(50);
         let since = Instant::now();
         probes.watch(Target { about, container, id, host: None, known, age }).await;
         let took = killed_rx.recv().await.unwrap() - since;

@@ -340,7 +340,8 @@ impl User {
     /// because then the image decides.
     pub fn told(user: &str, groups: &[i64]) -> Option<Self> {
         let (uid, gid) = user.split_once(':')?;
-        let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
+        let uid = uid.parse().ok()?;
+        let gid = gid.parse().ok()?;
         let mut groups: Vec<i64> = groups.iter().copied().chain([gid]).collect();
         groups.sort_unstable();
         groups.dedup();

@@ -199,7 +199,8 @@ impl Content {
 
     /// Writes a tar for `docker load`. A first pass finds the layer's size and digest.
     fn write_image(&self, variants: &[Variant], out: &mut dyn Write) -> io::Result<()> {
-        let (mut hash, mut size) = (Context::new(&SHA256), 0);
+        let mut hash = Context::new(&SHA256);
+        let mut size = 0;
         self.write_layer(&mut Sink(|piece: &[u8]| {
             hash.update(piece);
             size += piece.len() as u64;
@@ -213,7 +214,8 @@ impl Content {
         self.write_layer(out)?;
 
         let layer = format!("sha256:{}", hex(hash.finish().as_ref()));
-        let (mut rest, mut manifest) = (tar::Builder::new(Vec::new()), Vec::new());
+        let mut rest = tar::Builder::new(Vec::new());
+        let mut manifest = Vec::new();
         for (names, settings) in variants {
             let config = json!({
                 "architecture": architecture(),

@@ -78,7 +78,8 @@ pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Det
     let text = |controller: &str, file: &str| text_of(mounts, cgroups, id, controller, file);
     let memory = |file: &str, name: &str| field(&text("memory", file)?, name);
     let mut disks = BTreeMap::<String, DiskIo>::new();
-    let (v1_bytes, v1_calls) = ("blkio.throttle.io_service_bytes", "blkio.throttle.io_serviced");
+    let v1_bytes = "blkio.throttle.io_service_bytes";
+    let v1_calls = "blkio.throttle.io_serviced";
     for file in ["io.stat", v1_bytes, v1_calls] {
         // `8:0 rbytes=1 wbytes=2` or `8:0 Read 1`
         for line in text("blkio", file).unwrap_or_default().lines() {
@@ -211,7 +212,8 @@ mod tests {
             ("0::/removed/c1\n", None),
         ] {
             let found = read(mounts.path(), cgroups, "c1").map(|read| {
-                let (rss, cache) = (read.memory_rss_bytes, read.memory_cache_bytes);
+                let rss = read.memory_rss_bytes;
+                let cache = read.memory_cache_bytes;
                 [read.cpu_nanos, read.memory_bytes, rss, cache, read.processes]
             });
             assert_eq!(found, expected, "{cgroups}");

@@ -72,7 +72,8 @@ pub(super) async fn keep_fresh(
     SERVER_RENEW_ERRORS.add(&[], 0);
     loop {
         SERVER_TTL.count_down(identity.end());
-        let (timer, now) = (WallTimer::start(), skiff_clock::now());
+        let timer = WallTimer::start();
+        let now = skiff_clock::now();
         let due = identity.due(now);
         let early = address_retry
             .map(|pause| later(now, pause))

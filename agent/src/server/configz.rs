@@ -80,7 +80,9 @@ fn bounds(all: &Bounds) -> Map<String, Value> {
 /// Formats a duration as Go does: `1h0m5s`.
 fn go_duration(duration: Duration) -> String {
     let all = duration.as_secs();
-    let (hours, minutes, seconds) = (all / 3600, all / 60 % 60, all % 60);
+    let hours = all / 3600;
+    let minutes = all / 60 % 60;
+    let seconds = all % 60;
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
         (0, _) => format!("{minutes}m{seconds}s"),

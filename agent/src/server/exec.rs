@@ -162,7 +162,8 @@ fn answer(node: Node, job: Job, request: Request) -> Response {
         Err(refusal) => return *refusal,
     };
     let job = Arc::new(job);
-    let (spdy_job, spdy_node) = (Arc::clone(&job), Arc::clone(&node));
+    let spdy_job = Arc::clone(&job);
+    let spdy_node = Arc::clone(&node);
     asked.answer(
         async move |socket, protocol| {
             let (incoming_tx, incoming_rx) = byte_queue::channel(INCOMING_BYTES);

@@ -102,7 +102,8 @@ async fn drain(
     wants_stdout: bool,
     outgoing: &mpsc::Sender<Outgoing>,
 ) -> Result<()> {
-    let (room, full) = (&Semaphore::new(WINDOW_BYTES as usize), &Notify::new());
+    let room = &Semaphore::new(WINDOW_BYTES as usize);
+    let full = &Notify::new();
     // Bounded by `room`.
     let (pieces_tx, mut pieces_rx) = mpsc::unbounded_channel();
     let read = async move {
@@ -195,7 +196,8 @@ mod tests {
         incoming_tx.send(Incoming::Stdin("file".into())).await.unwrap();
         drop(incoming_tx);
         let (outgoing_tx, _) = mpsc::channel(1);
-        let (runtime, terminal) = (FakeRuntime::new(), Terminal::Exec("e".into()));
+        let runtime = FakeRuntime::new();
+        let terminal = Terminal::Exec("e".into());
         let wanted = Wanted { stdin: true, ..Wanted::default() };
         let session =
             Session { id: "e".into(), output: stream::pending().boxed(), input: Box::pin(input) };

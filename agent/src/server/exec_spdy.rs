@@ -175,7 +175,8 @@ mod tests {
     /// Both ends of a connection whose client has sent two pieces of input.
     async fn upload() -> (DuplexStream, DuplexStream, Wanted) {
         let (mut client, server) = tokio::io::duplex(1 << 16);
-        let (mut encoder, mut out) = (Encoder::new().unwrap(), BytesMut::new());
+        let mut encoder = Encoder::new().unwrap();
+        let mut out = BytesMut::new();
         for (id, kind) in [(1, "error"), (3, "stdin")] {
             let headers = vec![("streamtype".to_owned(), kind.to_owned())];
             let block = encoder.encode(&headers).unwrap();

@@ -46,7 +46,8 @@ impl Master {
         name: &str,
         bytes: u64,
     ) -> io::Result<PersistentVolume> {
-        let (volume, node) = (self.volume(name).await?, self.node().await?);
+        let volume = self.volume(name).await?;
+        let node = self.node().await?;
         let is_wanted = match size_limit(&volume).filter(|_| is_home(&volume, &node)) {
             Some(limit) => bytes <= limit || self.is_claimed(volume.clone(), bytes).await?,
             None => false,
@@ -106,7 +107,8 @@ impl Master {
     }
 
     fn unread(&self, kind: &str, name: &str, error: &kube::Error) -> io::Error {
-        let (node, cause) = (&self.node, chain(error));
+        let node = &self.node;
+        let cause = chain(error);
         io::Error::other(format!("node {node} cannot read {kind} {name} from its master: {cause}"))
     }
 
@@ -192,7 +194,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_earlier_release_assigns_only_when_the_named_controller_is_gone() {
-        let ((api, master), path) = (start(), "/api/v1/nodes/n");
+        let (api, master) = start();
+        let path = "/api/v1/nodes/n";
         let named = api.get(path).unwrap();
         let controller = async {
             tokio::time::sleep(RENEWAL / 2).await;

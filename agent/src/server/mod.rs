@@ -168,7 +168,9 @@ async fn serve_routes(
             tracing::debug!(%address, "too many connections without a certificate");
             continue;
         };
-        let (acceptor, router, cancel) = (acceptor.clone(), router.clone(), cancel.clone());
+        let acceptor = acceptor.clone();
+        let router = router.clone();
+        let cancel = cancel.clone();
         let name = move || format!("connection of {address}");
         connections.spawn(guard(Work::Request, name, async move {
             tokio::select! {

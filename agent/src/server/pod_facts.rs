@@ -62,7 +62,8 @@ async fn facts(pod: &Value, running: &[Container], tags: &HashMap<&str, Tagged>)
         Err(reason) => (None, reason.to_string()),
     };
     let images = containers(pod).filter_map(|spec| {
-        let (name, (tagged, others)) = (text(&spec["name"]), tags.get(text(&spec["image"]))?);
+        let name = text(&spec["name"]);
+        let (tagged, others) = tags.get(text(&spec["image"]))?;
         let running = named(name).map(|one| &one.image_id);
         Some((name, json!({"running": running, "tagged": tagged, "otherTags": others})))
     });

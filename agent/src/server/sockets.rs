@@ -72,7 +72,8 @@ fn parse(table: impl BufRead, wanted: u8) -> io::Result<BTreeSet<SocketAddr>> {
     for line in table.lines().skip(1) {
         let line = line?;
         let mut fields = line.split_whitespace();
-        let (local, state) = (fields.nth(1), fields.nth(1));
+        let local = fields.nth(1);
+        let state = fields.nth(1);
         if state.is_some_and(|state| u8::from_str_radix(state, 16) == Ok(wanted)) {
             found.extend(local.and_then(address));
         } else if wanted == TCP_LISTEN {

@@ -143,7 +143,8 @@ async fn import(
 
 async fn receive(volumes: Arc<Transfers>, name: String, asked: Asked, connection: Upgraded) {
     let (input, mut output) = tokio::io::split(TokioIo::new(connection));
-    let (archive, progress) = (ReaderStream::with_capacity(input, 256 << 10), Progress::default());
+    let archive = ReaderStream::with_capacity(input, 256 << 10);
+    let progress = Progress::default();
     let mut lines = reports(progress.clone(), async move {
         volumes.import(&name, &asked.transfer, asked.overwrite, archive.boxed(), &progress).await
     });

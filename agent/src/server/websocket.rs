@@ -199,7 +199,8 @@ pub(super) async fn send_all<E: std::fmt::Display>(
 
 /// A WebSocket as a stream of concatenated messages, and the future that moves them.
 pub(super) fn byte_stream(socket: Socket) -> (impl skiff_http::Stream, impl Future<Output = ()>) {
-    let ((incoming, reader), (outgoing, writer)) = (duplex(PIPE_BYTES), duplex(PIPE_BYTES));
+    let (incoming, reader) = duplex(PIPE_BYTES);
+    let (outgoing, writer) = duplex(PIPE_BYTES);
     let incoming = sink::unfold(incoming, |mut incoming, bytes: Bytes| async move {
         // Fails if the reader has ended.
         let _ = incoming.write_all(&bytes).await;

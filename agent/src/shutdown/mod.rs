@@ -171,7 +171,8 @@ impl Shutdown {
             }
         }
         if granted < wanted {
-            let (granted, wanted) = (granted.as_secs(), wanted.as_secs());
+            let granted = granted.as_secs();
+            let wanted = wanted.as_secs();
             warn!(
                 granted,
                 wanted, "logind allows a shorter delay than the grace periods; pods get less time"

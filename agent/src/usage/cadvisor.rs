@@ -262,7 +262,8 @@ mod tests {
         for name in ["web", labels::SANDBOX] {
             let limits = Limits { memory_bytes: Some(64), ..Limits::default() };
             let labels = labels::of_container("i", "n", "ns", "p", name);
-            let (name, image) = (name.into(), "web:1".into());
+            let name = name.into();
+            let image = "web:1".into();
             let spec = ContainerSpec { name, image, labels, limits, ..Default::default() };
             let id = fake.create(&spec).await.unwrap();
             found.push(fake.inspect(&id).await.unwrap());

@@ -176,7 +176,8 @@ impl Meter {
         let pods = self.workers.pods();
         let volumes = futures::future::join_all(pods.iter().map(|pod| self.volume_summary(pod)));
         let (summary, volumes) = tokio::join!(self.short_summary(dir), volumes);
-        let (mut summary, running) = (summary?, self.runtime.running(&self.wanted).await?);
+        let mut summary = summary?;
+        let running = self.runtime.running(&self.wanted).await?;
         let mut volumes: HashMap<_, _> = pods.iter().map(|pod| uid(pod)).zip(volumes).collect();
         if let Some(network) = network::summary(&network::of_node(&running)) {
             summary.put(&["node", "network"], network);
@@ -385,8 +386,8 @@ fn resources(reading: &Reading) -> String {
     };
     let start_help = "Start time of the container since unix epoch in seconds";
     let error_help = "1 if a running container could not be measured, else 0";
-    let (node_cpu, node_memory) =
-        (reading.node.cpu_nanos as f64 / 1e9, reading.node.working_set() as f64);
+    let node_cpu = reading.node.cpu_nanos as f64 / 1e9;
+    let node_memory = reading.node.working_set() as f64;
     skiff_metrics::page([
         containers(
             cpu,

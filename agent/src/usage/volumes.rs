@@ -102,7 +102,8 @@ impl Meter {
     /// Counts the files of the pod's `emptyDir`s.
     async fn of_directories(&self, pod: &Pod) -> Vec<(String, Usage)> {
         let mut found = Vec::new();
-        let (pod_dir, all) = (self.pods_dir.join(uid(pod)), spec(pod).volumes.as_deref());
+        let pod_dir = self.pods_dir.join(uid(pod));
+        let all = spec(pod).volumes.as_deref();
         let deadline = skiff_clock::after(tokio::time::Instant::now(), USAGE_TIMEOUT);
         for volume in all.unwrap_or_default() {
             let dir = volume_path(&pod_dir, &volume.name);

@@ -48,7 +48,8 @@ impl Access {
             spec.groups.extend(group);
             for device in container.volume_devices.iter().flatten().filter(|it| it.name == *name) {
                 let source = ready.path.to_string_lossy().into_owned();
-                let (target, read_only) = (mount_target(&device.device_path), ready.read_only);
+                let target = mount_target(&device.device_path);
+                let read_only = ready.read_only;
                 if spec.privileged {
                     // It gets all devices of the host, whose own `/dev/xvda` would win over a
                     // device of that name, but not over a mount.

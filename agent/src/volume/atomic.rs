@@ -231,7 +231,8 @@ mod tests {
     #[test]
     fn mount_points_outlast_a_refresh_without_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, wanted) = (dir.path(), files(&[("sub/a", "1")]));
+        let dir = dir.path();
+        let wanted = files(&[("sub/a", "1")]);
         write(dir, &wanted, None).unwrap();
         let point = Path::new("sub/key");
         super::super::subpath::ensure_mount_point(dir, point, &dir.join("sub/a")).unwrap();

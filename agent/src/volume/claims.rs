@@ -16,7 +16,8 @@ const FILE: &str = "claims.json";
 
 /// The volumes that a purge of `data_dir` erases, as `NAMESPACE/CLAIM` or else `pv/NAME`.
 pub fn on_disk(data_dir: &Path) -> Vec<String> {
-    let (dir, claims) = (persistent::volumes_dir(data_dir), read(data_dir));
+    let dir = persistent::volumes_dir(data_dir);
+    let claims = read(data_dir);
     let mut erased = skiff_files::data_dir::entries(data_dir).unwrap_or_default();
     erased.retain(|path| !path.is_symlink());
     let names = local::list(&dir).unwrap_or_default().into_iter().filter(|name| {
@@ -28,7 +29,8 @@ pub fn on_disk(data_dir: &Path) -> Vec<String> {
 
 /// Notes the claims of all volumes, and then those of new ones whenever `changed` is notified.
 pub(super) async fn keep(client: &kube::Client, data_dir: &Path, changed: &Notify) {
-    let (api, mut asked) = (Api::all(client.clone()), BTreeSet::new());
+    let api = Api::all(client.clone());
+    let mut asked = BTreeSet::new();
     loop {
         if let Err(error) = ensure(&api, data_dir, &mut asked).await {
             tracing::warn!(%error, "claims of the volumes not noted");
@@ -48,7 +50,8 @@ async fn ensure(
     data_dir: &Path,
     asked: &mut BTreeSet<String>,
 ) -> io::Result<()> {
-    let (volumes, before) = (persistent::volumes_dir(data_dir), read(data_dir));
+    let volumes = persistent::volumes_dir(data_dir);
+    let before = read(data_dir);
     let names = blocking(move || local::list(&volumes)).await?;
     asked.retain(|name| names.contains(name) && before.contains_key(name));
     let mut claims = BTreeMap::new();
@@ -60,7 +63,8 @@ async fn ensure(
     if claims == before {
         return Ok(());
     }
-    let (dir, text) = (data_dir.join(DIR), serde_json::to_vec(&claims)?);
+    let dir = data_dir.join(DIR);
+    let text = serde_json::to_vec(&claims)?;
     blocking(move || {
         mounts::ensure_dir(&dir, 0o700)?;
         skiff_files::replace(&dir.join(FILE), &text, skiff_files::Access::Private)
@@ -82,7 +86,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_claim_is_remembered_without_its_object() {
-        let (dir, fake) = (tempfile::tempdir().unwrap(), FakeApi::new());
+        let dir = tempfile::tempdir().unwrap();
+        let fake = FakeApi::new();
         let [bound, orphan] = [1, 2].map(|end| format!("pvc-00000000-0000-0000-0000-{end:012}"));
         for name in [&bound, &orphan, "photos"] {
             std::fs::create_dir_all(dir.path().join("volumes").join(name)).unwrap();

@@ -54,7 +54,8 @@ pub async fn container_mounts(
         )
         .await
         .map_err(|error| {
-            let (name, container) = (&mount.name, &container.name);
+            let name = &mount.name;
+            let container = &container.name;
             let failed = wrong(format!(
                 "failed to prepare {what} {name:?} of container {container:?}: {error}"
             ));

@@ -74,7 +74,8 @@ pub(crate) async fn volume_at(
     root: Option<&Path>,
     path: &str,
 ) -> Option<String> {
-    let (mounts, path) = (container.volume_mounts.clone()?, path.to_owned());
+    let mounts = container.volume_mounts.clone()?;
+    let path = path.to_owned();
     let find = move |root: Option<&Path>| {
         let real = |path: &str| {
             let path = image::normal(Path::new(path));
@@ -110,7 +111,8 @@ impl MountTable {
     /// The directory that the container reaches at `path`; `None` if a link leads off its claims.
     pub(crate) async fn follow(&self, path: &Path) -> io::Result<Option<Directory>> {
         let Some(first) = self.directory(path) else { return Ok(None) };
-        let (table, path) = (self.clone(), path.to_owned());
+        let table = self.clone();
+        let path = path.to_owned();
         may_hang(first.root(), ANSWER, move |_| {
             let real = image::resolve(&path, &|step| {
                 let found = table.directory(step).ok_or(ErrorKind::NotFound)?;
@@ -143,7 +145,8 @@ impl Directory {
 
     /// Whether it is known to have got its first files from `source`.
     pub(crate) async fn is_from(&self, source: &Path) -> bool {
-        let (sub, source) = (self.sub.clone(), source.to_owned());
+        let sub = self.sub.clone();
+        let source = source.to_owned();
         let check = move |root: &Path| first_copy::is_from(root, &sub, &source);
         may_hang(self.root(), ANSWER, check).await.unwrap_or(false)
     }
@@ -176,7 +179,8 @@ impl Directory {
 
     /// Gives it the files and the owner of `source`, which must stay until this ends or is dropped.
     pub(crate) async fn fill(&self, source: Source, fs_group: Option<i64>) -> io::Result<()> {
-        let (this, caller) = (self.clone(), Arc::new(()));
+        let this = self.clone();
+        let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let copy = move |_: &Path| {
             first_copy::ensure(this.root(), &this.sub, &source, fs_group, &|| {

@@ -102,7 +102,8 @@ impl Drivers {
                 None => None,
             },
         };
-        let (key, now) = ((uid(wanted.pod).to_owned(), name.clone()), skiff_clock::now());
+        let key = (uid(wanted.pod).to_owned(), name.clone());
+        let now = skiff_clock::now();
         let due = *self.due.lock().entry(key.clone()).or_insert(now);
         if let Some(intact) = intact.clone().filter(|_| !is_known || due > now) {
             volumes.renew_by(due);
@@ -143,7 +144,8 @@ impl Drivers {
         let mut record = plan_record(records, &volume.name, driver.plugin(), persistent)?;
         record.write(pod_dir).await?;
 
-        let (place, data_dir) = (record.place(pod_dir), data_dir_of(pod_dir));
+        let place = record.place(pod_dir);
+        let data_dir = data_dir_of(pod_dir);
         let read_only = is_only_read(pod, volume);
         let request = Request { pod, source, place: &place, read_only, data_dir, lookup };
         let mounted = storage("volume_mount", driver.plugin(), driver.set_up(&request)).await?;
@@ -212,7 +214,8 @@ impl Drivers {
     pub(crate) async fn usage(&self, pod_dir: &Path) -> Vec<(String, Usage)> {
         let measure = |record: Record| async move {
             let driver = self.find(|driver| driver.plugin() == record.plugin)?;
-            let (place, ready) = (record.place(pod_dir), record.ready?);
+            let place = record.place(pod_dir);
+            let ready = record.ready?;
             if !ready.is_intact().await {
                 return None;
             }
@@ -297,7 +300,9 @@ async fn set_ownership(
     let group = group.filter(|_| mounted.fs_group && !read_only && !is_given);
     let active = if is_persistent { lookup.active_pod_dirs() } else { Vec::new() };
     let relabel = mounted.relabel && lookup.needs_labels().await?;
-    let (change, pod_dir, name) = (GroupChange::of(pod), pod_dir.to_owned(), volume.name.clone());
+    let change = GroupChange::of(pod);
+    let pod_dir = pod_dir.to_owned();
+    let name = volume.name.clone();
     let give = move |path: &Path| {
         let mut kept_group = None;
         if let Some(group) = group {

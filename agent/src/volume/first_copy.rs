@@ -90,7 +90,8 @@ pub(super) fn is_due(root: &Path, sub: &Path, may_write: bool) -> io::Result<boo
 
 /// Whether `root`/`sub` is marked as a copy of `source`.
 pub(super) fn is_from(root: &Path, sub: &Path, source: &Path) -> io::Result<bool> {
-    let (dir, mut mark) = (open_beneath(root, sub, false)?, [0; libc::PATH_MAX as usize]);
+    let dir = open_beneath(root, sub, false)?;
+    let mut mark = [0; libc::PATH_MAX as usize];
     let length = getxattr(path_of(&dir), FILLED, &mut mark)?;
     Ok(mark[..length] == *source.as_os_str().as_bytes())
 }
@@ -112,7 +113,8 @@ pub(super) fn ensure(
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(()) };
     let parent = File::from(open_beneath(root, parent, true)?);
     let dir = path_of(&parent).join(name);
-    let (lock_path, staging) = (beside(&dir, "lock"), beside(&dir, "copy"));
+    let lock_path = beside(&dir, "lock");
+    let staging = beside(&dir, "copy");
     let lock = lock(&lock_path)?;
     remove_tree(&staging)?;
     if lock.metadata()?.len() > 0 || is_new(&dir, true)? {

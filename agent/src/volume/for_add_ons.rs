@@ -149,7 +149,8 @@ fn for_logs(mounts: &[Mount], log_dir: &Path, logs_dir: Option<&Path>) -> Vec<(M
         }
     };
     for mount in mounts {
-        let (source, target) = (Path::new(&mount.source), Path::new(&mount.target));
+        let source = Path::new(&mount.source);
+        let target = Path::new(&mount.target);
         if source == Path::new("/var/log") && source != log_dir {
             for part in ["pods", "containers"] {
                 add(&log_dir.join(part), &target.join(part), &source.join(part));
@@ -176,7 +177,9 @@ mod tests {
             (DOCKER_LOGS, "/d", DOCKER_LOGS, ""),
             (DOCKER_LOGS, "/d", "/disk", "/disk:/disk"),
         ] {
-            let (source, target, propagation) = (path.into(), "/in".into(), Propagation::Private);
+            let source = path.into();
+            let target = "/in".into();
+            let propagation = Propagation::Private;
             let mounts = [Mount { source, target, read_only: false, propagation }];
             let more = for_logs(&mounts, Path::new(log_dir), Some(Path::new(docker)));
             let more = more.iter().map(|(one, _)| format!("{}:{}", one.source, one.target));
@@ -190,7 +193,8 @@ mod tests {
             return;
         }
         let root = tempfile::tempdir().unwrap();
-        let (layout, file) = (Layout::of(root.path()), root.path().join("volume/file"));
+        let layout = Layout::of(root.path());
+        let file = root.path().join("volume/file");
         let volume = file.parent().unwrap();
         fs::create_dir(volume).unwrap();
         fs::write(&file, "").unwrap();
@@ -205,9 +209,11 @@ mod tests {
         if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
             return;
         }
-        let (temporary, none) = (tempfile::tempdir().unwrap(), None::<&str>);
+        let temporary = tempfile::tempdir().unwrap();
+        let none = None::<&str>;
         let root = temporary.path().canonicalize().unwrap();
-        let (dir, inner) = (root.join("k"), root.join("k/inner"));
+        let dir = root.join("k");
+        let inner = root.join("k/inner");
         fs::create_dir_all(&inner).unwrap();
         // The mounts end with the thread's namespace.
         let test = move || {

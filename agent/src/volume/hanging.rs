@@ -48,7 +48,8 @@ async fn run_in_turn<T: Send + 'static>(
     work: PathWork<T>,
 ) -> io::Result<T> {
     let run = async {
-        let (turn, path) = (turn_of(path).lock_owned().await, path.to_owned());
+        let turn = turn_of(path).lock_owned().await;
+        let path = path.to_owned();
         let (done_tx, done_rx) = tokio::sync::oneshot::channel();
         std::thread::Builder::new().name("volume".into()).spawn(move || {
             let done = in_host_namespace(|| {
@@ -199,7 +200,8 @@ mod tests {
     #[tokio::test]
     async fn a_hanging_path_takes_one_thread_and_delays_no_other() {
         let (go_tx, go_rx) = std::sync::mpsc::channel::<()>();
-        let (hung, other) = (Path::new("/hung"), Path::new("/other"));
+        let hung = Path::new("/hung");
+        let other = Path::new("/other");
         let first = may_hang(hung, SHORT, move |_| Ok(go_rx.recv().is_ok())).await;
         assert_eq!(first.unwrap_err().kind(), ErrorKind::TimedOut);
         assert!(may_hang(hung, SHORT, |_| Ok(())).await.is_err());
@@ -227,7 +229,8 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (pod, point) = (dir.path().join("pod"), dir.path().join("pod/volume"));
+        let pod = dir.path().join("pod");
+        let point = dir.path().join("pod/volume");
         std::fs::create_dir_all(&point).unwrap();
         let fuse = std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", fuse.as_raw_fd());

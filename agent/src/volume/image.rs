@@ -50,8 +50,8 @@ pub(super) fn find(pod_dir: &Path, volume: &str) -> Result<PathBuf, NotUnpacked>
 pub(super) async fn lay_out(mut tar: Tar, dir: &Path) -> io::Result<()> {
     // Volume names never begin with a dot.
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let (saved, half) =
-        (dir.with_file_name(format!(".{name}.tar")), dir.with_file_name(format!(".{name}")));
+    let saved = dir.with_file_name(format!(".{name}.tar"));
+    let half = dir.with_file_name(format!(".{name}"));
     if let Some(parent) = dir.parent() {
         let parent = parent.to_owned();
         blocking(move || ensure_dir(&parent, 0o755)).await?;
@@ -139,7 +139,8 @@ struct Parts {
 
 impl Parts {
     fn of(file: &mut File) -> io::Result<Self> {
-        let (mut places, mut links) = (HashMap::new(), HashMap::new());
+        let mut places = HashMap::new();
+        let mut links = HashMap::new();
         for entry in tar::Archive::new(file).entries_with_seek()? {
             let entry = entry?;
             let path = entry.path()?.into_owned();
@@ -223,7 +224,8 @@ fn apply(layer: impl Read, root: &Path) -> io::Result<()> {
         entry.unpack(&target)?;
         // Images that were not built by Docker may lack an owner.
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
-        let (user, group) = (id(entry.header().uid()), id(entry.header().gid()));
+        let user = id(entry.header().uid());
+        let group = id(entry.header().gid());
         if gives_away {
             lchown(&target, Some(user), Some(group))?;
         }
@@ -257,7 +259,8 @@ type ReadLink<'a> = &'a dyn Fn(&Path) -> io::Result<PathBuf>;
 
 /// Resolves `/`, `..` and links as a container would. The result is relative to its root.
 pub(super) fn resolve(path: &Path, read_link: ReadLink<'_>) -> io::Result<PathBuf> {
-    let (mut inside, mut links_left) = (PathBuf::new(), MAX_LINKS);
+    let mut inside = PathBuf::new();
+    let mut links_left = MAX_LINKS;
     walk(read_link, &mut inside, path, &mut links_left).map(|()| inside)
 }
 
@@ -454,7 +457,8 @@ mod tests {
     #[test]
     fn links_are_resolved_inside_the_volume() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, outside) = (dir.path().join("v"), dir.path().join("outside"));
+        let root = dir.path().join("v");
+        let outside = dir.path().join("outside");
         fs::write(&outside, "mine").unwrap();
         let absolute = outside.to_str().unwrap();
         let put = |parts: &[Part<'_>]| apply(layer(parts).as_slice(), &root);

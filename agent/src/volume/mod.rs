@@ -316,7 +316,8 @@ async fn prepare_files(
     let Wanted { pod, volume, pod_dir, lookup } = wanted;
     let fs_group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let dir = volume_path(pod_dir, &volume.name);
-    let (marked, name) = (pod_dir.to_owned(), volume.name.clone());
+    let marked = pod_dir.to_owned();
+    let name = volume.name.clone();
     if let Some(source) = &volume.empty_dir {
         let medium = empty_dir::medium(pod, source, &sources.allocatable)?;
         let group = fs_group.and_then(|group| u32::try_from(group).ok());
@@ -328,7 +329,8 @@ async fn prepare_files(
         return Ok(Prepared { path: dir, ..Prepared::default() });
     }
     if let Some(host) = &volume.host_path {
-        let (path, kind) = (host_path::place(pod_dir, &host.path), host.type_.clone());
+        let path = host_path::place(pod_dir, &host.path);
+        let kind = host.type_.clone();
         let make = move |path: &Path| host_path::ensure(path, kind.as_deref());
         mounts::may_hang(&path, mounts::ANSWER, make).await?;
         mark(pod_dir, &name, &path)?;
@@ -452,7 +454,8 @@ pub(crate) async fn read_end(path: &Path, bytes: usize) -> std::io::Result<Vec<u
 /// write to. Does not follow symbolic links out of the volume, and reads only regular
 /// files.
 pub(crate) async fn read_beneath(root: &Path, sub: &str, bytes: usize) -> std::io::Result<String> {
-    let (root, sub) = (root.to_owned(), sub.to_owned());
+    let root = root.to_owned();
+    let sub = sub.to_owned();
     let read = blocking(move || subpath::read(&root, Path::new(&sub), bytes)).await?;
     String::from_utf8(read).map_err(std::io::Error::other)
 }
@@ -460,7 +463,8 @@ pub(crate) async fn read_beneath(root: &Path, sub: &str, bytes: usize) -> std::i
 /// Opens the file or directory `sub` in `root`, which others can write to. Does not
 /// follow symbolic links out of `root`, and refuses other file types.
 pub(crate) async fn open_beneath(root: &Path, sub: &str) -> std::io::Result<std::fs::File> {
-    let (root, sub) = (root.to_owned(), sub.to_owned());
+    let root = root.to_owned();
+    let sub = sub.to_owned();
     blocking(move || subpath::open_to_read(&root, Path::new(&sub))).await
 }
 

@@ -77,7 +77,8 @@ pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
 
 /// The NFS mounts at and below `dir`.
 pub(super) fn nfs_below(dir: &Path) -> io::Result<Vec<NfsMount>> {
-    let (dir, table) = (resolved(dir)?, fs::read("/proc/thread-self/mounts")?);
+    let dir = resolved(dir)?;
+    let table = fs::read("/proc/thread-self/mounts")?;
     let table = String::from_utf8_lossy(&table);
     Ok(table.lines().filter_map(nfs_of).filter(|mount| mount.point.starts_with(&dir)).collect())
 }
@@ -182,7 +183,8 @@ mod tests {
             ("[::1]:/ /p nfs4 rw,addr=::1 0 0", "::1", Some("/")),
             ("nas:/a /p nfs rw,mountaddr=192.0.2.2,addr=192.0.2.1 0 0", "192.0.2.1", None),
         ] {
-            let (server, path) = (server.parse().ok(), path.map(PathBuf::from));
+            let server = server.parse().ok();
+            let path = path.map(PathBuf::from);
             assert_eq!(nfs_of(line), Some(NfsMount { point: "/p".into(), server, path }));
         }
         assert_eq!(nfs_of("nfsd /proc/fs/nfsd nfsd rw 0 0"), None);
@@ -208,7 +210,9 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().canonicalize().unwrap().join("a pod");
         let [outer, plain] = ["outer", "plain/deep"].map(|name| dir.join(name));
-        let (inner, file, bound) = (outer.join("inner"), dir.join("file"), dir.join("bound"));
+        let inner = outer.join("inner");
+        let file = dir.join("file");
+        let bound = dir.join("bound");
         fs::create_dir_all(&outer).unwrap();
         fs::create_dir_all(&plain).unwrap();
         fs::write(&file, "text").unwrap();

@@ -235,7 +235,8 @@ mod tests {
             return;
         }
         let temporary = tempfile::tempdir().unwrap();
-        let (pod, host) = (temporary.path().join("pod"), temporary.path().join("host"));
+        let pod = temporary.path().join("pod");
+        let host = temporary.path().join("host");
         let place = pod.join("volumes/data");
         fs::create_dir_all(&place).unwrap();
         fs::create_dir_all(&host).unwrap();

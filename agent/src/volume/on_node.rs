@@ -37,7 +37,8 @@ impl Driver for OnNode {
             }
             let kind = local.fs_type.as_deref().filter(|kind| !kind.is_empty());
             mount_disk(request, &local.path, kind).await?;
-            let (path, relabel) = (request.place.dir.clone(), !request.read_only);
+            let path = request.place.dir.clone();
+            let relabel = !request.read_only;
             return Ok(Mounted { path, fs_group: true, relabel, ..Mounted::default() });
         }
         let (Source::Persistent(volume), false) = (request.source, request.source.is_block())

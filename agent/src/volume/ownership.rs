@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn the_group_applies_recursively_without_following_links() {
         let dir = tempfile::tempdir().unwrap();
-        let (volume, outside) = (dir.path().join("volume"), dir.path().join("outside"));
+        let volume = dir.path().join("volume");
+        let outside = dir.path().join("outside");
         fs::create_dir_all(volume.join("a")).unwrap();
         fs::write(&outside, "").unwrap();
         fs::write(volume.join("a/file"), "").unwrap();
@@ -120,7 +121,8 @@ mod tests {
         }
         drop(here);
         let group = i64::from(nix::unistd::getegid().as_raw());
-        let (thread, root) = (std::thread::Builder::new().stack_size(256 << 10), volume.clone());
+        let thread = std::thread::Builder::new().stack_size(256 << 10);
+        let root = volume.clone();
         thread.spawn(move || give_to_group(&root, group, false)).unwrap().join().unwrap().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode(&volume.join("a/file")), 0o660);

@@ -51,7 +51,8 @@ pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> O
         return Some(format!("PVC {} is being deleted", name(&claim.metadata)));
     }
     (owned && !is_own).then(|| {
-        let (claim, pod) = (name(&claim.metadata), name(&pod.metadata));
+        let claim = name(&claim.metadata);
+        let pod = name(&pod.metadata);
         format!("PVC {claim} was not created for pod {pod} (pod is not owner)")
     })
 }
@@ -98,7 +99,8 @@ pub(super) fn source(volume: &PersistentVolume, volumes_dir: &Path) -> Result<So
     if skiff_files::is_same_place(Path::new(&local.path), own.path()) {
         Ok(Source::Ours(own, size_limit(volume)))
     } else {
-        let (path, ours) = (&local.path, volumes_dir.display());
+        let path = &local.path;
+        let ours = volumes_dir.display();
         Err(format!("volume lies in {path}, this node keeps its volumes in {ours}").into())
     }
 }

@@ -68,7 +68,9 @@ impl Record {
     }
 
     pub(super) async fn write(&self, pod_dir: &Path) -> io::Result<()> {
-        let (dir, file, text) = (dir(pod_dir), self.file(pod_dir), serde_json::to_vec(self)?);
+        let dir = dir(pod_dir);
+        let file = self.file(pod_dir);
+        let text = serde_json::to_vec(self)?;
         blocking(move || {
             // Without parents: a late write must not bring back a removed pod.
             match std::fs::create_dir(dir) {

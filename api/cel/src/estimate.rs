@@ -186,7 +186,9 @@ pub(crate) fn each_element(args: &[Operand]) -> CallEstimate {
 
 /// `text.replace(old, new)`
 pub(crate) fn replace(args: &[Operand]) -> CallEstimate {
-    let (text, old, new) = (args[0].size(), args[1].size(), args[2].size());
+    let text = args[0].size();
+    let old = args[1].size();
+    let new = args[2].size();
     // Replacing nothing puts the new text around each character. Otherwise the most
     // comes of replacing the shortest text by the longest.
     let bound = |text: u64, old: u64, new: u64, shrinks: bool| {

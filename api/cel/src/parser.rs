@@ -297,7 +297,8 @@ impl<'s> Parser<'s> {
     }
 
     fn list(&mut self, at: usize) -> Parsed<'s> {
-        let (mut elements, mut depth) = (Vec::new(), 0);
+        let mut elements = Vec::new();
+        let mut depth = 0;
         while !self.take("]")? {
             let optional = self.take("?")?;
             let value = self.expression()?;
@@ -312,7 +313,8 @@ impl<'s> Parser<'s> {
     }
 
     fn map(&mut self, at: usize) -> Parsed<'s> {
-        let (mut entries, mut depth) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut depth = 0;
         while !self.take("}")? {
             let optional = self.take("?")?;
             let key = self.expression()?;
@@ -329,7 +331,8 @@ impl<'s> Parser<'s> {
     }
 
     fn message(&mut self, at: usize, name: String) -> Parsed<'s> {
-        let (mut fields, mut depth) = (Vec::new(), 0);
+        let mut fields = Vec::new();
+        let mut depth = 0;
         while !self.take("}")? {
             let optional = self.take("?")?;
             let field = self.name()?;

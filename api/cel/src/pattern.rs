@@ -83,7 +83,8 @@ impl Pattern {
         let tree = ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated);
         let effort = Effort::of(tree.as_ref().ok(), translated.len());
         let error = tree.err().map(|err| failure(source, err.kind()));
-        let (source, translated) = (source.into(), translated.into());
+        let source = source.into();
+        let translated = translated.into();
         Ok((Pattern { source, translated, states, effort, regex: OnceLock::new() }, error))
     }
 
@@ -351,7 +352,8 @@ impl<'s> Translator<'s> {
             self.out.push('^');
             self.rest = rest;
         }
-        let (mut is_first, mut after_dash) = (true, false);
+        let mut is_first = true;
+        let mut after_dash = false;
         loop {
             let Some(next) = self.next() else { return Err(SyntaxError::Bracket) };
             let was_dash = std::mem::replace(&mut after_dash, next == '-');

@@ -84,14 +84,16 @@ impl Url {
             return Err(UrlError::Syntax("net/url: invalid userinfo"));
         }
         unescape(user, |_| true)?;
-        let (scheme, path) = (scheme.to_ascii_lowercase(), escaped_path(path)?);
+        let scheme = scheme.to_ascii_lowercase();
+        let path = escaped_path(path)?;
         Ok(Url { scheme, host, path, query: query.into() })
     }
 }
 
 /// Decodes `%41` and its like, of the bytes that may be escaped.
 pub(crate) fn unescape(text: &str, may_be_escaped: fn(u8) -> bool) -> Result<Vec<u8>, UrlError> {
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text);
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text;
     while let Some((plain, after)) = rest.split_once('%') {
         let (digits, after) = after.split_at(after.floor_char_boundary(2));
         let is_hex = digits.len() == 2 && digits.bytes().all(|b| b.is_ascii_hexdigit());

@@ -115,7 +115,8 @@ impl Recorder {
         reason: impl Into<Cow<'static, str>>,
         message: String,
     ) {
-        let (regarding, reason) = (regarding.clone(), reason.into());
+        let regarding = regarding.clone();
+        let reason = reason.into();
         self.send(Event { component, regarding, severity, reason, message, action: None });
     }
 
@@ -160,7 +161,8 @@ impl Writer {
         let Err(error) = self.write(event, at).await else { return };
         let is_expected = is_namespace_terminating(&error)
             || matches!(&error, kube::Error::Api(status) if status.code == 404);
-        let (reason, ObjectReference { namespace, name, .. }) = (&*event.reason, &event.regarding);
+        let reason = &*event.reason;
+        let ObjectReference { namespace, name, .. } = &event.regarding;
         if self.options.warns && !is_expected {
             warn!(reason, namespace, name, error = chain(&error), "cannot record event");
         } else {
@@ -182,7 +184,8 @@ impl Writer {
     }
 
     async fn write(&mut self, event: &Event, at: Timestamp) -> kube::Result<()> {
-        let (client, namespace) = (self.client.clone(), event.namespace());
+        let client = self.client.clone();
+        let namespace = event.namespace();
         if event.action.is_some() {
             let api = Api::of_resource(client, "events.k8s.io", "v1", "events", namespace);
             let event = event.with_action(at);
@@ -251,7 +254,8 @@ impl Event {
 
     /// The first Event of a series in the core API.
     fn counted(&self, name: String, at: Timestamp, host: &Option<String>) -> core::Event {
-        let (name, namespace) = (Some(name), Some(self.namespace().to_owned()));
+        let name = Some(name);
+        let namespace = Some(self.namespace().to_owned());
         let component = Some(self.component.to_owned());
         core::Event {
             metadata: ObjectMeta { name, namespace, ..ObjectMeta::default() },

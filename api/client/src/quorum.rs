@@ -21,7 +21,8 @@ const CAUSE: &str = "NoQuorum";
 pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 'static) -> Client {
     let lost = Arc::new(lost);
     let service = tower::service_fn(move |request: http::Request<Body>| {
-        let (client, lost) = (client.clone(), Arc::clone(&lost));
+        let client = client.clone();
+        let lost = Arc::clone(&lost);
         async move {
             let answer = client.send(request).await?;
             if !matches!(answer.status().as_u16(), 401 | 500..=504) {

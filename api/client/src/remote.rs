@@ -330,8 +330,8 @@ mod tests {
             let authority = authority();
             let (server, _served) = authority.serve(FINE).await;
             let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let (address, mut config) =
-                (proxy.local_addr().unwrap(), kube::Config::new(server.clone()));
+            let address = proxy.local_addr().unwrap();
+            let mut config = kube::Config::new(server.clone());
             config.proxy_url = Some(format!("{scheme}://a:b%40@{address}").parse().unwrap());
             config.root_cert = Some(vec![authority.1.to_vec()]);
             tokio::spawn(async move {

@@ -22,7 +22,8 @@ fn server(answers: Vec<(StatusCode, Vec<Value>)>) -> (Client, Log) {
     let answers = Arc::new(Mutex::new(answers.into_iter()));
     let asked = Arc::clone(&log);
     let service = tower::service_fn(move |request: http::Request<Body>| {
-        let (answers, asked) = (Arc::clone(&answers), Arc::clone(&asked));
+        let answers = Arc::clone(&answers);
+        let asked = Arc::clone(&asked);
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect_bytes().await.unwrap();

@@ -80,7 +80,8 @@ where
     K: DeserializeOwned + Send + 'static,
 {
     let round = move || {
-        let (config, backoff) = (config.clone(), backoff.clone());
+        let config = config.clone();
+        let backoff = backoff.clone();
         let served = futures::stream::iter(versions.clone()).flat_map(move |api| {
             let events = watch_with(api, config.clone(), backoff.clone());
             events.take_while(|event| ready(!is_not_served(event)))

@@ -31,7 +31,8 @@ pub fn root(name: &str) -> Value {
 
 /// Returns the schemas of these types and of all that they refer to, by name.
 pub fn definitions<'a>(names: impl IntoIterator<Item = &'a str>) -> Map<String, Value> {
-    let (mut found, mut wanted) = (Map::new(), Vec::from_iter(names));
+    let mut found = Map::new();
+    let mut wanted = Vec::from_iter(names);
     while let Some(name) = wanted.pop() {
         if !found.contains_key(name) {
             found.insert(name.to_owned(), parse(name));

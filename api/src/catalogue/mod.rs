@@ -76,7 +76,8 @@ impl Catalogue {
             }
         }
         groups.iter_mut().for_each(|(_, versions)| versions.sort_by(|a, b| version::compare(a, b)));
-        let (by_plural, by_kind) = (index(|r| r.plural), index(|r| r.kind));
+        let by_plural = index(|r| r.plural);
+        let by_kind = index(|r| r.kind);
         Self { by_plural, by_kind, entries, groups, members: OnceLock::new() }
     }
 

@@ -117,7 +117,8 @@ static ALL: LazyLock<Vec<Outline>> = LazyLock::new(|| {
 
 /// Fails to compile if there are more than `N` entries.
 const fn copy<const N: usize>(mut groups: &[&[Resource]]) -> [Option<Outline>; N] {
-    let (mut outlines, mut count) = ([None; N], 0);
+    let mut outlines = [None; N];
+    let mut count = 0;
     while let [group, later @ ..] = groups {
         let mut entries = *group;
         while let [entry, rest @ ..] = entries {

@@ -88,7 +88,8 @@ impl Resource {
         if (self.group, self.plural) != ("", "persistentvolumes") {
             return;
         }
-        let (status, old) = (new.place(&["status"]), &old["status"]);
+        let status = new.place(&["status"]);
+        let old = &old["status"];
         if !status[TIME].is_null() && status[TIME] != old[TIME] {
             return;
         }

@@ -44,7 +44,8 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
         let names = definition.pointer(path).cloned().unwrap_or_default();
         serde_json::from_value(names).unwrap_or_default()
     };
-    let (wanted, accepted) = (names("/spec/names"), names("/status/acceptedNames"));
+    let wanted = names("/spec/names");
+    let accepted = names("/status/acceptedNames");
     let free =
         |name: &str, own: &str, taken: &HashSet<String>| name == own || !taken.contains(name);
     let mut new = accepted.clone();
@@ -98,8 +99,8 @@ pub fn plan_status(definition: &Value, taken: &Taken, now: &str) -> Option<Value
         None => {
             set(&mut status, NAMES_ACCEPTED, "True", "NoConflicts", "no conflicts found", now);
             if !holds(&status, ESTABLISHED) {
-                let (reason, message) =
-                    ("InitialNamesAccepted", "the initial names have been accepted");
+                let reason = "InitialNamesAccepted";
+                let message = "the initial names have been accepted";
                 set(&mut status, ESTABLISHED, "True", reason, message, now);
             }
         }

@@ -47,7 +47,8 @@ impl Entries {
         let current: HashMap<_, _> = current.map(|now| ((&now.name, &now.uid), now)).collect();
         for (_, custom) in self.known.values() {
             let kind = custom.kind();
-            let (before, version) = (kind.definition(), kind.version());
+            let before = kind.definition();
+            let version = kind.version();
             let now = current.get(&(&before.name, &before.uid)).copied();
             if before.is_outline() || now.is_some_and(|now| Arc::ptr_eq(now, before)) {
                 continue;
@@ -62,7 +63,8 @@ impl Entries {
     }
 
     fn entry(&mut self, kind: Kind) -> &'static Resource {
-        let (definition, version) = (&kind.definition, kind.version());
+        let definition = &kind.definition;
+        let version = kind.version();
         let warning = version.deprecated.then(|| kind.deprecation_warning());
         let key = Key {
             group: definition.group.clone(),
@@ -84,7 +86,8 @@ impl Entries {
     }
 
     fn resource(&mut self, key: &Key, behaviour: &'static Custom) -> Resource {
-        let (group, version) = (self.text(&key.group), self.text(&key.version));
+        let group = self.text(&key.group);
+        let version = self.text(&key.version);
         let kind = self.text(&key.names.kind);
         let mut subresources = Vec::new();
         if key.status {

@@ -107,7 +107,8 @@ impl Kind {
 
     /// The definition's own warning, or one that names the best newer version.
     pub(super) fn deprecation_warning(&self) -> String {
-        let (Definition { group, names, versions, .. }, own) = (&*self.definition, self.version());
+        let Definition { group, names, versions, .. } = &*self.definition;
+        let own = self.version();
         let usable = versions.iter().filter(|other| other.served && !other.deprecated);
         let newer = usable.filter(|other| version::compare(&other.name, &own.name).is_lt());
         let best = newer.min_by(|a, b| version::compare(&a.name, &b.name));

@@ -105,7 +105,8 @@ fn versions_are_converted_by_name() {
     let entries = entries(json!([old, new]));
     let names: Vec<_> = entries.iter().map(|entry| entry.version).collect();
     assert_eq!(names, ["v2", "v1"]);
-    let (v2, v1) = (entries[0].behaviour.custom().unwrap(), entries[1].behaviour.custom().unwrap());
+    let v2 = entries[0].behaviour.custom().unwrap();
+    let v1 = entries[1].behaviour.custom().unwrap();
     let bytes = |version: &str, revision: u64| {
         format!(
             r#"{{"kind":"Widget","apiVersion":"a.example/{version}","metadata":{{"resourceVersion":"{revision}"}}}}"#

@@ -547,7 +547,8 @@ mod tests {
     fn an_update_keeps_its_alternative() {
         let mode = |name: &str| json!({"properties": {"mode": {"enum": [name]}}});
         let schema = Schema::read(&json!({"oneOf": [mode("a"), mode("b")], "not": mode("c")}));
-        let (old, new) = (json!({"mode": "a", "size": 1}), json!({"mode": "a", "size": 2}));
+        let old = json!({"mode": "a", "size": 1});
+        let new = json!({"mode": "a", "size": 2});
         assert!(validate(&new, Some(&old), &schema, "").is_empty());
     }
 

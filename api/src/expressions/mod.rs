@@ -23,7 +23,8 @@ pub fn env() -> Env {
 /// of a field error.
 pub fn compile(env: &Env, source: &str, wanted: &[Type]) -> Result<Program, String> {
     let program = env.compile(source).map_err(|err| format!("compilation failed: {err}"))?;
-    let (found, names) = (program.ty().to_string(), wanted.iter().map(Type::to_string));
+    let found = program.ty().to_string();
+    let names = wanted.iter().map(Type::to_string);
     let names: Vec<String> = names.collect();
     match &names[..] {
         _ if names.contains(&found) => Ok(program),

@@ -39,7 +39,8 @@ pub fn status(
         .collect();
     let environments: Vec<_> =
         types.iter().map(|(kind, ty)| (kind, environment(spec, ty))).collect();
-    let (mut warnings, mut bytes) = (Vec::new(), 0);
+    let mut warnings = Vec::new();
+    let mut bytes = 0;
     for (index, validation) in items(&spec["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {
             let source = validation[field].as_str().unwrap_or_default();
@@ -76,7 +77,8 @@ fn matched(
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
         let texts =
             |field: &str| items(&rule[field]).iter().filter_map(Value::as_str).collect::<Vec<_>>();
-        let (groups, versions) = (texts("apiGroups"), texts("apiVersions"));
+        let groups = texts("apiGroups");
+        let versions = texts("apiVersions");
         let plurals = texts("resources");
         if plurals.is_empty() || groups.contains(&"*") || versions.contains(&"*") {
             continue;

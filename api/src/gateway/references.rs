@@ -82,7 +82,9 @@ enum Role {
 /// The Secrets and ConfigMaps of the settings, of all policies, and of the Ingresses, Gateways and
 /// ListenerSets that Skiff serves.
 pub fn named<'a>(all: &[&'a Summary]) -> BTreeSet<&'a Object> {
-    let (mut ingress_classes, mut gateway_classes, mut grants) = (vec![], vec![], vec![]);
+    let mut ingress_classes = vec![];
+    let mut gateway_classes = vec![];
+    let mut grants = vec![];
     for Summary { own, role, .. } in all {
         match role {
             &Role::IngressClass { ref controller, is_default } => {
@@ -150,7 +152,8 @@ pub fn permits(grant: &Value, from: &Object, to: &Object) -> bool {
 
 impl Summary {
     fn new(group: &'static str, kind: &'static str, object: &Value, role: Role) -> Self {
-        let (namespace, name) = (meta::namespace(object).into(), meta::name(object).into());
+        let namespace = meta::namespace(object).into();
+        let name = meta::name(object).into();
         Self { own: Object { group, kind, namespace, name }, role, targets: Vec::new() }
     }
 

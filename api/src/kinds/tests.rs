@@ -39,7 +39,8 @@ fn write(mut object: Value, old: Option<&Value>, part: Part) -> Value {
 fn verdicts() {
     let tables: Vec<Table> = serde_yaml::from_str(include_str!("verdicts.yaml")).unwrap();
     for Table { object, create, update } in tables {
-        let (kind, stored) = (behaviour(&object), write(object.clone(), None, Part::Main));
+        let kind = behaviour(&object);
+        let stored = write(object.clone(), None, Part::Main);
         assert_eq!(kind.validate_create(&stored), [], "{object}");
         for (cases, old) in [(create, None), (update, Some(&stored))] {
             for (pointer, value, expected) in cases {

@@ -41,7 +41,8 @@ impl Changes {
     }
 
     fn of(children: Vec<(Element, Changes)>) -> Self {
-        let (mut written, mut removed) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut removed = Vec::new();
         for (element, child) in children {
             match (child.written.is_empty(), child.removed.is_empty()) {
                 (true, true) => {}
@@ -66,7 +67,8 @@ pub fn compare<'a>(old: &Value, new: &Value, object: impl Into<Type<'a>>) -> Cha
 }
 
 fn walk(old: Option<&Value>, new: Option<&Value>, tree: Tree<'_>) -> Changes {
-    let (old, new) = (old.filter(|old| !old.is_null()), new.filter(|new| !new.is_null()));
+    let old = old.filter(|old| !old.is_null());
+    let new = new.filter(|new| !new.is_null());
     let children = match tree {
         Tree::Leaf => None,
         Tree::Struct(_) | Tree::Schema(..) | Tree::Map(_) | Tree::Any => of_members(old, new, tree),
@@ -85,7 +87,8 @@ fn of_members(
     new: Option<&Value>,
     tree: Tree<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
-    let (before, after) = (members(old), members(new));
+    let before = members(old);
+    let after = members(new);
     // The fields that Go always writes come and go with their object.
     let is_whole = old.is_none() != new.is_none();
     let implied = match tree {
@@ -132,15 +135,18 @@ fn of_items(
     new: Option<&Value>,
     tree: Tree<'_>,
 ) -> Option<Vec<(Element, Changes)>> {
-    let (before, after) = (grouped(items(old), tree), grouped(items(new), tree));
+    let before = grouped(items(old), tree);
+    let after = grouped(items(new), tree);
     if before.is_empty() && after.is_empty() {
         return None;
     }
     let mut children = Vec::new();
-    let (mut before, mut after) = (before.as_slice(), after.as_slice());
+    let mut before = before.as_slice();
+    let mut after = after.as_slice();
     while let Some(element) = first(before, after) {
         let element = element.clone();
-        let (lefts, rights) = (take(&mut before, &element), take(&mut after, &element));
+        let lefts = take(&mut before, &element);
+        let rights = take(&mut after, &element);
         let changes = match (lefts, rights) {
             ([] | [_], [] | [_]) => {
                 walk(lefts.first().map(|l| l.1), rights.first().map(|r| r.1), tree.item())

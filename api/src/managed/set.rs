@@ -87,8 +87,8 @@ impl FieldSet {
         }
         let mine = std::mem::take(&mut self.children);
         self.children.reserve(mine.len().max(other.children.len()));
-        let (mut mine, mut theirs) =
-            (mine.into_iter().peekable(), other.children.into_iter().peekable());
+        let mut mine = mine.into_iter().peekable();
+        let mut theirs = other.children.into_iter().peekable();
         loop {
             let order = match (mine.peek(), theirs.peek()) {
                 (Some(mine), Some(theirs)) => mine.0.cmp(&theirs.0),

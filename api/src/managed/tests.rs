@@ -58,7 +58,8 @@ fn only_the_owner_sets_a_nullable_field_to_null() {
             "items": {"type": "integer"}},
     }}));
     let of = Type::Custom(&schema);
-    let (full, nulls) = (json!({"o": {"a": 1}, "l": [1]}), json!({"o": null, "l": null}));
+    let full = json!({"o": {"a": 1}, "l": [1]});
+    let nulls = json!({"o": null, "l": null});
     for (manager, expected) in [("owner", &nulls), ("other", &full)] {
         let mut managers = Managers::default();
         let live = managers.apply(&json!({}), &full, of, &writer("owner", T1), false).unwrap();
@@ -310,7 +311,8 @@ fn the_oldest_updaters_are_merged() {
     for at in 0..20 {
         let mut new = live.clone();
         new["data"][format!("k{at:02}")] = json!("v");
-        let (name, now) = (format!("m{at:02}"), format!("2026-01-01T00:01:{at:02}Z"));
+        let name = format!("m{at:02}");
+        let now = format!("2026-01-01T00:01:{at:02}Z");
         managers.update(compare(&live, &new, config_map), &writer(&name, &now));
         live = new;
     }

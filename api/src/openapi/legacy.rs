@@ -97,7 +97,8 @@ pub(super) fn set_apart(
         Some(dot) => name[..=dot].to_owned(),
         None => String::new(),
     };
-    let (old, current) = (prefix(name), prefix(&current));
+    let old = prefix(name);
+    let current = prefix(&current);
     (difference.edit)(resource.kind, schema);
     let mut names = Vec::new();
     for short in difference.types {

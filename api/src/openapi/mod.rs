@@ -89,7 +89,8 @@ pub fn v3(catalogue: &Catalogue, group: &str, version: &str) -> Option<Value> {
     if members.is_empty() {
         return None;
     }
-    let (dialect, mut paths) = (Dialect::V3, Map::new());
+    let dialect = Dialect::V3;
+    let mut paths = Map::new();
     for resource in members {
         operations::add(&mut paths, resource, dialect);
     }
@@ -106,7 +107,8 @@ pub fn v3(catalogue: &Catalogue, group: &str, version: &str) -> Option<Value> {
 
 /// The version 2 document with all kinds.
 pub fn v2(catalogue: &Catalogue) -> Value {
-    let (dialect, mut paths) = (Dialect::V2, Map::new());
+    let dialect = Dialect::V2;
+    let mut paths = Map::new();
     for resource in catalogue.all() {
         operations::add(&mut paths, resource, dialect);
     }

@@ -347,8 +347,10 @@ fn parameters(of: &Value) -> Vec<ParametersItem> {
 
 impl Parameter {
     fn new(parameter: &Value) -> Parameter {
-        let (name, description) = (text(&parameter["name"]), text(&parameter["description"]));
-        let (r#in, r#type) = (text(&parameter["in"]), text(&parameter["type"]));
+        let name = text(&parameter["name"]);
+        let description = text(&parameter["description"]);
+        let r#in = text(&parameter["in"]);
+        let r#type = text(&parameter["type"]);
         let required = parameter["required"] == true;
         let unique_items = parameter["uniqueItems"] == true;
         let non_body = match r#in.as_str() {

@@ -58,7 +58,8 @@ pub(super) fn of<'a>(
             resource.kind,
         ));
         if resource.verbs.contains(&"list") {
-            let (list, list_name) = (list_of(resource, &schema, &name), format!("{name}List"));
+            let list = list_of(resource, &schema, &name);
+            let list_name = format!("{name}List");
             let kind = resource.list_kind();
             kinds.entry(list_name.clone()).or_default().push(gvk(
                 resource.group,

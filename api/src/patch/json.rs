@@ -32,7 +32,8 @@ pub fn apply_json(object: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let mut document = Document { root: object, copyable: None, touched: 0 };
     for (index, operation) in operations(patch)?.iter().enumerate() {
         document.apply(operation).map_err(|Failure(error, why)| {
-            let (op, path) = (&operation["op"], &operation["path"]);
+            let op = &operation["op"];
+            let path = &operation["path"];
             error(format!("JSON patch: operation {index}, {op} at {path}: {why}"))
         })?;
     }
@@ -79,7 +80,9 @@ impl Document<'_> {
     fn apply(&mut self, operation: &Value) -> Result<(), Failure> {
         let text =
             |field| operation[field].as_str().ok_or_else(|| unfit(format!("it has no {field}")));
-        let (op, path, value) = (text("op")?, text("path")?, &operation["value"]);
+        let op = text("op")?;
+        let path = text("path")?;
+        let value = &operation["value"];
         match op {
             "add" => self.add(path, value.clone())?,
             "remove" => _ = self.remove(path)?,

@@ -28,7 +28,8 @@ pub(super) fn arrange(
 ) -> Vec<Value> {
     let wanted: HashMap<String, usize> = ranks(wanted.iter().map(|item| identity(item, key)));
     let old: HashMap<String, usize> = ranks(old.iter().cloned());
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for item in merged {
         let id = identity(&item, key);
         let place = old.get(&id).copied();

@@ -148,7 +148,8 @@ struct KeyedList<'a> {
 
 impl KeyedList<'_> {
     fn diff(&self, patch: &mut Object, original: &[Value], modified: &[Value], current: &[Value]) {
-        let (before, now) = (self.by_key(original), self.by_key(current));
+        let before = self.by_key(original);
+        let now = self.by_key(current);
         let wanted = self.by_key(modified);
         if wanted.len() < modified.len() || now.len() < current.len() {
             return self.diff_ambiguous(patch, original, modified, current);

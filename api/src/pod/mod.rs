@@ -198,7 +198,8 @@ pub fn requests(pod: &Pod, given: Option<&PodStatus>) -> BTreeMap<String, i64> {
         }
     };
     let spec = spec(pod);
-    let (mut sidecars, mut most) = (BTreeMap::new(), BTreeMap::new());
+    let mut sidecars = BTreeMap::new();
+    let mut most = BTreeMap::new();
     for init in spec.init_containers.iter().flatten() {
         if is_sidecar(init) {
             add(&mut sidecars, of(init));
@@ -237,7 +238,8 @@ pub fn memory_limit(pod: &Pod) -> Option<i64> {
     {
         return Some(whole);
     }
-    let (mut beside, mut most) = (0_i64, 0);
+    let mut beside = 0_i64;
+    let mut most = 0;
     for init in spec.init_containers.iter().flatten() {
         let own = of(init)?;
         most = most.max(beside.saturating_add(own));

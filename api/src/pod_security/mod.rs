@@ -130,7 +130,8 @@ impl Policies {
         let labels = &namespace["metadata"]["labels"];
         let mut read = |mode: &str, fallback: Level| {
             let mut policy = Policy { level: Level::Privileged, version: Version::Latest };
-            let (level, version) = (format!("{PREFIX}{mode}"), format!("{PREFIX}{mode}-version"));
+            let level = format!("{PREFIX}{mode}");
+            let version = format!("{PREFIX}{mode}-version");
             let mut refuse = |key: &str, value: &str, detail: &str| {
                 errors.push(FieldError {
                     field: format!("metadata.labels[{key}]"),

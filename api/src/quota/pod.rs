@@ -48,7 +48,8 @@ fn total(pod: &Value, side: &str, overhead: bool, of: impl Fn(&Value) -> Usage) 
     for container in items(&spec["containers"]) {
         add(&mut sum, &of(container));
     }
-    let (mut sidecars, mut peak) = (Usage::new(), Usage::new());
+    let mut sidecars = Usage::new();
+    let mut peak = Usage::new();
     for container in items(&spec["initContainers"]) {
         let mut own = of(container);
         if container["restartPolicy"] == "Always" {

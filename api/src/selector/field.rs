@@ -87,7 +87,8 @@ fn terms(text: &str) -> impl Iterator<Item = &str> {
 
 fn split(term: &str) -> Option<(&str, &str, bool)> {
     let at = term.find('=')?;
-    let (field, value) = (&term[..at], &term[at + 1..]);
+    let field = &term[..at];
+    let value = &term[at + 1..];
     match field.strip_suffix('!') {
         Some(field) => Some((field, value, false)),
         None => Some((field, value.strip_prefix('=').unwrap_or(value), true)),

@@ -53,7 +53,8 @@ fn shape_of(path: &str) -> Option<&'static Struct> {
     }
     let is_version = |part: &str| matches!(part.as_bytes(), [b'v', b'1'..=b'9', ..]);
     let mut parts = path.rsplit("::");
-    let (name, version) = (parts.next()?, parts.find(|part| is_version(part))?);
+    let name = parts.next()?;
+    let version = parts.find(|part| is_version(part))?;
     Struct::of_kind(parts.next()?, version, name)
 }
 

@@ -6,7 +6,8 @@ use serde_json::Value;
 /// Writes a duration with one or two units: `5s`, `2m30s`, `3h`, `8d`, `2y5d`.
 /// The longer it is, the coarser.
 pub fn human_duration(seconds: i64) -> String {
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
     let days = hours / 24;
     let two = |large: i64, unit: &str, small: i64, rest: &str| match small {
         0 => format!("{large}{unit}"),

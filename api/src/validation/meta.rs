@@ -73,8 +73,9 @@ pub fn generic_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<FieldError> {
 /// A `generateName` has been turned into a name before.
 pub(crate) fn object_meta(errors: &mut Errors, meta: &ObjectMeta, rules: MetaRules) {
     let path = Path::root("metadata");
-    let (name, prefix, namespace) =
-        (text(&meta.name), text(&meta.generate_name), text(&meta.namespace));
+    let name = text(&meta.name);
+    let prefix = text(&meta.generate_name);
+    let namespace = text(&meta.namespace);
     if !prefix.is_empty() {
         errors.invalid_each(&path.child("generateName"), prefix, (rules.name)(prefix, true));
     }

@@ -28,7 +28,8 @@ fn max_length(value: &str, max: usize) -> Vec<String> {
 
 /// Whether `value` starts and ends with an `edge` byte and has only those and `inner` bytes.
 pub(crate) fn matches_word(value: &str, edge: impl Fn(u8) -> bool, inner: &[u8]) -> bool {
-    let (first, last) = (value.bytes().next(), value.bytes().next_back());
+    let first = value.bytes().next();
+    let last = value.bytes().next_back();
     first.is_some_and(&edge)
         && last.is_some_and(&edge)
         && value.bytes().all(|byte| edge(byte) || inner.contains(&byte))

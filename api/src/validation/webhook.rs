@@ -39,7 +39,8 @@ fn service(errors: &mut Errors, service: &ServiceReference, path: &Path<'_>) {
     for message in names::port_number(port) {
         errors.invalid(&path.child("port"), port, format!("port is not valid: {message}"));
     }
-    let (value, path) = (text(&service.path), path.child("path"));
+    let value = text(&service.path);
+    let path = path.child("path");
     if matches!(value, "" | "/") {
         return;
     }

@@ -28,7 +28,8 @@ pub(crate) fn outlines(current: &[Outline]) -> Vec<Outline> {
         let name = (moved.group, moved.version, moved.plural);
         let now = current.iter().find(|now| (now.group, now.version, now.plural) == name)?;
         let (kind, plural, singular) = moved.called.unwrap_or((now.kind, now.plural, now.singular));
-        let (to_current, allows) = (Some(moved.to_current), Some(moved.allows));
+        let to_current = Some(moved.to_current);
+        let allows = Some(moved.allows);
         let view = Outline { group: old.group, version: old.version, categories: &[], ..*now };
         Some(Outline { kind, plural, singular, to_current, allows, ..view })
     }))

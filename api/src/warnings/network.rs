@@ -120,7 +120,8 @@ pub fn service_account(account: &Value, warnings: &mut Warnings) {
 /// itself.
 pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];
-    let (group, version) = (text(&spec["group"]), text(&spec["version"]));
+    let group = text(&spec["group"]);
+    let version = text(&spec["version"]);
     let mut served = catalogue::groups().iter();
     let is_served = served.any(|(name, versions)| *name == group && versions.contains(&version));
     if let Some(behind) = spec.get("service").filter(|service| service.is_object() && is_served) {

@@ -47,7 +47,8 @@ pub fn pod(pod: &Value, warnings: &mut Warnings) {
 /// Warns about the metadata and the spec of a pod. `path` is the path of the pod
 /// with a trailing dot.
 pub(super) fn pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) {
-    let (spec, at) = (&pod["spec"], format!("{path}spec"));
+    let spec = &pod["spec"];
+    let at = format!("{path}spec");
     placement(warnings, &at, spec);
     warnings.annotations(path, pod, OLD_ANNOTATIONS);
     for (at, volume) in items(&spec["volumes"], &format!("{at}.volumes")) {
@@ -84,10 +85,8 @@ pub(super) fn pod_or_template(warnings: &mut Warnings, path: &str, pod: &Value) 
 fn placement(warnings: &mut Warnings, at: &str, spec: &Value) {
     labels::map(warnings, &format!("{at}.nodeSelector"), &spec["nodeSelector"]);
     let affinity = &spec["affinity"];
-    let (required, preferred) = (
-        "requiredDuringSchedulingIgnoredDuringExecution",
-        "preferredDuringSchedulingIgnoredDuringExecution",
-    );
+    let required = "requiredDuringSchedulingIgnoredDuringExecution";
+    let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
     if let Some(nodes) = affinity.get("nodeAffinity") {
         let path = format!("{at}.affinity.nodeAffinity");
         let terms = format!("{path}.{required}.nodeSelectorTerms");
@@ -131,7 +130,8 @@ fn selector(warnings: &mut Warnings, at: &str, term: &Value) {
 }
 
 fn containers(warnings: &mut Warnings, path: &str, pod: &Value) {
-    let (spec, annotations) = (&pod["spec"], &pod["metadata"]["annotations"]);
+    let spec = &pod["spec"];
+    let annotations = &pod["metadata"]["annotations"];
     let annotated = |warnings: &mut Warnings, key: &str, warning| {
         if annotations.get(key).is_some() {
             warnings.at(&format!("{path}metadata.annotations[{key}]"), warning);
@@ -175,7 +175,8 @@ fn bytes(warnings: &mut Warnings, path: &str, amounts: &Value) {
 fn environment(warnings: &mut Warnings, path: &str, list: &Value) {
     let mut seen = HashSet::new();
     for (at, variable) in items(list, path) {
-        let (name, value) = (text(&variable["name"]), text(&variable["value"]));
+        let name = text(&variable["name"]);
+        let value = text(&variable["value"]);
         if seen.insert(name) {
             continue;
         }

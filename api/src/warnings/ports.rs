@@ -31,9 +31,11 @@ impl<'a> Ports<'a> {
 
     fn add_port(&mut self, warnings: &mut Warnings, at: String, port: &'a Value) {
         let number = |field: &str| port[field].as_i64().unwrap_or(0);
-        let (name, protocol, host) =
-            (text(&port["name"]), text(&port["protocol"]), text(&port["hostIP"]));
-        let (own, host_port) = ((number("containerPort"), protocol), number("hostPort"));
+        let name = text(&port["name"]);
+        let protocol = text(&port["protocol"]);
+        let host = text(&port["hostIP"]);
+        let own = (number("containerPort"), protocol);
+        let host_port = number("hostPort");
         if !host.is_empty() && host_port == 0 {
             warnings.at(
                 &at,

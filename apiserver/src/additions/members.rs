@@ -230,7 +230,8 @@ pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
 /// See [`crate::ApiServer::obtain_vote`]. The request is a flag in the member's contact, which
 /// leaders of all releases follow.
 pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
-    let (id, mut changed) = (store.stats().member, store.members_changed());
+    let id = store.stats().member;
+    let mut changed = store.members_changed();
     while !store.is_etcd() {
         let members = store.members();
         let is_full = members.iter().filter(|member| member.voter).count() >= MAX_VOTERS;
@@ -255,7 +256,8 @@ pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
 async fn status(store: &Store) -> GroupStatus {
     let has_leader = store.leadership().borrow().leader.is_some();
     let has_quorum = Some(has_leader && can_read(store).await);
-    let (last_index, last_term) = (Some(store.stats().last_index), Some(store.last_term()));
+    let last_index = Some(store.stats().last_index);
+    let last_term = Some(store.last_term());
     GroupStatus { group: group(store), last_index, last_term, has_quorum }
 }
 
@@ -336,7 +338,8 @@ async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Bod
     let id = apply(store, Change::AddLearner { id: 0, contact }).await?;
     // Read now, they include the key of any rotation that did not wait for the new member.
     let keys = shared_keys(&config.data_dir)?;
-    let (cluster_cidr, service_cidr) = (config.cluster_cidr, config.service_cidr);
+    let cluster_cidr = config.cluster_cidr;
+    let service_cidr = config.service_cidr;
     json(&JoinAnswer { id, keys, cluster_cidr, service_cidr })
 }
 
@@ -461,7 +464,8 @@ mod tests {
         assert_eq!(status(&stores[0]).await.has_quorum, Some(false));
         let led = *stores[0].leadership().wait_for(|now| now.leader.is_some()).await.unwrap();
         let id = led.leader.unwrap();
-        let (leader, other) = (&stores[id as usize - 1], &stores[id as usize % 2]);
+        let leader = &stores[id as usize - 1];
+        let other = &stores[id as usize % 2];
         obtain_vote(other).await.unwrap();
         for _ in 0..2 {
             remove(leader, id).await.unwrap();
@@ -473,7 +477,8 @@ mod tests {
 
     #[test]
     fn a_new_master_stores_only_shared_keys() {
-        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let from = tempfile::tempdir().unwrap();
+        let to = tempfile::tempdir().unwrap();
         let config = Config::new(from.path(), ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into());
         drop(crate::open_pki(&config).unwrap());
         let key = pki::encryption_key(from.path()).unwrap();
@@ -483,7 +488,8 @@ mod tests {
         assert_eq!(pki::encryption_key(to.path()).unwrap(), key);
         assert!(!to.path().join("elsewhere").exists());
         let joined = Config { data_dir: to.path().to_owned(), ..config.clone() };
-        let (ours, theirs) = (crate::open_pki(&config).unwrap(), crate::open_pki(&joined).unwrap());
+        let ours = crate::open_pki(&config).unwrap();
+        let theirs = crate::open_pki(&joined).unwrap();
         assert_eq!(ours.ca_pem(), theirs.ca_pem());
     }
 }

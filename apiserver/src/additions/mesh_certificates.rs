@@ -36,7 +36,8 @@ pub(crate) async fn authorize(
     user: &UserInfo,
     info: &RequestInfo,
 ) -> Result<(), ApiError> {
-    let (namespace, account) = (&*info.namespace, &*info.name);
+    let namespace = &*info.namespace;
+    let account = &*info.name;
     let why = match (&*user.name, user.node_of_token()) {
         (gateway::USER, _) if (namespace, account) != (gateway::NAMESPACE, gateway::NAME) => {
             "the gateway gets only its own certificate".to_owned()

@@ -247,14 +247,18 @@ mod tests {
     #[tokio::test]
     async fn a_backup_has_its_keys_at_each_step_of_a_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, file, keys) = (dir.path(), dir.path().join("backup"), pki::dir(dir.path()));
+        let data = dir.path();
+        let file = dir.path().join("backup");
+        let keys = pki::dir(dir.path());
         crate::open_pki(&Config::new(data, ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into()))
             .unwrap();
         let store = Store::memory().await.unwrap();
         store.use_key(&pki::encryption_key(data).unwrap()).await.unwrap();
         let settings = Settings { command: "up".into(), ..Settings::default() };
         attach(&store, data, settings.clone());
-        let (key, other, new) = (RecoveryKey([1; 32]), RecoveryKey([2; 32]), [3; 32]);
+        let key = RecoveryKey([1; 32]);
+        let other = RecoveryKey([2; 32]);
+        let new = [3; 32];
         let round_trip = async || {
             let pieces = store.backup().await.unwrap().flat_map(Result::unwrap);
             std::fs::write(&file, Vec::from_iter(pieces)).unwrap();

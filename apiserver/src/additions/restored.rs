@@ -124,7 +124,8 @@ fn marked(mut object: Value) -> Value {
 
 /// The user may have rescued such a volume after the backup.
 fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
-    let (uid, claim) = (&volume["spec"]["claimRef"]["uid"], &claim["metadata"]);
+    let uid = &volume["spec"]["claimRef"]["uid"];
+    let claim = &claim["metadata"];
     let is_ending = claim["uid"] != *uid || claim["deletionTimestamp"].is_string();
     volume["spec"][POLICY] == "Delete" && uid.is_string() && is_ending
 }

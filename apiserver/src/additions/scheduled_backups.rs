@@ -122,7 +122,8 @@ impl Master<'_> {
         // The pause after which a failed backup is repeated, unless the schedule comes first.
         let mut retry_pause = None;
         loop {
-            let (timer, now) = (WallTimer::start(), skiff_clock::now());
+            let timer = WallTimer::start();
+            let now = skiff_clock::now();
             // An attempt in the future means that the clock has gone back.
             if let Some(last) = attempt.filter(|last| *last <= now) {
                 let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
@@ -172,8 +173,8 @@ impl Master<'_> {
             Some(nodes) => nodes.thresholds().await,
             None => Thresholds::around(&files.own_dirs[0]),
         };
-        let (backup, bytes) =
-            (self.store.backup().await.map_err(io::Error::other)?, self.store.bytes());
+        let backup = self.store.backup().await.map_err(io::Error::other)?;
+        let bytes = self.store.bytes();
         files.apart(move |files| files.add(backup, bytes, &thresholds, now)).await
     }
 
@@ -320,7 +321,8 @@ impl Files {
         let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
         if self.own_dirs.iter().any(|own| device(own) == device(&self.dir)) {
             let disk = rustix::fs::statvfs(&self.dir)?;
-            let (free, needed) = (disk.f_bavail * disk.f_frsize, bytes + RESERVE);
+            let free = disk.f_bavail * disk.f_frsize;
+            let needed = bytes + RESERVE;
             if free < needed {
                 return Err(io::Error::other(format!(
                     "the disk of the data directory has {} MiB free and needs {}; make room, or \
@@ -366,7 +368,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_oldest_own_backups_are_deleted() {
-        let (dir, store) = (tempfile::tempdir().unwrap(), Store::memory().await.unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::memory().await.unwrap();
         let of = |prefix: &str| Files {
             dir: dir.path().join("b"),
             prefix: prefix.into(),
@@ -374,7 +377,8 @@ mod tests {
             keep: 2,
             own_dirs: [dir.path().into(), dir.path().join("store")],
         };
-        let (own, other) = (of("skiff-1-a-"), of("skiff-1-a-b-"));
+        let own = of("skiff-1-a-");
+        let other = of("skiff-1-a-b-");
         let at = |hour: i64| Timestamp::from_second(1_800_000_000 + hour * 3600).unwrap();
         let times = |files: &Files, now| Vec::from_iter(files.list(now).into_iter().map(|it| it.0));
         let none = &Thresholds::default();

@@ -68,11 +68,13 @@ impl Conversions {
         object: &Value,
     ) -> Result<Option<Value>, ApiError> {
         let Some(kind) = version.behaviour.custom() else { return Ok(None) };
-        let (definition, wanted) = (kind.definition(), version.api_version());
+        let definition = kind.definition();
+        let wanted = version.api_version();
         if !definition.converts_by_webhook || object["apiVersion"] == wanted {
             return Ok(None);
         }
-        let (conversion, objects) = (definition.conversion(), vec![object.clone()]);
+        let conversion = definition.conversion();
+        let objects = vec![object.clone()];
         // Boxed, so that the futures of all other requests stay small.
         let converted =
             Box::pin(conversion_webhook::convert(&self.0, conversion, &wanted, objects));

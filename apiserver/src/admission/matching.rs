@@ -185,7 +185,8 @@ impl Rule {
 
 /// The other versions under which the kind of a request is served.
 fn equivalents(request: &Attributes<'_>) -> Vec<&'static Resource> {
-    let (resource, subresource) = (request.resource, request.info.subresource.as_str());
+    let resource = request.resource;
+    let subresource = request.info.subresource.as_str();
     let stored = resource.stored();
     let same_kind = |other: &&'static Resource| {
         std::ptr::eq(*other, stored)

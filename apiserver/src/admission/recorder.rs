@@ -32,7 +32,8 @@ impl Recorder {
     /// Adds a warning, unless it is there already: a write that lost a race passes
     /// admission again.
     pub fn warn(&self, warning: impl Into<String>) {
-        let (warning, mut records) = (warning.into(), self.0.lock());
+        let warning = warning.into();
+        let mut records = self.0.lock();
         let has_room =
             records.warnings.len() < MAX_WARNINGS && records.warning_bytes < MAX_WARNING_BYTES;
         if has_room && !records.warnings.contains(&warning) {

@@ -24,8 +24,10 @@ pub(super) fn plan(
     let mut errors = Vec::new();
     let policy = spec["ipFamilyPolicy"].as_str().unwrap_or("SingleStack");
     let wrong_policy = |why| invalid_field("spec.ipFamilyPolicy", json!(policy), why);
-    let (mut families, old_families) = (named(spec), named(old));
-    let (ips, old_ips) = (cluster_ips(spec), cluster_ips(old));
+    let mut families = named(spec);
+    let old_families = named(old);
+    let ips = cluster_ips(spec);
+    let old_ips = cluster_ips(old);
     // Status updates and finalizers must pass, whatever rules an object was stored under.
     // `PreferDualStack` also keeps its one family when the cluster gains another.
     let is_same = |field: &&str| spec[field] == old[field];

@@ -83,7 +83,8 @@ impl Allocator {
     /// this name would inherit. Those of a selector are left to their controller.
     pub(crate) fn plan_remove(snapshot: &Snapshot, service: &Value) -> Plan {
         let mut plan = Self::plan_delete(service);
-        let (namespace, name) = (object::meta(service, "namespace"), object::meta(service, "name"));
+        let namespace = object::meta(service, "namespace");
+        let name = object::meta(service, "name");
         if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
             && let Some(entry) =
                 snapshot.get(&object_keys::object("", "endpoints", namespace, name))
@@ -300,7 +301,8 @@ fn node_port(port: &Value) -> i64 {
 /// Completes an update before it is validated: copies omitted allocations from the old
 /// version, and removes fields that the new type does not use.
 pub(crate) fn carry_over(service: &mut Value, old: &Value) {
-    let (was, is) = (text(old, "/spec/type").to_owned(), text(service, "/spec/type").to_owned());
+    let was = text(old, "/spec/type").to_owned();
+    let is = text(service, "/spec/type").to_owned();
     let is = if is.is_empty() { "ClusterIP".to_owned() } else { is };
     let has_address = |kind: &str| kind != "ExternalName";
     let has_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
@@ -337,7 +339,8 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
             }
         }
     }
-    let (needed, needs) = (needs_health_check(old), needs_health_check(service));
+    let needed = needs_health_check(old);
+    let needs = needs_health_check(service);
     let spec = service.place(&["spec"]);
     let number = before["healthCheckNodePort"].as_i64().unwrap_or(0);
     if needed && needs && spec["healthCheckNodePort"].as_i64().unwrap_or(0) == 0 {
@@ -356,7 +359,8 @@ fn carry_node_ports(ports: &mut Value, before: &Value, needed: bool) {
     let numbers = |ports: &Value| -> HashSet<i64> {
         ports.as_array().into_iter().flatten().map(node_port).filter(|port| *port != 0).collect()
     };
-    let (had, has) = (numbers(before), numbers(ports));
+    let had = numbers(before);
+    let has = numbers(ports);
     let by_name: HashMap<String, i64> =
         before.as_array().into_iter().flatten().map(|port| (name(port), node_port(port))).collect();
     for port in ports.as_array_mut().into_iter().flatten() {

@@ -67,7 +67,8 @@ impl Ports {
     }
 
     pub(super) fn pick(&self, free: impl Fn(u16) -> bool) -> Option<u16> {
-        let (first, last) = (u32::from(*self.range.start()), u32::from(*self.range.end()));
+        let first = u32::from(*self.range.start());
+        let last = u32::from(*self.range.end());
         let size = last - first + 1;
         // As upstream, 16 to 128 low ports are reserved for explicit requests.
         let reserved = if size < 32 { 0 } else { (size / 32).clamp(16, 128) };

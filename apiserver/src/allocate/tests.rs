@@ -224,7 +224,9 @@ fn outcome(planned: &Result<Plan, ApiError>, service: &Value) -> String {
 #[tokio::test]
 async fn families_follow_the_policy_and_the_cluster() {
     let store = Store::memory().await.unwrap();
-    let (single, prefer, require) = ("SingleStack", "PreferDualStack", "RequireDualStack");
+    let single = "SingleStack";
+    let prefer = "PreferDualStack";
+    let require = "RequireDualStack";
     let cases = [
         (DUAL, single, json!({}), "IPv4"),
         ("fd00::/112,10.96.0.0/16", prefer, json!({}), "IPv6 IPv4"),

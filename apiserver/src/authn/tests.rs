@@ -103,7 +103,8 @@ async fn tokens_expire_with_account_and_pod() {
 async fn tokens_end_a_minute_after_a_deletion_that_a_finalizer_holds() {
     for (resource, name, uid) in [("serviceaccounts", "bot", "sa-1"), ("pods", "p", "pod-1")] {
         let fixture = Fixture::new().await;
-        let (token, now) = (fixture.token(bound("p", "pod-1")).unwrap(), Timestamp::now());
+        let token = fixture.token(bound("p", "pod-1")).unwrap();
+        let now = Timestamp::now();
         let metadata = json!({ "uid": uid, "deletionTimestamp": skiff_api::meta::rfc3339(now) });
         fixture.write(resource, name, &json!({ "metadata": metadata })).await;
         let is_valid = |seconds| fixture.ask(&token, now + Duration::from_secs(seconds)).is_ok();
@@ -201,9 +202,11 @@ async fn a_token_in_a_secret_is_valid_while_the_secret_holds_it() {
 
 #[tokio::test]
 async fn tokens_have_a_minute_of_leeway_and_mounted_ones_last_a_year() {
-    let (fixture, now) = (Fixture::new().await, Timestamp::from_second(1 << 31).unwrap());
+    let fixture = Fixture::new().await;
+    let now = Timestamp::from_second(1 << 31).unwrap();
     let at = |seconds: i64| Timestamp::from_second(now.as_second() + seconds).unwrap();
-    let (pod, own) = (&bound("p", "pod-1")["boundObjectRef"], fixture.authenticator.issuer());
+    let pod = &bound("p", "pod-1")["boundObjectRef"];
+    let own = fixture.authenticator.issuer();
     for (seconds, object, audiences, lasts) in [
         (3607, pod, vec![], 365 * 24 * 3600),
         (3600, pod, vec![], 3600),

@@ -133,7 +133,8 @@ impl Authenticator {
             return Ok(None);
         }
         let text = |key: &str| reference[key].as_str().unwrap_or_default();
-        let (kind, name) = (text("kind"), text("name"));
+        let kind = text("kind");
+        let name = text("name");
         let (resource, scope) = match (text("apiVersion"), kind) {
             ("v1" | "", "Pod") => ("pods", namespace),
             ("v1" | "", "Secret") => ("secrets", namespace),

@@ -245,7 +245,9 @@ impl Policy {
             }
             // Selected aggregates count by their parts. Their stored rules would circle for
             // ever among roles that select each other.
-            let (mut desired, mut seen, mut open) = (Vec::new(), HashSet::new(), vec![name]);
+            let mut desired = Vec::new();
+            let mut seen = HashSet::new();
+            let mut open = vec![name];
             while let Some(next) = open.pop() {
                 let part = &self.cluster_roles[next];
                 if part.selectors.is_empty() {

@@ -80,7 +80,8 @@ fn served() -> Vec<Value> {
 fn plan(served: &[Value], observed: &[Value]) -> Vec<Step> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let names = |objects: &[Value]| objects.iter().map(name).collect::<HashSet<_>>();
-    let (desired, existing) = (names(served), names(observed));
+    let desired = names(served);
+    let existing = names(observed);
     let missing = served.iter().filter(|object| !existing.contains(&name(object)));
     let dropped = observed.iter().filter(|object| {
         object["metadata"]["labels"][AUTOMANAGED].is_string() && !desired.contains(&name(object))

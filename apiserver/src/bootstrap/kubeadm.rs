@@ -59,7 +59,8 @@ async fn ensure(
     config: &Config,
     kubeconfig: &str,
 ) -> kube::Result<()> {
-    let (secrets, now) = (objects.list("", "secrets", NAMESPACE), jiff::Timestamp::now());
+    let secrets = objects.list("", "secrets", NAMESPACE);
+    let now = jiff::Timestamp::now();
     let keys: BTreeMap<_, _> = secrets.iter().filter_map(|one| signing_key(one, now)).collect();
     ensure_permissions(client, objects, !keys.is_empty()).await?;
     if !keys.is_empty() {

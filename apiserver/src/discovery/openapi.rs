@@ -117,7 +117,8 @@ impl Documents {
         if let Some(bytes) = self.cached(document, hash) {
             return Ok(bytes);
         }
-        let (documents, hash) = (self.clone(), hash.to_owned());
+        let documents = self.clone();
+        let hash = hash.to_owned();
         // This takes too long for a thread that serves other requests. It goes on if
         // the client disconnects, so it owns the lock.
         let generated = spawn_blocking(Work::Request, "the OpenAPI document", move || {

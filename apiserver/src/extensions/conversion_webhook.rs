@@ -55,7 +55,8 @@ pub(crate) async fn convert(
     let answer = answer.map_err(|error| failed(&error))?;
     let converted = read(answer, version, &uid).map_err(|error| failed(&error))?;
     if converted.len() != sent.len() {
-        let (got, expected) = (converted.len(), sent.len());
+        let got = converted.len();
+        let expected = sent.len();
         return Err(failed(&format!("it returned {got} objects, expected {expected}")));
     }
     for ((index, new), old) in converted.into_iter().enumerate().zip(&sent) {
@@ -102,7 +103,8 @@ pub(crate) fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>
     let review: Review = serde_json::from_value(answer)?;
     let response = review.response.ok_or_else(|| Rule("no response provided".into()))?;
     if version == "v1" {
-        let (kind, got) = (review.kind.unwrap_or_default(), review.api_version.unwrap_or_default());
+        let kind = review.kind.unwrap_or_default();
+        let got = review.api_version.unwrap_or_default();
         if (kind.as_str(), got.as_str()) != ("ConversionReview", "apiextensions.k8s.io/v1") {
             return Err(Rule(format!(
                 "expected webhook response of {GROUP}/v1, Kind=ConversionReview, got {got}, Kind={kind}"
@@ -126,7 +128,8 @@ pub(crate) fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>
 
 /// Checks one converted object, and restores its metadata.
 pub(crate) fn check(mut new: Value, old: &Value, desired: &str) -> Result<Value, InvalidAnswer> {
-    let (version, kind) = (text(&new["apiVersion"]), text(&new["kind"]));
+    let version = text(&new["apiVersion"]);
+    let kind = text(&new["kind"]);
     if version != desired {
         return Err(Rule(format!("invalid groupVersion (expected {desired}, received {version})")));
     }
@@ -140,7 +143,8 @@ pub(crate) fn check(mut new: Value, old: &Value, desired: &str) -> Result<Value,
         return Err(Rule("it has no metadata".to_owned()));
     }
     for field in ["name", "namespace", "uid"] {
-        let (got, expected) = (text(&new["metadata"][field]), text(&old["metadata"][field]));
+        let got = text(&new["metadata"][field]);
+        let expected = text(&old["metadata"][field]);
         if got != expected {
             return Err(Rule(format!("must have the same {field}: {expected:?} != {got:?}")));
         }

@@ -155,7 +155,8 @@ mod tests {
 
     #[test]
     fn a_busy_server_answers_health_checks() {
-        let (limits, user) = (InFlightLimits::new(1, 1), UserInfo::new("a", []));
+        let limits = InFlightLimits::new(1, 1);
+        let user = UserInfo::new("a", []);
         let mut permits = ["/api", "/api", "/readyz"]
             .map(|path| limits.of(&user, path).unwrap().reading.permit(&user));
         assert_eq!(permits.each_mut().map(|permit| permit.take(1)), [true, false, true]);

@@ -23,7 +23,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// objects. Never returns.
 pub(crate) async fn keep(masters: &Masters, settings: &ClusterSettings, client: Client) {
     loop {
-        let (masters_changed, seen) = (masters.changed(), masters.store.revision());
+        let masters_changed = masters.changed();
+        let seen = masters.store.revision();
         let settings = ClusterSettings { masters: masters.all(), ..settings.clone() };
         let error = match publish(&client, &settings).await {
             Err(error) => format!("cannot publish the cluster's settings: {}", chain(&error)),

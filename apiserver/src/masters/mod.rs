@@ -122,7 +122,8 @@ impl Masters {
     /// Waits until [`Masters::all`] may have changed since this call.
     pub(crate) fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
         let store = self.store.clone();
-        let (mut members, seen) = (store.members_changed(), store.revision());
+        let mut members = store.members_changed();
+        let seen = store.revision();
         async move {
             let registered =
                 async { store.watch(KeyRange::prefix(REGISTERED), seen)?.next().await };
@@ -146,7 +147,8 @@ impl Masters {
     /// The endpoints for these masters. None may be on the loopback, so one that has pods beside
     /// it there gives the offline address, which its node's proxy leads to it.
     pub(crate) fn as_endpoints(&self, masters: &[SocketAddr]) -> Vec<SocketAddr> {
-        let (ip, port) = (self.own.ip(), self.own.port());
+        let ip = self.own.ip();
+        let port = self.own.port();
         match masters == [self.own] && ip.is_loopback() && self.own_node.get().is_some() {
             true => vec![SocketAddr::new(skiff_ip::Family::of(ip).offline(), port)],
             false => masters.to_vec(),

@@ -233,7 +233,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_store_is_unready_and_only_one_without_progress_is_stalled() {
-        let (health, hangs) = (Health::default(), || async { false });
+        let health = Health::default();
+        let hangs = || async { false };
         assert!(health.can_read(Revision(1), async { true }).await);
         for (pause, at, ready, stalled) in [
             (0, 1, true, false),

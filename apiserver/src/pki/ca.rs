@@ -500,7 +500,8 @@ mod tests {
         ] {
             let dir = tempfile::tempdir().unwrap();
             let open = |at| CertificateAuthority::open(dir.path(), year(at)).unwrap();
-            let (old, new) = (open(made), open(opened));
+            let old = open(made);
+            let new = open(opened);
             assert_eq!(old.certificate_pem != new.certificate_pem, is_renewed, "{made} {opened}");
             assert_eq!(old.certificate, new.certificate);
             assert_eq!(open(opened).certificate_pem, new.certificate_pem);

@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn a_switch_keeps_former_keys_and_never_returns_to_one() {
         let data = tempfile::tempdir().unwrap();
-        let (first, dir) = (encryption_key(data.path()).unwrap(), crate::pki::dir(data.path()));
+        let first = encryption_key(data.path()).unwrap();
+        let dir = crate::pki::dir(data.path());
         add(&dir, &[2; 32]).unwrap();
         assert_eq!(read_encryption_key(&dir).unwrap(), Some(first));
         for (key, switches) in [([2; 32], true), ([2; 32], true), (first, false), ([3; 32], false)]

@@ -40,7 +40,8 @@ mod tests {
             let made = CertificateAuthority::generate(Timestamp::now()).unwrap();
             move || CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap()
         };
-        let (ours, other) = (cluster(), cluster());
+        let ours = cluster();
+        let other = cluster();
         let first = authority(&ours()).unwrap();
         assert_eq!(first.certificate_pem(), authority(&ours()).unwrap().certificate_pem());
         assert_ne!(first.certificate_pem(), authority(&other()).unwrap().certificate_pem());

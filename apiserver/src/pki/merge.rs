@@ -145,7 +145,8 @@ impl Entries<'_> {
 
     /// The first names that no other entries have.
     fn names(&self, file: &Value) -> Names {
-        let (mut suffix, mut number) = (String::new(), 1);
+        let mut suffix = String::new();
+        let mut number = 1;
         loop {
             let name = format!("{CLUSTER}{suffix}");
             let [context, user, cluster] = match self.login {

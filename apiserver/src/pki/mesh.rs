@@ -43,7 +43,8 @@ pub(crate) fn sign(
 impl Pki {
     /// TLS configuration for the admin ports of the mesh's processes. It is valid for a day.
     pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
-        let (authority, key) = (authority(self.ca())?, KeyPair::generate()?);
+        let authority = authority(self.ca())?;
+        let key = KeyPair::generate()?;
         let certificate_pem =
             sign(&authority, &key, skiff_api::mesh::MASTER, ca::DAY, skiff_clock::now())?;
         let own =

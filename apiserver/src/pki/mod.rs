@@ -265,7 +265,8 @@ impl Pki {
     /// kubeconfig.
     pub async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
         loop {
-            let (timer, now) = (skiff_clock::WallTimer::start(), skiff_clock::now());
+            let timer = skiff_clock::WallTimer::start();
+            let now = skiff_clock::now();
             if self.ca.is_due(now) {
                 tracing::warn!("the CA's certificate is due; restart Skiff, which renews it");
             }
@@ -350,7 +351,8 @@ pub fn admin_leaf() -> Leaf {
 /// The administrator's certificate in the key directory `dir`, or an unsaved new one if that is
 /// missing or due.
 pub fn admin(ca: &CertificateAuthority, dir: &Path) -> Result<Issued, PkiError> {
-    let (leaf, now) = (admin_leaf(), skiff_clock::now());
+    let leaf = admin_leaf();
+    let now = skiff_clock::now();
     stored_leaf(ca, dir, "admin", &leaf, now)?.map_or_else(|| ca.issue(&leaf, now), Ok)
 }
 
@@ -441,7 +443,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join("pki").join(name)).unwrap();
         drop(Pki::open(config(dir.path())).unwrap());
-        let (serving, agent) = (read("apiserver.crt"), read("apiserver-agent.crt"));
+        let serving = read("apiserver.crt");
+        let agent = read("apiserver-agent.crt");
         drop(Pki::open(config(dir.path())).unwrap());
         assert_eq!(read("apiserver.crt"), serving);
 

@@ -156,7 +156,8 @@ mod tests {
             let made = CertificateAuthority::generate(now).unwrap();
             CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap()
         };
-        let (ours, foreign) = (authority(), authority());
+        let ours = authority();
+        let foreign = authority();
         let client = Leaf::client("jane", &["dev"]);
         let server = Leaf::server("jane", vec!["localhost".into()], vec![]);
         let verifier = ClientVerifier::new(&ours).unwrap();

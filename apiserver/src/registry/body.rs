@@ -32,7 +32,9 @@ pub(crate) async fn read_within(
     mut body: Body,
     mut reserve: impl FnMut(usize) -> Result<(), ApiError>,
 ) -> Result<Bytes, ApiError> {
-    let (mut size, mut first, mut rest) = (0, Bytes::new(), BytesMut::new());
+    let mut size = 0;
+    let mut first = Bytes::new();
+    let mut rest = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame =
             frame.map_err(|_| ApiError::bad_request("the request body could not be read"))?;

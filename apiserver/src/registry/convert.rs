@@ -51,7 +51,8 @@ impl Converter {
     /// others.
     pub(super) async fn read_all(&self, mut list: Vec<Bytes>) -> Result<Vec<Bytes>, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else { return Ok(list) };
-        let (mut places, mut objects) = (Vec::new(), Vec::new());
+        let mut places = Vec::new();
+        let mut objects = Vec::new();
         let mut damaged = Vec::new();
         for (place, bytes) in list.iter().enumerate() {
             if kind.serves_as_stored(bytes) {

@@ -190,7 +190,8 @@ fn hand_over_objects(
     new: &mut Value,
     old: &Value,
 ) -> Result<(), ApiError> {
-    let (name, names) = (meta::name(old), &old["spec"]["names"]);
+    let name = meta::name(old);
+    let names = &old["spec"]["names"];
     let range = object_keys::range(text(&old["spec"]["group"]), text(&names["plural"]), "");
     let [before, after] = [old, &*new].map(|of| &storage(of)["schema"]["openAPIV3Schema"]);
     let mut is_used = false;
@@ -202,7 +203,8 @@ fn hand_over_objects(
         let shown = format!("{}/{}", meta::namespace(&object), meta::name(&object));
         object.as_object_mut().into_iter().for_each(|all| all.retain(|key, _| key == "spec"));
         if let Some(field) = lost_field(&object, before, after) {
-            let (kind, shown) = (text(&names["kind"]), shown.trim_start_matches('/'));
+            let kind = text(&names["kind"]);
+            let shown = shown.trim_start_matches('/');
             let why = format!(
                 "{kind} {shown} would lose {field}; remove that field, or install a release that has it"
             );

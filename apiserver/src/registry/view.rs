@@ -136,7 +136,8 @@ impl View {
         meta: &ListMeta,
     ) -> Result<Response<Body>, ApiError> {
         if self.is_stored_form() && self.is_compact_json() {
-            let (kind, api_version) = (self.resource.list_kind(), self.resource.api_version());
+            let kind = self.resource.list_kind();
+            let api_version = self.resource.api_version();
             return Ok(concatenate(&kind, &api_version, items, meta));
         }
         // An unreadable object is omitted, so that it cannot block access to all others.

@@ -63,7 +63,9 @@ fn entry(text: &str) -> Option<Output> {
         "application/yaml" | "application/x-yaml" | "text/yaml" => Encoding::Yaml,
         _ => return None,
     };
-    let (mut r#as, mut group, mut version) = ("", "", "");
+    let mut r#as = "";
+    let mut group = "";
+    let mut version = "";
     for parameter in parts {
         match parameter.split_once('=') {
             Some(("as", value)) => r#as = value,

@@ -192,7 +192,8 @@ impl Options {
             _ => return Ok(()),
         };
         let mut errors = Errors::new();
-        let (manager, path) = (self.field_manager.as_str(), Path::root("fieldManager"));
+        let manager = self.field_manager.as_str();
+        let path = Path::root("fieldManager");
         if is_apply && manager.is_empty() {
             errors.required(&path, "is required for apply patch");
         }
@@ -226,7 +227,8 @@ impl DeleteOptions {
         if let Some(kind) = sent.kind.filter(|kind| !matches!(&**kind, "" | "DeleteOptions")) {
             return Err(ApiError::bad_request(format!("expected a DeleteOptions, not a {kind}")));
         }
-        let (mut errors, path) = (Errors::new(), Path::root("propagationPolicy"));
+        let mut errors = Errors::new();
+        let path = Path::root("propagationPolicy");
         let policy = sent.propagation_policy.as_deref().or(query.propagation_policy.as_deref());
         let policy = match (policy, sent.orphan_dependents.or(query.orphan_dependents)) {
             (Some("Orphan"), None) | (None, Some(true)) => Some(Policy::Orphan),

@@ -109,10 +109,14 @@ pub(crate) async fn run(
     timeouts: Timeouts,
     shutdown: Shutdown,
 ) {
-    let (connections, clients) = (TaskTracker::new(), TaskTracker::new());
+    let connections = TaskTracker::new();
+    let clients = TaskTracker::new();
     let spawn = |(socket, client): (TcpStream, SocketAddr), permit: OwnedSemaphorePermit| {
-        let (tls, service, pki) = (tls.clone(), service.clone(), Arc::clone(&pki));
-        let (shutdown, counted) = (shutdown.clone(), clients.token());
+        let tls = tls.clone();
+        let service = service.clone();
+        let pki = Arc::clone(&pki);
+        let shutdown = shutdown.clone();
+        let counted = clients.token();
         let name = move || format!("connection of {client}");
         connections.spawn(guard(Work::Request, name, async move {
             let accepted = Accepted { socket, client, counted };
@@ -203,11 +207,13 @@ async fn serve(
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(Arc::clone(&peer));
         request.extensions_mut().insert(ClientAddress(client.ip().to_canonical()));
-        let (is_http2, now) = (request.version() == Version::HTTP_2, skiff_clock::now());
+        let is_http2 = request.version() == Version::HTTP_2;
+        let now = skiff_clock::now();
         let is_last = !is_http2 && peer.is_refused_at(skiff_clock::later(now, EXPIRY_MARGIN));
         let refusal = (is_http2 && peer.is_refused_at(now)).then(|| refusal.clone());
         let answer = service.clone().call(request);
-        let (tunnel, foreign) = (tunnel.clone(), foreign.clone());
+        let tunnel = tunnel.clone();
+        let foreign = foreign.clone();
         async move {
             let mut response = answer.await?;
             if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -45,7 +45,8 @@ pub(super) fn registry(
     store: skiff_store::Store,
     closing: &CancellationToken,
 ) -> Arc<Registry> {
-    let (objects, roles) = (Objects::new(store.clone()), Arc::new(PolicyCache::new(store.clone())));
+    let objects = Objects::new(store.clone());
+    let roles = Arc::new(PolicyCache::new(store.clone()));
     let authenticator =
         Authenticator::new(objects.clone(), Arc::clone(pki), &config.cluster_domain);
     let front_proxy = Arc::clone(pki.front_proxy());

@@ -30,7 +30,8 @@ impl ApiServer {
     /// Creates the missing ones of the objects that every cluster starts with. Waits
     /// until the store has a quorum. Objects that are refused are written later.
     pub async fn bootstrap(&self) -> Result<(), kube::Error> {
-        let (service, masters) = (self.service.clone(), self.masters.clone());
+        let service = self.service.clone();
+        let masters = self.masters.clone();
         let ensure = move || ensure_essentials(service.clone(), masters.clone());
         match attempt::with_quorum(&self.service.0.registry.store, &ensure).await {
             Ok(()) => {}
@@ -52,8 +53,8 @@ impl ApiServer {
         self.spawn(async move {
             keep_running("times of revisions", || registry.marks.follow(&registry.store)).await;
         });
-        let (authenticator, client) =
-            (Arc::clone(&self.service.0.authenticator), self.client(UserInfo::loopback()));
+        let authenticator = Arc::clone(&self.service.0.authenticator);
+        let client = self.client(UserInfo::loopback());
         self.spawn(async move {
             keep_running("used tokens", || authenticator.label_used_tokens(client.clone())).await;
         });

@@ -178,7 +178,8 @@ async fn serve_in(
     api.follow_roles_and_kinds(&shutdown.drained);
     api.start_catching_up();
     api.start_leader_tasks();
-    let (service, pki) = (api.service.clone(), Arc::clone(&api.pki));
+    let service = api.service.clone();
+    let pki = Arc::clone(&api.pki);
     api.tasks.spawn(server::run(listener, tls, service, pki, timeouts, shutdown).boxed());
     api.keep_keys_fresh();
     Ok(api)

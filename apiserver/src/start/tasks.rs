@@ -35,7 +35,8 @@ impl ApiServer {
         client: fn(&ApiService, UserInfo) -> kube::Client,
         work: impl Fn(Arc<State>, kube::Client) -> W + Send + Sync + 'static,
     ) {
-        let (service, state) = (self.service.clone(), Arc::clone(&self.service.0));
+        let service = self.service.clone();
+        let state = Arc::clone(&self.service.0);
         let client_of = move |term| client(&service, UserInfo::loopback().in_term(term));
         let work = move |client| work(Arc::clone(&state), client);
         let leadership = self.masters.store.leadership();
@@ -44,10 +45,12 @@ impl ApiServer {
 
     /// Keeps the caches of RBAC rules and custom kinds current, until `drained`.
     pub(super) fn follow_roles_and_kinds(&self, drained: &CancellationToken) {
-        let (state, until) = (Arc::clone(&self.service.0), drained.clone());
+        let state = Arc::clone(&self.service.0);
+        let until = drained.clone();
         self.tasks
             .spawn(async move { state.authorizer.policy_cache().follow(until).await }.boxed());
-        let (state, until) = (Arc::clone(&self.service.0), drained.clone());
+        let state = Arc::clone(&self.service.0);
+        let until = drained.clone();
         self.tasks.spawn(async move { state.registry.kinds.follow(until).await }.boxed());
     }
 
@@ -91,7 +94,8 @@ impl ApiServer {
         let dir = self.service.0.config.data_dir.clone();
         let rotate = move || Master::new(store.clone(), &dir, own).run();
         self.spawn(keep_running("key rotation", rotate));
-        let (address, cancel) = (self.local_addr, self.cancel.clone());
+        let address = self.local_addr;
+        let cancel = self.cancel.clone();
         let renewal = async move {
             keep_running("certificates", || pki.keep_fresh(address, cancel.clone())).await;
         };

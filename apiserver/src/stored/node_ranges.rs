@@ -35,7 +35,8 @@ impl NodeRanges {
 }
 
 fn read(store: &Store) -> Result<(Index, Watch), StoreError> {
-    let (snapshot, nodes) = (store.snapshot(), object_keys::range("", "nodes", ""));
+    let snapshot = store.snapshot();
+    let nodes = object_keys::range("", "nodes", "");
     let watch = store.watch(nodes.clone(), snapshot.revision())?;
     let mut index = Index::default();
     snapshot.range(&nodes).for_each(|node| index.insert(node));
@@ -107,7 +108,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_index_follows_the_nodes() {
-        let (store, ranges) = (Store::memory().await.unwrap(), NodeRanges::default());
+        let store = Store::memory().await.unwrap();
+        let ranges = NodeRanges::default();
         let key = |name| Key::from(object_keys::object("", "nodes", "", name));
         let commit = async |write| store.commit(Txn::default().write(write)).await.unwrap();
         let put = async |name, cidrs: &[&str]| {

@@ -62,7 +62,8 @@ impl Agent {
 
     async fn connect(&self) -> std::io::Result<TcpStream> {
         if self.is_own {
-            let (socket, private) = (TcpSocket::new_v4()?, Family::V4.private());
+            let socket = TcpSocket::new_v4()?;
+            let private = Family::V4.private();
             socket.bind((private, 0).into())?;
             if let Ok(stream) = socket.connect((private, self.port()).into()).await {
                 return Ok(stream);

@@ -99,7 +99,8 @@ impl Rewriter {
     fn feed(&mut self, piece: &[u8]) -> Vec<u8> {
         let mut input = std::mem::take(&mut self.pending);
         input.extend_from_slice(piece);
-        let (mut out, mut rest) = (Vec::with_capacity(input.len()), &input[..]);
+        let mut out = Vec::with_capacity(input.len());
+        let mut rest = &input[..];
         loop {
             let taken = match self.state {
                 State::Text => self.text(rest, &mut out),

@@ -91,7 +91,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_data_channel_reaches_the_caller() {
-        let ((ours, theirs), (mut near, far)) = (tokio::io::duplex(999), tokio::io::duplex(999));
+        let (ours, theirs) = tokio::io::duplex(999);
+        let (mut near, far) = tokio::io::duplex(999);
         let mut kubelet = WebSocketStream::from_raw_socket(theirs, Role::Server, None).await;
         tokio::spawn(relay(WebSocketStream::from_raw_socket(ours, Role::Client, None).await, far));
         near.write_all(b"ping").await.unwrap();

@@ -152,7 +152,8 @@ pub(super) async fn forward(
     request: Request<Body>,
 ) -> Result<Proxied, ApiError> {
     let asked = ProxyName::read(&info.name).ok_or_else(|| {
-        let (kind, name) = (info.resource.trim_end_matches('s'), &info.name);
+        let kind = info.resource.trim_end_matches('s');
+        let name = &info.name;
         ApiError::bad_request(format!("invalid {kind} request {name:?}"))
     })?;
     let target = match info.resource.as_str() {
@@ -165,7 +166,8 @@ pub(super) async fn forward(
         }
     };
     let target = target.ok_or_else(|| {
-        let (kind, name) = (info.resource.trim_end_matches('s'), &info.name);
+        let kind = info.resource.trim_end_matches('s');
+        let name = &info.name;
         ApiError::unavailable(format!("no endpoints available for {kind} {name:?}"))
     })?;
     let address = target.address;

@@ -39,8 +39,9 @@ pub(super) fn container(pod: &Value, named: Option<&str>) -> Result<String, ApiE
         let containers = items(&pod["spec"][list]).iter();
         containers.filter_map(|container| container["name"].as_str()).collect()
     };
-    let (containers, init, ephemeral) =
-        (names("containers"), names("initContainers"), names("ephemeralContainers"));
+    let containers = names("containers");
+    let init = names("initContainers");
+    let ephemeral = names("ephemeralContainers");
     let pod_name = text(&pod["metadata"]["name"]);
     if let Some(name) = named.filter(|name| !name.is_empty()) {
         let known = [&containers, &init, &ephemeral].iter().any(|list| list.contains(&name));
@@ -143,7 +144,8 @@ impl LogQuery {
                 detail: detail.to_owned(),
             });
         };
-        let (mut since_seconds, mut since_time) = (false, false);
+        let mut since_seconds = false;
+        let mut since_time = false;
         for (key, value) in form_urlencoded::parse(query.as_bytes()) {
             let flag = || truthy(&value);
             let number = |field: &str| {

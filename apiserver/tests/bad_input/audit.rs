@@ -9,7 +9,8 @@ use crate::common::{configmap, pod, start_with};
 #[tokio::test]
 async fn a_trace_reads_logs_as_its_user() {
     let dir = tempfile::tempdir().unwrap();
-    let (policy, log) = (dir.path().join("policy.yaml"), dir.path().join("audit.log"));
+    let policy = dir.path().join("policy.yaml");
+    let log = dir.path().join("audit.log");
     let rules = "rules: [{level: Metadata, resources: [{resources: [pods/log]}]}]";
     std::fs::write(&policy, format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rules}")).unwrap();
     let server = start_with(|config| skiff_apiserver::Config {
@@ -23,10 +24,8 @@ async fn a_trace_reads_logs_as_its_user() {
     let name = &pod["spec"]["containers"][0]["name"];
     pod["status"] = json!({"containerStatuses": [{"name": name, "state": {"running": {}}}]});
     send(&server, "PUT", &format!("{PODS}/p/status"), JSON, pod.to_string().as_bytes()).await;
-    let (ann, path) = (
-        UserInfo::new("ann", ["system:masters"]),
-        "/skiff/trace?kind=Pod&namespace=default&name=p",
-    );
+    let ann = UserInfo::new("ann", ["system:masters"]);
+    let path = "/skiff/trace?kind=Pod&namespace=default&name=p";
     server.send_as(ann, http::Method::GET, path, &[], "").await.expect(200);
     let text = std::fs::read_to_string(&log).unwrap();
     assert!(text.contains("pods/p/log") && text.contains(r#""username":"ann""#), "{text}");
@@ -35,7 +34,8 @@ async fn a_trace_reads_logs_as_its_user() {
 #[tokio::test]
 async fn events_follow_the_audit_policy() {
     let dir = tempfile::tempdir().unwrap();
-    let (policy, log) = (dir.path().join("policy.yaml"), dir.path().join("audit.log"));
+    let policy = dir.path().join("policy.yaml");
+    let log = dir.path().join("audit.log");
     std::fs::write(
         &policy,
         r#"

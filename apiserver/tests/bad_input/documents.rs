@@ -102,7 +102,8 @@ async fn patches_of_ten_thousand_operations() {
         json!((0..count).map(make).collect::<Vec<_>>()).to_string()
     };
     let media = "application/json-patch+json";
-    let (map, listed) = (format!("{MAPS}/there"), format!("{PODS}/listed"));
+    let map = format!("{MAPS}/there");
+    let listed = format!("{PODS}/listed");
     let args = "/spec/containers/0/args";
     let test = json!({"op": "test", "path": "/metadata/name", "value": "there"});
     let too_many = operations(10_001, &|_| test.clone());

@@ -49,7 +49,8 @@ fn parse(answer: &[u8]) -> (u16, Value) {
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
     // A chunked body has lengths around its content.
-    let (start, end) = (body.find('{').unwrap_or(0), body.rfind('}').map_or(0, |end| end + 1));
+    let start = body.find('{').unwrap_or(0);
+    let end = body.rfind('}').map_or(0, |end| end + 1);
     (code, serde_json::from_str(body.get(start..end).unwrap_or_default()).unwrap_or_default())
 }
 

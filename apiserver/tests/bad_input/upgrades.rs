@@ -30,7 +30,8 @@ async fn agent(
     let kept = Arc::clone(&seen);
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            let (tls, kept) = (tls.clone(), Arc::clone(&kept));
+            let tls = tls.clone();
+            let kept = Arc::clone(&kept);
             tokio::spawn(async move {
                 let Ok(mut stream) = tls.accept(socket).await else { return };
                 let mut buffer = [0; 4096];

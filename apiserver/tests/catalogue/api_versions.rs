@@ -18,7 +18,8 @@ async fn objects_are_converted_between_api_versions() {
         findings.about(title(view));
         let stored = view.stored();
         let sample = samples.iter().find(|s| std::ptr::eq(s.resource, stored)).unwrap();
-        let (current, old) = (Sample::collection(stored), Sample::collection(view));
+        let current = Sample::collection(stored);
+        let old = Sample::collection(view);
         let name = sample.name();
         let made = findings.code("create", server.post(&current, sample.object.clone()).await, 201);
         let shown = findings.code("get", server.get(&format!("{old}/{name}")).await, 200);

@@ -111,7 +111,8 @@ fn long_lists_are_validated_in_linear_time() {
             };
             // Ten times the entries take a hundred times as long if the time is quadratic.
             let is_quick = |_| {
-                let (tenth, whole) = (time_for(entries / 10), time_for(entries));
+                let tenth = time_for(entries / 10);
+                let whole = time_for(entries);
                 println!("{at}: checked in {whole:?}, a tenth in {tenth:?}");
                 whole < Duration::from_millis(search_size(20, 500)) + 20 * tenth
             };

@@ -224,7 +224,8 @@ fn requests(resource: &str, object: &Value) -> [(&'static str, &'static str, Str
         review if review.ends_with("accessreviews") => json!({"spec": object["spec"]}),
         _ => object.clone(),
     };
-    let (body, patch) = (body.to_string(), json!({"metadata": metadata}).to_string());
+    let body = body.to_string();
+    let patch = json!({"metadata": metadata}).to_string();
     // The mark is no valid label, so validation would quote it.
     let copy = r#"[{"op": "copy", "from": "/metadata/annotations", "path": "/metadata/labels"}]"#;
     [
@@ -311,7 +312,8 @@ fn routes(samples: &[Sample]) -> Vec<Route> {
 }
 
 fn keys_with(server: &Server, text: &str) -> BTreeSet<String> {
-    let (snapshot, all) = (server.store.snapshot(), KeyRange::all());
+    let snapshot = server.store.snapshot();
+    let all = KeyRange::all();
     let found = snapshot.range(&all).filter(|it| String::from_utf8_lossy(&it.value).contains(text));
     found.map(|entry| entry.key.to_string()).collect()
 }

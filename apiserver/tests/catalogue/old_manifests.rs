@@ -38,8 +38,8 @@ async fn old_manifests_are_created_and_read_back() {
     let server = start().await;
     let mut findings = Findings::default();
     for manifest in manifests() {
-        let (version, kind) =
-            (manifest["apiVersion"].as_str().unwrap(), manifest["kind"].as_str().unwrap());
+        let version = manifest["apiVersion"].as_str().unwrap();
+        let kind = manifest["kind"].as_str().unwrap();
         let (group, version) = version.split_once('/').unwrap();
         let Some(old) = catalogue::find_kind(group, version, kind) else {
             findings.note(format!("{group}/{version} {kind} is not served"));
@@ -47,8 +47,8 @@ async fn old_manifests_are_created_and_read_back() {
         };
         findings.about(title(old));
         let said = without_empty(&manifest);
-        let (collection, name) =
-            (Sample::collection(old), manifest["metadata"]["name"].as_str().unwrap());
+        let collection = Sample::collection(old);
+        let name = manifest["metadata"]["name"].as_str().unwrap();
         let one = format!("{collection}/{name}");
         let strict = format!("{collection}?fieldValidation=Strict");
         let made = server.post(&strict, manifest.clone()).await;

@@ -34,8 +34,8 @@ pub(crate) fn all() -> Vec<Sample> {
 impl Sample {
     fn read(mut sample: Value) -> Self {
         let object = sample["object"].take();
-        let (version, kind) =
-            (object["apiVersion"].as_str().unwrap(), object["kind"].as_str().unwrap());
+        let version = object["apiVersion"].as_str().unwrap();
+        let kind = object["kind"].as_str().unwrap();
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let list = |value: &mut Value| match value.take() {
             Value::Array(list) => list,

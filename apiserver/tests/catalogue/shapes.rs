@@ -91,7 +91,9 @@ async fn partial(server: &Server, sample: &Sample, collection: &str, findings: &
 async fn pages(server: &Server, collection: &str, findings: &mut Findings) {
     let all = server.get(collection).await.body;
     let total = all["items"].as_array().map_or(0, Vec::len);
-    let (mut token, mut items, mut version) = (String::new(), Vec::new(), Value::Null);
+    let mut token = String::new();
+    let mut items = Vec::new();
+    let mut version = Value::Null;
     loop {
         let uri = format!("{collection}?limit=1&continue={token}");
         let page = findings.code("page", server.get(&uri).await, 200);

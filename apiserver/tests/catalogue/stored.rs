@@ -99,8 +99,9 @@ async fn annotations_raise_a_deployments_generation() {
 #[tokio::test]
 async fn a_volume_records_its_last_change_of_phase() {
     const TIME: &str = "lastPhaseTransitionTime";
-    let (server, uri, long_ago) =
-        (start().await, "/api/v1/persistentvolumes", "2020-01-01T00:00:00Z");
+    let server = start().await;
+    let uri = "/api/v1/persistentvolumes";
+    let long_ago = "2020-01-01T00:00:00Z";
     let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": 1}, "hostPath": {"path": "/x"}});
     let made = server.post(uri, json!({"metadata": {"name": "x"}, "spec": spec})).await.expect(201);
     assert_eq!(made["status"][TIME], made["metadata"]["creationTimestamp"]);

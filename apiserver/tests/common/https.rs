@@ -80,7 +80,8 @@ pub async fn connect(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let roots = skiff_http::read_roots(server.server.pki().ca_pem().as_bytes()).unwrap();
     let identity = issued.map(|issued| {
-        let (chain, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
+        let chain = issued.certificate_pem.as_bytes();
+        let key = issued.key_pem.as_bytes();
         Arc::new(SingleCertAndKey::from(skiff_http::read_identity(chain, key).unwrap())) as _
     });
     let config = skiff_http::client_config(Trust::Roots(Arc::new(roots)), identity, &[]);
@@ -107,18 +108,23 @@ pub async fn serve_to(
     let port = listener.local_addr().unwrap().port();
     let heard: Arc<Mutex<Vec<(Parts, Value)>>> = Arc::default();
     let connections = Arc::new(AtomicUsize::new(0));
-    let (record, count, answer) = (Arc::clone(&heard), Arc::clone(&connections), Arc::new(answer));
+    let record = Arc::clone(&heard);
+    let count = Arc::clone(&connections);
+    let answer = Arc::new(answer);
     let task = tokio::spawn(async move {
         // They end with the server.
         let mut open = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
-            let (tls, record, answer) = (tls.clone(), Arc::clone(&record), Arc::clone(&answer));
+            let tls = tls.clone();
+            let record = Arc::clone(&record);
+            let answer = Arc::clone(&answer);
             let count = Arc::clone(&count);
             open.spawn(async move {
                 let Ok(stream) = tls.accept(stream).await else { return };
                 count.fetch_add(1, Ordering::SeqCst);
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let (record, answer) = (Arc::clone(&record), Arc::clone(&answer));
+                    let record = Arc::clone(&record);
+                    let answer = Arc::clone(&answer);
                     async move {
                         let (parts, body) = request.into_parts();
                         let body = body.collect().await.unwrap().to_bytes();
@@ -164,7 +170,8 @@ pub fn json_answer(body: &Value) -> Response<Body> {
 /// Answers an AdmissionReview.
 pub fn reviewed(review: &Value, mut response: Value) -> Response<Body> {
     response["uid"] = review["request"]["uid"].clone();
-    let (kind, version) = (&review["kind"], &review["apiVersion"]);
+    let kind = &review["kind"];
+    let version = &review["apiVersion"];
     json_answer(&json!({ "kind": kind, "apiVersion": version, "response": response }))
 }
 

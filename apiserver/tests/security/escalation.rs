@@ -71,7 +71,8 @@ async fn a_put_creates_only_with_the_permission_to_create() {
 
 #[tokio::test]
 async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
-    let (server, n1) = (common::start().await, as_node("n1"));
+    let server = common::start().await;
+    let n1 = as_node("n1");
     for name in ["n1", "n2"] {
         server.post("/api/v1/nodes", json!({"metadata": {"name": name}})).await.expect(201);
     }
@@ -122,7 +123,9 @@ async fn a_node_cannot_attract_pods_that_were_kept_off_it() {
 
 #[tokio::test]
 async fn only_the_control_plane_and_administrators_set_a_pod_range() {
-    let (server, n1, uri) = (common::start().await, as_node("n1"), "/api/v1/nodes/n1");
+    let server = common::start().await;
+    let n1 = as_node("n1");
+    let uri = "/api/v1/nodes/n1";
     let node = "{metadata: {name: n1}, spec: {podCIDRs: [10.9.0.0/24, 'fd09::/64']}}";
     let made = ask(&server, &n1, "POST", "/api/v1/nodes", node).await.expect(201);
     assert!(!made["spec"].to_string().contains("podCIDR"), "{made}");

@@ -113,7 +113,8 @@ async fn the_gateway_reads_only_what_its_routes_name() {
 
 #[tokio::test]
 async fn settings_name_any_secret_but_the_ingress_ca() {
-    let (server, system) = (start().await, "/api/v1/namespaces/kube-system");
+    let server = start().await;
+    let system = "/api/v1/namespaces/kube-system";
     for name in ["skiff-ingress-ca", "skiff-ingress-hosts-0"] {
         create(&server, &format!("{system}/secrets"), name, "{}").await;
     }
@@ -131,7 +132,8 @@ async fn settings_name_any_secret_but_the_ingress_ca() {
 
 #[tokio::test]
 async fn only_a_new_cluster_has_the_defaults_of_ingress_nginx() {
-    let (server, system) = (common::start().await, "/api/v1/namespaces/kube-system");
+    let server = common::start().await;
+    let system = "/api/v1/namespaces/kube-system";
     let new = server.get(system).await.expect(200);
     assert_eq!(meta::annotation(&new, NGINX_DEFAULTS), Some("true"));
     let older = json!({"metadata": {"annotations": null}});
@@ -254,8 +256,8 @@ async fn a_missing_target_gets_a_warning() {
     let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
     let host = |host| json!({"spec": {"rules": [{"host": host}]}});
     let target = |kind, name| {
-        let (version, spec) =
-            (format!("{POLICY_GROUP}/v1"), json!({"targetRefs": [{"kind": kind, "name": name}]}));
+        let version = format!("{POLICY_GROUP}/v1");
+        let spec = json!({"targetRefs": [{"kind": kind, "name": name}]});
         json!({"apiVersion": version, "kind": "TrafficPolicy", "spec": spec})
     };
     for (path, name, mut object, expected) in [

@@ -107,7 +107,8 @@ async fn a_certificate_has_one_name_and_is_no_user_of_the_api() {
 
 #[tokio::test]
 async fn the_mesh_reads_its_settings_but_not_the_gateways() {
-    let (server, user) = (start().await, UserInfo::new(mesh::USER, []));
+    let server = start().await;
+    let user = UserInfo::new(mesh::USER, []);
     for name in [mesh::NAME, gateway::NAME] {
         server.post(&format!("{SYSTEM}/configmaps"), common::configmap(name)).await.expect(201);
     }

@@ -232,7 +232,8 @@ async fn nodes_act_only_for_their_own_pods() {
     server.post(&format!("{HERE}/pods/p/binding"), binding).await.expect(201);
     let pod = server.get(&format!("{HERE}/pods/p")).await.expect(200);
     let post = async |node: &str, path: &str, body: serde_json::Value| {
-        let (uri, kind) = (format!("{HERE}{path}"), [("content-type", "application/json")]);
+        let uri = format!("{HERE}{path}");
+        let kind = [("content-type", "application/json")];
         server.send_as(as_node(node), http::Method::POST, &uri, &kind, body.to_string()).await
     };
 

@@ -40,15 +40,18 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 fn main() -> anyhow::Result<()> {
-    let (long, numbers) = ("a".repeat(1 << 20), Vec::from_iter(0..100_000));
+    let long = "a".repeat(1 << 20);
+    let numbers = Vec::from_iter(0..100_000);
     let object = json!({
         "text": long, "twin": long, "few": numbers[..1_000], "numbers": numbers, "again": numbers,
         "pattern": "(a{0,900}b?){20}",
     });
     let env = Env::new().with_variable("object", Type::Dyn);
-    let (mut millis, mut megabytes) = (Vec::new(), Vec::new());
+    let mut millis = Vec::new();
+    let mut megabytes = Vec::new();
     for source in EXPRESSIONS.lines().filter(|line| !line.starts_with("//")) {
-        let (began, before) = (Instant::now(), USED.load(Relaxed));
+        let began = Instant::now();
+        let before = USED.load(Relaxed);
         PEAK.store(before, Relaxed);
         let program = env.compile(source)?;
         let result =

@@ -50,12 +50,14 @@ struct Class {
 }
 
 fn main() -> anyhow::Result<()> {
-    let (args, files) = (Args::parse(), tempfile::tempdir()?);
+    let args = Args::parse();
+    let files = tempfile::tempdir()?;
     let class = Class::start(&args, files.path())?;
     let closed = class.measure(&args, "closed")?;
 
     let runtime = tokio::runtime::Runtime::new()?;
-    let (mut requests, opened) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    let mut requests = JoinSet::new();
+    let opened = Arc::new(AtomicUsize::new(0));
     let server =
         class.lab.kubectl_line("config view -o jsonpath={.clusters[0].cluster.server}").ok();
     for student in &class.students {
@@ -66,7 +68,8 @@ fn main() -> anyhow::Result<()> {
         let object = format!("/apis/apps/v1/namespaces/{student}/deployments/web");
         for _ in 0..args.tabs {
             let has_changed = Arc::new(AtomicBool::new(true));
-            let (id, changed) = (format!("Deployment/{student}/web"), Arc::clone(&has_changed));
+            let id = format!("Deployment/{student}/web");
+            let changed = Arc::clone(&has_changed);
             let note_change = move |line: Value| {
                 changed.fetch_or(line["items"].get(&id).is_some(), Ordering::Relaxed);
             };
@@ -127,10 +130,13 @@ impl Class {
         let before = process::cpu(self.pid)?;
         std::thread::sleep(Duration::from_secs(args.seconds));
         let idle = (process::cpu(self.pid)? - before).as_secs_f64() / args.seconds as f64 * 100.0;
-        let (idle_memory, trace) = (resident()?, self.time_trace());
-        let (before, began) = (process::cpu(self.pid)?, Instant::now());
+        let idle_memory = resident()?;
+        let trace = self.time_trace();
+        let before = process::cpu(self.pid)?;
+        let began = Instant::now();
         self.roll_out(name);
-        let (busy, took) = (process::cpu(self.pid)? - before, began.elapsed());
+        let busy = process::cpu(self.pid)? - before;
+        let took = began.elapsed();
         Ok([
             ("resident, idle", idle_memory),
             ("CPU, idle", format!("{idle:.1}% of a core")),
@@ -190,8 +196,8 @@ fn application(namespace: &str, version: &str) -> [Value; 2] {
 }
 
 fn is_rolled_out(deployment: &Value) -> bool {
-    let (status, counts) =
-        (&deployment["status"], ["replicas", "updatedReplicas", "readyReplicas"]);
+    let status = &deployment["status"];
+    let counts = ["replicas", "updatedReplicas", "readyReplicas"];
     status["observedGeneration"] == deployment["metadata"]["generation"]
         && counts.iter().all(|count| status[*count] == REPLICAS)
 }

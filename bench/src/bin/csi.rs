@@ -25,7 +25,8 @@ fn main() -> anyhow::Result<()> {
         json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     mounting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
 
-    let (mut with, mut without) = (Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut without = Vec::new();
     for _ in 0..ROUNDS {
         for (pod, times) in [(&plain, &mut without), (&mounting, &mut with)] {
             times.push(pods.start(&pods::list(vec![pod.clone()]))?.as_secs_f64());
@@ -33,7 +34,8 @@ fn main() -> anyhow::Result<()> {
         }
         driver.assert_released();
     }
-    let ((_, with, slowest), without) = (spread(&mut with), spread(&mut without).1);
+    let (_, with, slowest) = spread(&mut with);
+    let without = spread(&mut without).1;
     head();
     let measured =
         format!("{:.2} s ({with:.2} against {without:.2}; slowest {slowest:.2})", with - without);

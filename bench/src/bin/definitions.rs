@@ -177,7 +177,8 @@ fn definition(group: &str, nth: usize, kilobytes: usize) -> Value {
     };
     let length = field(100).1.to_string().len() + 12;
     let fields: Map<String, Value> = (0..kilobytes * 1000 / length).map(field).collect();
-    let (plural, kind) = (format!("kind{nth}s"), format!("Kind{nth}"));
+    let plural = format!("kind{nth}s");
+    let kind = format!("Kind{nth}");
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",

@@ -57,7 +57,8 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let lab = Lab::up_with(3, 0);
     let plan: Plan = serde_json::from_slice(&std::fs::read(lab.path().join("lab.json"))?)?;
-    let (mut writes, mut controllers) = (Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut controllers = Vec::new();
     for number in 0..args.rounds {
         let leader = leader(&lab);
         let others = plan.masters().filter(|master| master.name != leader);
@@ -121,8 +122,8 @@ impl Round {
         let sets: Vec<_> = sets.collect();
         let pods: Api<Pod> = Api::default_namespaced(clients[0].clone());
         let ours = format!("round={}", self.number);
-        let (of_ours, watch) =
-            (ListParams::default().labels(&ours), WatchParams::default().labels(&ours));
+        let of_ours = ListParams::default().labels(&ours);
+        let watch = WatchParams::default().labels(&ours);
         let now = pods.list(&of_ours).await?.metadata.resource_version.unwrap_or_default();
         let events = pods.watch(&watch, &now).await?;
 

@@ -44,7 +44,8 @@ fn main() -> anyhow::Result<()> {
         let role = machine["role"].as_str().context("no role")?;
         let what = if machine["leader"] == true { "leading master" } else { role };
         let pid = machine["pid"].as_u64().context("no process")?.try_into()?;
-        let (cpu, written) = (process::cpu(pid)?, process::written(pid)?);
+        let cpu = process::cpu(pid)?;
+        let written = process::written(pid)?;
         watched.push(Watched { what: what.to_owned(), pid, cpu, written });
     }
     std::thread::sleep(Duration::from_secs(args.seconds));

@@ -67,7 +67,9 @@ fn main() -> anyhow::Result<()> {
 
 /// Alternates between the three, so that noise on the machine affects all alike.
 fn side_by_side(pods: Pods<'_>, swarm: &Swarm, count: usize, rounds: usize) -> anyhow::Result<()> {
-    let (mut bare, mut ours, mut theirs) = (Times::default(), Times::default(), Times::default());
+    let mut bare = Times::default();
+    let mut ours = Times::default();
+    let mut theirs = Times::default();
     let names: Vec<String> = (0..count).map(|number| format!("p{number}")).collect();
     for _ in 0..rounds {
         let (pairs, started) = Pairs::start(count)?;
@@ -83,7 +85,9 @@ fn side_by_side(pods: Pods<'_>, swarm: &Swarm, count: usize, rounds: usize) -> a
         let started = swarm.start(count)?;
         theirs.push(started, swarm.remove()?);
     }
-    let (bare, ours, theirs) = (bare.medians(), ours.medians(), theirs.medians());
+    let bare = bare.medians();
+    let ours = ours.medians();
+    let theirs = theirs.medians();
     let figures = |ours: f64, bare: f64, theirs: f64| {
         format!(
             "{ours:.2} s; bare Docker {bare:.2} s, ratio {:.2}; Swarm {theirs:.2} s, ratio {:.2}",

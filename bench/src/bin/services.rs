@@ -95,7 +95,8 @@ fn main() -> Result<()> {
         }
     }
 
-    let (path, mut count) = (&paths[0], paths.len());
+    let path = &paths[0];
+    let mut count = paths.len();
     for total in [10, args.services] {
         api.fill(count..total, path.direct)?;
         count = total;
@@ -123,7 +124,8 @@ impl Path<'_> {
     /// The median of VIP ÷ direct, and the median seconds through the VIP.
     fn compare(&self, seconds: impl Fn(IpAddr) -> Result<f64> + Sync) -> Result<(f64, f64)> {
         let turn = |_| {
-            let (direct, vip) = (seconds(self.direct)?, seconds(self.vip)?);
+            let direct = seconds(self.direct)?;
+            let vip = seconds(self.vip)?;
             Ok((vip / direct, vip))
         };
         let turns: Result<(Vec<_>, Vec<_>)> = self.client.run(|| (0..TURNS).map(turn).collect());

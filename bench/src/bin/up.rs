@@ -66,9 +66,11 @@ fn main() -> anyhow::Result<()> {
     // Waits for start-up work to finish, such as the renewal of new leases.
     std::thread::sleep(Duration::from_secs(10));
     let pid = cluster.process.id();
-    let (cpu_before, written_before) = (process::cpu(pid)?, process::written(pid)?);
+    let cpu_before = process::cpu(pid)?;
+    let written_before = process::written(pid)?;
     std::thread::sleep(Duration::from_secs(args.idle));
-    let (cpu, written) = (process::cpu(pid)? - cpu_before, process::written(pid)? - written_before);
+    let cpu = process::cpu(pid)? - cpu_before;
+    let written = process::written(pid)? - written_before;
     row(
         "resident memory, idle",
         &format!(
@@ -86,14 +88,16 @@ fn main() -> anyhow::Result<()> {
         "leases only",
     );
 
-    let (mut pods, mut bare) = (Vec::new(), Vec::new());
+    let mut pods = Vec::new();
+    let mut bare = Vec::new();
     for _ in 0..args.rounds {
         let (pairs, taken) = Pairs::start(args.pods)?;
         bare.push(taken.as_secs_f64());
         pairs.remove()?;
         pods.push(cluster.run_pods(args.pods)?.as_secs_f64());
     }
-    let ((_, bare, _), (_, pods_time, _)) = (spread(&mut bare), spread(&mut pods));
+    let (_, bare, _) = spread(&mut bare);
+    let (_, pods_time, _) = spread(&mut pods);
     row(
         &format!("{} one-container pods, create to Running", args.pods),
         &format!("{pods_time:.2} s; bare Docker {bare:.2} s; ratio {:.2}", pods_time / bare),

@@ -33,10 +33,12 @@ fn main() -> anyhow::Result<()> {
     for (claim, files, kib) in [("large", 1, args.size << 10), ("small", args.size * 25, 8)] {
         let name = provision(&lab, claim);
         let dir = |node: &str| lab.path().join(node).join("volumes").join(&name);
-        let (mut from, mut to) = ("node-1", "node-2");
+        let mut from = "node-1";
+        let mut to = "node-2";
         let fill = format!("head -c {}K /dev/urandom | split -a 5 -b {kib}K", files * kib);
         shell(&lab, from, &dir(from), &fill);
-        let (mut moves, mut pipes) = (Vec::new(), Vec::new());
+        let mut moves = Vec::new();
+        let mut pipes = Vec::new();
         for _ in 0..args.rounds {
             shell(&lab, from, &dir(from), "tar -c . | wc -c; sync");
             pipes.push(time_pipe(&lab, from, to, &dir(from))?);
@@ -44,7 +46,8 @@ fn main() -> anyhow::Result<()> {
             moves.push(time_move(&lab, claim, to)?);
             (from, to) = (to, from);
         }
-        let (moved, piped) = (report::spread(&mut moves).1, report::spread(&mut pipes).1);
+        let moved = report::spread(&mut moves).1;
+        let piped = report::spread(&mut pipes).1;
         let measured = format!("{moved:.2} s; `tar \\| nc` {piped:.2} s; {:.2}", piped / moved);
         report::row(&format!("move of {files} × {kib} KiB"), &measured, "0.8 of its speed");
     }

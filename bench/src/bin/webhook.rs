@@ -33,12 +33,14 @@ async fn main() -> anyhow::Result<()> {
     anyhow::ensure!(write("default", "secret").await.is_err(), "the webhook is not called");
     write("kube-system", "secret").await?;
 
-    let (mut reviewed, mut plain) = (Vec::new(), Vec::new());
+    let mut reviewed = Vec::new();
+    let mut plain = Vec::new();
     for _ in 0..WRITES {
         reviewed.push(write("default", "key").await?);
         plain.push(write("kube-system", "key").await?);
     }
-    let (reviewed, plain) = (spread(&mut reviewed).1, spread(&mut plain).1);
+    let reviewed = spread(&mut reviewed).1;
+    let plain = spread(&mut plain).1;
     head();
     let measured = format!("{:.2} ms ({reviewed:.2} against {plain:.2})", reviewed - plain);
     row("median latency that a webhook on the same node adds", &measured, "1 ms");

@@ -38,7 +38,8 @@ pub(crate) fn copy_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()
         Some(Err(error)) => return Err(error.into()),
     }
     // All parts are found first: space that the kernel reads ahead counts as data.
-    let (mut parts, mut end) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut end = 0;
     loop {
         let start = match seek(&source, SeekFrom::Data(end)) {
             Err(Errno::NXIO) => break,

@@ -310,7 +310,8 @@ impl Lab {
                     && machine != founder
                     && !self.has_joined(machine) =>
             {
-                let (name, founder) = (machine.name.clone(), founder.name.clone());
+                let name = machine.name.clone();
+                let founder = founder.name.clone();
                 Err(LabError::Wiped { name, founder })
             }
             _ => Ok(()),
@@ -500,7 +501,8 @@ mod tests {
     fn a_copy_is_refused_and_a_link_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let [own, copy, link] = ["own", "copy", "link"].map(|name| dir.path().join(name));
-        let (size, program) = (Size { masters: 1, nodes: 0, hollow: 0 }, Path::new("skiff"));
+        let size = Size { masters: 1, nodes: 0, hollow: 0 };
+        let program = Path::new("skiff");
         Lab::create(&own, size, None, program).unwrap();
         fs::create_dir(&copy).unwrap();
         fs::copy(own.join("lab.json"), copy.join("lab.json")).unwrap();

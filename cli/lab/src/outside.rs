@@ -70,7 +70,8 @@ impl Lab {
     }
 
     fn start_router(&self, pid_file: &Path) -> io::Result<()> {
-        let (mut router, log) = (Command::new(PROGRAM), pid_file.with_extension("log"));
+        let mut router = Command::new(PROGRAM);
+        let log = pid_file.with_extension("log");
         router.args(["--cidr", NETWORK, "--disable-host-loopback", "--enable-seccomp"]);
         router.arg("--netns-type=path").arg(netns::path(&self.plan.switch)).arg(PORT);
         let pid = process::start(router, &log, pid_file)?;

@@ -57,7 +57,8 @@ impl<'a> States<'a> {
     /// Gives the staged copy its name, in place of an older state.
     pub fn commit(&self, name: &str) -> Result<(), LabError> {
         check_name(name).or_else(|why| refuse(format!("save {name:?}"), why))?;
-        let (staging, state) = (self.path(STAGING), self.path(name));
+        let staging = self.path(STAGING);
+        let state = self.path(name);
         let commit = || {
             sync_tree(&staging)?;
             let flags = if state.exists() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
@@ -70,7 +71,8 @@ impl<'a> States<'a> {
 
     /// Deletes a state. It loses its name first, so that no part of it passes for the whole.
     pub fn delete(&self, name: &str) -> Result<(), LabError> {
-        let (state, staging) = (self.find(name)?, self.path(STAGING));
+        let state = self.find(name)?;
+        let staging = self.path(STAGING);
         remove(&staging, remove_tree)?;
         doing(format!("delete {}", state.display()), skiff_files::rename(&state, &staging))?;
         remove(&staging, remove_tree)
@@ -79,7 +81,9 @@ impl<'a> States<'a> {
     /// Ends all machines with their containers, and gives them the data of a state. Returns the
     /// lab as it was then, not started. [`States::finish_reset`] follows.
     pub fn restore(&self, name: &str) -> Result<Lab, LabError> {
-        let (state, staging, mut lab) = (self.find(name)?, self.path(STAGING), self.lab.clone());
+        let state = self.find(name)?;
+        let staging = self.path(STAGING);
+        let mut lab = self.lab.clone();
         let plan = self.plan_in(&state)?;
         need_plain_directories(&lab.plan)?;
         self.stage_from(&state, &plan)?;
@@ -128,7 +132,8 @@ impl<'a> States<'a> {
 
     /// The plan of a state, with the lab's present connections to the host.
     fn plan_in(&self, state: &Path) -> Result<Plan, LabError> {
-        let (now, what) = (&self.lab.plan, format!("use {}", state.display()));
+        let now = &self.lab.plan;
+        let what = format!("use {}", state.display());
         let text = doing(&what, fs::read(state.join("lab.json")))?;
         let plan: Plan = doing(&what, serde_json::from_slice(&text).map_err(io::Error::from))?;
         if plan.dir != now.dir {
@@ -239,7 +244,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let size = Size { masters: 1, nodes: 0, hollow: 0 };
         let mut lab = Lab::create(dir.path(), size, None, Path::new("skiff")).unwrap();
-        let (lock, store) = (File::open(&dir).unwrap(), dir.path().join("master-1/store"));
+        let lock = File::open(&dir).unwrap();
+        let store = dir.path().join("master-1/store");
         fs::create_dir_all(&store).unwrap();
         for content in ["older", "saved"] {
             fs::write(store.join("FORMAT"), content).unwrap();

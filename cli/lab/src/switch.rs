@@ -69,8 +69,8 @@ pub(crate) fn ensure_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
 fn add_veth(plan: &Plan, machine: &Machine) -> io::Result<()> {
     let namespace = File::open(netns::path(&machine.namespace))?;
     // A machine that returns has the MAC address that its neighbours remember.
-    let (mut port, mac) =
-        (plan.port_name(machine), [&[2, 0, 172, 29][..], &machine.host()].concat());
+    let mut port = plan.port_name(machine);
+    let mac = [&[2, 0, 172, 29][..], &machine.host()].concat();
     netns::run_in(&plan.switch, move || async move {
         let handle = connect()?;
         if let Some(unfinished) = index(&handle, INTERFACE).await? {
@@ -138,7 +138,8 @@ pub(crate) fn plug_in(plan: &Plan, name: &'static str, macs: [[u8; 6]; 2]) -> io
 /// Adds or removes a machine's default route, and lets packets from its loopback take it.
 pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> io::Result<()> {
     netns::run_in(&machine.namespace, move || async move {
-        let (handle, route) = (connect()?, RouteMessageBuilder::<Ipv4Addr>::new());
+        let handle = connect()?;
+        let route = RouteMessageBuilder::<Ipv4Addr>::new();
         if index(&handle, INTERFACE).await?.is_none() {
             return Ok(());
         }

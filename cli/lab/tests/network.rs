@@ -21,7 +21,8 @@ impl Drop for Wired {
 }
 
 fn pings(plan: &Plan, from: &str, to: &str) -> bool {
-    let (from, to) = (plan.machine(from).unwrap(), plan.machine(to).unwrap());
+    let from = plan.machine(from).unwrap();
+    let to = plan.machine(to).unwrap();
     // A refused connection proves that packets pass in both directions;
     // otherwise the attempt times out.
     let address = std::net::SocketAddr::new(to.address, 9);

@@ -87,7 +87,8 @@ pub(crate) fn read(folder: &Path) -> anyhow::Result<Lesson> {
 
 /// Reads all files but hidden ones. Follows links to files, but none to directories.
 fn read_files(folder: &Path) -> anyhow::Result<Files> {
-    let (mut files, mut bytes) = (Files::new(), 0);
+    let mut files = Files::new();
+    let mut bytes = 0;
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(folder.join(&dir))? {

@@ -33,7 +33,8 @@ pub(crate) struct Fetch {
 impl Fetch {
     pub(crate) async fn run(self) -> ExitCode {
         let limit = Duration::from_secs(self.timeout.into());
-        let (mut answers, mut code) = (BTreeMap::<String, u32>::new(), ExitCode::SUCCESS);
+        let mut answers = BTreeMap::<String, u32>::new();
+        let mut code = ExitCode::SUCCESS;
         for _ in 0..self.times {
             let begun = tokio::time::Instant::now();
             let text = get(&self.url, &self.header, limit).await.unwrap_or_else(|error| {
@@ -56,7 +57,8 @@ impl Fetch {
 /// Returns the body of a successful answer.
 pub(crate) async fn get(url: &Uri, headers: &[String], limit: Duration) -> anyhow::Result<String> {
     let authority = url.authority().context("the URL has no host")?;
-    let (host, port) = (authority.host(), authority.port_u16().unwrap_or(80));
+    let host = authority.host();
+    let port = authority.port_u16().unwrap_or(80);
     let found = timeout(limit, lookup_host(format!("{host}:{port}"))).await.ok();
     let found = found.with_context(|| format!("cannot resolve {host}: DNS does not answer"))?;
     let addresses = Vec::from_iter(found.with_context(|| format!("cannot resolve {host}"))?);

@@ -139,7 +139,8 @@ impl Lesson {
         let title = body.next().and_then(|line| line.strip_prefix("# "));
         self.title = title.context("the text must begin with a line `# Title`")?.trim().to_owned();
 
-        let (mut section, mut is_code) = (&mut self.task, false);
+        let mut section = &mut self.task;
+        let mut is_code = false;
         for line in body {
             is_code ^= line.trim_start().starts_with("```");
             let heading = line.strip_prefix("##").filter(|_| !is_code).unwrap_or_default();

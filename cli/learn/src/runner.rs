@@ -75,7 +75,8 @@ impl Runner {
     /// A teacher's lesson is known by its path, so a moved folder counts as another lesson.
     pub(crate) fn files(&self, lesson: &Lesson) -> PathBuf {
         let work = self.dir.join(if self.is_test { "run/work" } else { "work" });
-        let (mut files, mut number) = (work.join(lesson.name()), 1);
+        let mut files = work.join(lesson.name());
+        let mut number = 1;
         while fs::read_to_string(owner_file(&files)).is_ok_and(|id| id != lesson.id) {
             number += 1;
             files = work.join(format!("{}-{number}", lesson.name()));
@@ -155,7 +156,8 @@ impl Runner {
     pub(crate) fn enter(&self, words: &[OsString]) -> anyhow::Result<()> {
         let startup = self.dir.join("run/bashrc");
         ensure_file(&startup, BASHRC.as_bytes())?;
-        let (bash, flags) = ("bash".into(), ["--rcfile".into(), startup.into()]);
+        let bash = "bash".into();
+        let flags = ["--rcfile".into(), startup.into()];
         let (program, arguments) = words.split_first().unwrap_or((&bash, &flags));
         let error = self.command(program)?.args(arguments).env("LESSONS_DIR", &self.dir).exec();
         bail!("cannot run {}: {error}", program.display())

@@ -16,7 +16,8 @@ use crate::runner::Runner;
 
 /// Lists the built-in lessons, or those in a folder.
 pub(crate) fn list(folder: Option<&Path>, progress: &Progress) -> anyhow::Result<()> {
-    let (mut rows, mut broken) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut broken = Vec::new();
     if let Some(folder) = folder {
         for folder in catalog::course(folder)? {
             match catalog::read(&folder) {
@@ -61,8 +62,8 @@ pub(crate) fn start(lesson: &Lesson, runner: &Runner) {
     if !variables.iter().all(|(name, path)| env::var_os(name).is_some_and(|it| it == *path)) {
         let words = variables.iter().map(|(name, path)| format!("{name}={}", quote(path)));
         say!("\n{}\n", bold("Open a shell for the lesson first; this one does not act on its lab"));
-        let (dir, socket) =
-            (LEARN_DIR.with(&runner.dir), DOCKER_SOCKET.with(&runner.docker_socket));
+        let dir = LEARN_DIR.with(&runner.dir);
+        let socket = DOCKER_SOCKET.with(&runner.docker_socket);
         say!("    {} learn shell{dir}{socket}", as_root(&program("skiff")));
         say!("\nOr, in {} shell:\n", if needs_sudo() { "a root" } else { "this" });
         say!("    export {}", Vec::from_iter(words).join(" "));
@@ -148,7 +149,8 @@ fn bold(text: &str) -> String {
 /// Completes the commands of `skiff learn` in a text. A lesson's other commands stay as they are
 /// written, because they may be meant for a pod.
 pub(crate) fn own_commands(text: &str, complete: impl Fn(&str) -> String) -> String {
-    let (mut done, mut rest) = (String::new(), text);
+    let mut done = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("`skiff learn")
         && let Some((arguments, after)) = after.split_once('`')
     {

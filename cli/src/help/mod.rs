@@ -65,7 +65,8 @@ fn named(program: Command, words: &[OsString]) -> Command {
     let words = Vec::from_iter(words.iter().filter(|word| *word != "help").cloned());
     let matches = lenient.try_get_matches_from(words.as_slice()).unwrap_or_default();
     program.build();
-    let (mut command, mut matches) = (&program, &matches);
+    let mut command = &program;
+    let mut matches = &matches;
     while let Some((name, given)) = matches.subcommand()
         && let Some(below) = command.find_subcommand(name)
     {

@@ -78,7 +78,8 @@ fn subcommands(command: &Command, entry: &Entry, length: Length) -> String {
     for (heading, members) in described {
         let mut text = format!("{HEADING}{heading}:{HEADING:#}");
         for below in members {
-            let (name, mut about) = (below.get_name(), about(below));
+            let name = below.get_name();
+            let mut about = about(below);
             let aliases = Vec::from_iter(below.get_visible_aliases());
             if !aliases.is_empty() {
                 about += &format!(" [also: {}]", aliases.join(", "));
@@ -147,7 +148,8 @@ fn paragraphs(parts: Vec<String>) -> String {
 
 /// Wraps a text that begins in the column `indent`, and indents its further lines as far.
 fn fill(indent: usize, text: &str) -> String {
-    let (mut filled, mut column) = (String::new(), indent);
+    let mut filled = String::new();
+    let mut column = indent;
     for word in text.split_whitespace() {
         let length = word.chars().count();
         if column > indent && column + 1 + length > WIDTH {

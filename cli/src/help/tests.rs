@@ -18,7 +18,8 @@ fn programs() -> [Command; 2] {
 
 /// All visible commands with their full names.
 fn commands() -> Vec<(String, Command)> {
-    let (mut found, mut open) = (Vec::new(), Vec::from(programs()));
+    let mut found = Vec::new();
+    let mut open = Vec::from(programs());
     while let Some(command) = open.pop() {
         open.extend(command.get_subcommands().filter(|below| !below.is_hide_set()).cloned());
         found.push((command.get_bin_name().unwrap_or(command.get_name()).to_owned(), command));
@@ -46,7 +47,8 @@ fn answer(line: &str) -> (i32, String) {
 
 /// The first call of one of the programs in a line of a shell.
 fn call_in(example: &str) -> Vec<OsString> {
-    let (mut words, mut quote) = (vec![String::new()], None);
+    let mut words = vec![String::new()];
+    let mut quote = None;
     for letter in example.chars() {
         match (quote, letter) {
             (None, '\'' | '"') => quote = Some(letter),

@@ -69,7 +69,8 @@ impl Page {
         }
         self.text += "\n\n";
 
-        let (mut list, mut shared) = (String::new(), BTreeMap::<String, Vec<String>>::new());
+        let mut list = String::new();
+        let mut shared = BTreeMap::<String, Vec<String>>::new();
         for argument in command.get_arguments().filter(|it| is_shown(it, parent)) {
             let entry = entry(argument);
             if let Some((first, long)) = self.described_by.get(&entry).zip(argument.get_long()) {

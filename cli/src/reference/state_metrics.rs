@@ -8,7 +8,8 @@ use super::generated::{code_list, keep_current, plain, table};
 #[test]
 fn reference_is_current() {
     // The object has every field without which some kind would omit a metric.
-    let (cpu, reason) = (json!({"cpu": "1"}), json!({"reason": "Error"}));
+    let cpu = json!({"cpu": "1"});
+    let reason = json!({"reason": "Error"});
     let conditions = ["Ready", "PodScheduled", "Complete", "Failed"]
         .map(|name| json!({"type": name, "status": "True"}));
     let object = json!({

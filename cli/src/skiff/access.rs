@@ -88,7 +88,8 @@ pub(super) fn keys(dir: &Path) -> anyhow::Result<PathBuf> {
         let mut all = lab.plan.masters().map(|master| pki::dir(&lab.plan.data_dir(master)));
         all.find(|keys| keys.join("admin.crt").try_exists().unwrap_or(true))
     });
-    let (keys, shown) = (of_lab.unwrap_or_else(|| pki::dir(dir)), dir.display());
+    let keys = of_lab.unwrap_or_else(|| pki::dir(dir));
+    let shown = dir.display();
     match File::open(keys.join("ca.key")).map_err(|error| error.kind()) {
         Err(ErrorKind::PermissionDenied) => {
             let again = skiff_advice::repeat_with_sudo(&["KUBECONFIG"]);
@@ -166,7 +167,8 @@ mod tests {
     #[test]
     fn edits_of_the_kubeconfig_do_not_reach_the_commands() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, own) = (dir.path(), [127, 0, 0, 1]);
+        let dir = dir.path();
+        let own = [127, 0, 0, 1];
         let config = skiff_apiserver::Config::new(dir, (own, 7443).into(), own.into());
         let pki = skiff_apiserver::open_pki(&config).unwrap();
         let renew = || pki.ensure_admin_kubeconfig((own, 7443).into()).unwrap();

@@ -53,7 +53,8 @@ mod tests {
             (Some("ann"), None, " kubeconfig --user ann --data-dir '/a b'\n"),
             (None, Some("box"), "\n  docker exec -it box bash\n  export KUBECONFIG="),
         ] {
-            let (user, container) = (user.map(str::to_owned), container.map(str::to_owned));
+            let user = user.map(str::to_owned);
+            let container = container.map(str::to_owned);
             let steps = first_steps(Path::new("/a b"), user, container);
             assert!(steps.contains(expected) && steps.contains("skiffctl"), "{steps}");
         }

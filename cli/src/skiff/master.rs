@@ -93,7 +93,8 @@ impl ControlPlane {
             api.allow_slow_motion(skiff_controllers::current_pass);
             api.warn_of_host_paths();
         }
-        let (api, data_dir) = (Arc::new(api), data_dir.to_owned());
+        let api = Arc::new(api);
+        let data_dir = data_dir.to_owned();
         if runs_node {
             api.set_own_node(&name);
         }
@@ -125,7 +126,9 @@ impl ControlPlane {
         let client = self.api.unreviewed_client(skiff_apiserver::user::UserInfo::loopback());
         if let Some((settings, generations)) = self.options.backups.clone() {
             let nodes = Generations::new(client.clone(), self.data_dir.clone(), generations);
-            let (dir, name, api) = (store_dir(&self.data_dir), self.name.clone(), self.api.clone());
+            let dir = store_dir(&self.data_dir);
+            let name = self.name.clone();
+            let api = self.api.clone();
             supervisor.spawn_cancellable("scheduled backups", async move {
                 api.back_up_with(settings, &name, dir, Some(&nodes)).await;
                 Ok(())
@@ -135,8 +138,8 @@ impl ControlPlane {
             return Ok(Some(()));
         }
         if deliver::is_due(&self.data_dir) {
-            let (dir, tunnels) =
-                (self.data_dir.clone(), crate::skiff::access::client(&self.data_dir)?);
+            let dir = self.data_dir.clone();
+            let tunnels = crate::skiff::access::client(&self.data_dir)?;
             supervisor.spawn_cancellable("restore of volumes", async move {
                 deliver::run(&dir, client, tunnels).await?;
                 std::future::pending().await
@@ -166,7 +169,8 @@ impl ControlPlane {
 
     /// Issues the serving certificates of this master's own node.
     pub(crate) fn node_issuer(&self) -> skiff_agent::server::Issuer {
-        let (pki, name) = (self.api.pki().clone(), self.name.clone());
+        let pki = self.api.pki().clone();
+        let name = self.name.clone();
         Box::new(move |addresses| {
             let user = format!("system:node:{name}");
             let mut leaf = Leaf::server(&user, vec![name.clone()], addresses.to_vec());
@@ -213,7 +217,8 @@ async fn settings(
     args: &ServerArgs,
     options: &MasterOptions,
 ) -> anyhow::Result<Settings> {
-    let (address, cluster) = (identity.address, &args.cluster);
+    let address = identity.address;
+    let cluster = &args.cluster;
     let bind = options.bind.unwrap_or(Family::of(address).unspecified());
     let api = skiff_apiserver::Config {
         names: cluster.tls_san.clone(),

@@ -164,7 +164,8 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Up(args) => {
             let mut master = args::master::of_up(matches, args.common, args.cluster);
             let options = MasterOptions::read(matches, &mut master.common);
-            let (common, is_quiet) = (master.common.clone(), wants_no_log(matches));
+            let common = master.common.clone();
+            let is_quiet = wants_no_log(matches);
             daemon(&common, is_quiet, up::run(master, args.node, options, containers()))
                 .map(|()| guidance::stopped(&common))
         }

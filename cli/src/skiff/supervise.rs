@@ -127,7 +127,8 @@ impl Supervisor {
         name: &'static str,
         mut start: impl FnMut(CancellationToken) -> F + Send + 'static,
     ) {
-        let (cancel, mut backoff) = (self.cancel.clone(), Backoff::default());
+        let cancel = self.cancel.clone();
+        let mut backoff = Backoff::default();
         self.spawn(name, async move {
             loop {
                 let object = move || format!("loop of the {name}");

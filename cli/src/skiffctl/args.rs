@@ -393,7 +393,8 @@ mod tests {
         let root = Cli::command();
         let mut commands = vec![("skiffctl".to_owned(), &root)];
         while let Some((line, command)) = commands.pop() {
-            let (mut given, mut expected) = (line.clone(), line.clone());
+            let mut given = line.clone();
+            let mut expected = line.clone();
             for arg in command.get_arguments() {
                 let long = arg.get_long().unwrap_or_default();
                 if matches!(arg.get_action(), ArgAction::SetTrue) {

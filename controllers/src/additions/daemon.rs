@@ -92,7 +92,9 @@ impl Daemon {
             *since = (!is_used).then(|| since.unwrap_or_else(Instant::now));
             since.map(|since| since.elapsed())
         };
-        let (name, caches, observed) = (self.name, &self.context.caches, self.observed());
+        let name = self.name;
+        let caches = &self.context.caches;
+        let observed = self.observed();
         if let Some(set) = &observed {
             self.save_placement(set).await?;
         }
@@ -128,7 +130,8 @@ impl Daemon {
         versions: &str,
         account: &str,
     ) -> Result<(), Error> {
-        let (name, Objects { mut template, secret }) = (self.name, (self.objects)());
+        let name = self.name;
+        let Objects { mut template, secret } = (self.objects)();
         if let Some(secret) = secret {
             self.ensure_exists("secrets", secret).await?;
         }
@@ -166,7 +169,8 @@ impl Daemon {
     }
 
     async fn save_placement(&self, set: &DaemonSet) -> Result<(), Error> {
-        let (key, placement) = (self.placement_key(), placement(set, &(self.objects)().template));
+        let key = self.placement_key();
+        let placement = placement(set, &(self.objects)().template);
         let desired = (!placement.is_empty()).then(|| Value::Object(placement).to_string());
         let namespace = self.context.caches.namespaces.get(&Key::new("", NAMESPACE));
         if namespace.as_ref().and_then(|it| meta::annotation(&it.metadata, &key))
@@ -179,7 +183,8 @@ impl Daemon {
 
     /// Asks the server, since the cache may lack the last change.
     async fn saved_placement(&self) -> Result<Placement, Error> {
-        let (key, api) = (self.placement_key(), self.context.api::<Namespace>());
+        let key = self.placement_key();
+        let api = self.context.api::<Namespace>();
         let namespace = api.get(NAMESPACE).await.doing(|| format!("get namespace {NAMESPACE}"))?;
         let saved = meta::annotation(&namespace.metadata, &key).unwrap_or("{}");
         serde_json::from_str(saved).map_err(|err| {

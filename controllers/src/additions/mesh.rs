@@ -30,7 +30,8 @@ pub(crate) struct Mesh {
 impl Mesh {
     /// The controller and its queue, which has one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<&'static str>) {
-        let (queue, namespaces) = (Queue::new(), context.caches.namespaces.clone());
+        let queue = Queue::new();
+        let namespaces = context.caches.namespaces.clone();
         queue.watches(&namespaces, |old, new| {
             let [old, new] = [old, new].map(|namespace| {
                 namespace.map(|it| (label(it), is_announced(it))).unwrap_or_default()

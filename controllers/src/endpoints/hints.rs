@@ -71,7 +71,8 @@ pub(super) fn add(
 /// The zone to serve for each endpoint, given its own zone. An endpoint serves its own,
 /// unless another zone has too few. `None` if there are not enough for all zones.
 fn plan_zones(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
-    let (count, total) = (zones.len() as u128, cpus.values().sum::<u128>());
+    let count = zones.len() as u128;
+    let total = cpus.values().sum::<u128>();
     let least = |cpu: u128| (count * cpu * 100).div_ceil(total * MOST_LOAD);
     let mut lacking: BTreeMap<_, _> = cpus.iter().map(|(zone, cpu)| (*zone, least(*cpu))).collect();
     if cpus.len() < 2 || lacking.values().sum::<u128>() > count {

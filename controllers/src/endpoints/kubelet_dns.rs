@@ -57,7 +57,8 @@ impl Controller for KubeletDns {
     const NAME: &'static str = "kubelet-dns";
 
     async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
-        let (caches, client) = (&self.context.caches, self.context.client.clone());
+        let caches = &self.context.caches;
+        let client = self.context.client.clone();
         let kubelets: BTreeSet<IpAddr> = caches
             .nodes
             .all()

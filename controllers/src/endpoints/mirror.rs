@@ -45,7 +45,8 @@ pub(crate) struct Mirror {
 impl Mirror {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         // Endpoints have the name of their service.
         queue.reconciles(&caches.endpoints);
         queue.watches(&caches.services, |old, new| {

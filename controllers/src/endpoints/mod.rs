@@ -36,7 +36,8 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 /// A queue of services, triggered by changes of services, and of pods in the fields
 /// that endpoints show.
 fn queue(context: &Context) -> Queue<Key> {
-    let (queue, caches) = (Queue::new(), &context.caches);
+    let queue = Queue::new();
+    let caches = &context.caches;
     queue.reconciles(&caches.services);
     let services = caches.services.clone();
     queue.watches(&caches.pods, move |old, new| match (old, new) {

@@ -131,7 +131,8 @@ pub(super) async fn apply(
         }
     }
     for slice in plan.delete {
-        let (name, uid) = (meta::name(&slice.metadata), meta::uid(&slice.metadata));
+        let name = meta::name(&slice.metadata);
+        let uid = meta::uid(&slice.metadata);
         expectations.deleting(key, uid);
         if let Err(err) = context.delete(&*slice, meta::identity).await {
             expectations.kept(key, uid);

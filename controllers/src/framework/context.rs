@@ -102,8 +102,9 @@ impl Context {
         patch.put(&["metadata", "uid"], json!(meta.uid));
         patch.put(&["metadata", "resourceVersion"], json!(meta.resource_version));
         let api: Api<K> = Api::within(self.client.clone(), meta::namespace(meta));
-        let (name, params, patch) =
-            (meta::name(meta), PatchParams::default(), Patch::Merge(&patch));
+        let name = meta::name(meta);
+        let params = PatchParams::default();
+        let patch = Patch::Merge(&patch);
         let patched = if status {
             api.patch_status(name, &params, &patch).await
         } else {

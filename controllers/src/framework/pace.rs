@@ -71,7 +71,9 @@ mod tests {
     #[test]
     fn a_burst_is_free_and_then_passes_are_spaced() {
         let start = Instant::now();
-        let (mut pace, mut now, mut logged) = (Pace::new(start), start, 0);
+        let mut pace = Pace::new(start);
+        let mut now = start;
+        let mut logged = 0;
         for _ in 0..BURST {
             assert!(pace.ready_at() <= now);
             pace.begin(now);

@@ -63,7 +63,8 @@ pub(crate) fn with_claim(claim: &meta::Key) -> String {
 /// pod whose claim is being deleted.
 pub(crate) fn claims(pod: &Pod) -> impl Iterator<Item = meta::Key> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
+    let namespace = meta::namespace(&pod.metadata);
+    let name = meta::name(&pod.metadata);
     volumes
         .filter(|_| !node_name(pod).is_empty())
         .filter_map(move |volume| Some(meta::Key::new(namespace, &claim_name(name, volume)?)))

@@ -405,7 +405,8 @@ mod tests {
     async fn endless_passes_are_slowed_down() {
         let queue = Queue::new();
         let start = Instant::now();
-        let (mut passes, mut logged) = (0, 0);
+        let mut passes = 0;
+        let mut logged = 0;
         queue.add("a");
         while start.elapsed() < Duration::from_secs(30) {
             let key = queue.next().await;
@@ -434,7 +435,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_jump_of_the_wall_clock_ends_all_delays() {
-        let (queue, start, hour) = (Queue::new(), Instant::now(), Duration::from_secs(3600));
+        let queue = Queue::new();
+        let start = Instant::now();
+        let hour = Duration::from_secs(3600);
         queue.add_after("delayed", hour);
         queue.add("running");
         queue.next().await;

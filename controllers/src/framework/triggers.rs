@@ -119,8 +119,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changes_queue_the_objects_that_they_concern() {
-        let (sets, pods) =
-            (Cache::<ReplicaSet>::new(Shape::default()), Cache::new(Shape::default()));
+        let sets = Cache::<ReplicaSet>::new(Shape::default());
+        let pods = Cache::new(Shape::default());
         let queue = Queue::new();
         queue.reconciles(&sets);
         queue.owns::<ReplicaSet>(&pods);

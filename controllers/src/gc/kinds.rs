@@ -245,14 +245,17 @@ impl Kinds {
     /// Watches the best version, and after each failed list the next one: the stored version
     /// needs no conversion webhook.
     fn feed(&self, cache: Cache<Metadata>, served: &Served) -> Watch {
-        let (client, resource) = (self.client.clone(), &served.resource);
+        let client = self.client.clone();
+        let resource = &served.resource;
         let versions = Vec::from_iter(once(resource).chain(&served.other_versions).cloned());
         let events = stream::iter(versions)
             .cycle()
             .flat_map(move |version| until_list_fails(Api::all_with(client.clone(), &version)));
         let events = events.boxed();
-        let (fed, name) = (cache.clone(), format!("{}/{}", resource.api_version, resource.plural));
-        let (panicked, outdated) = (Arc::clone(&self.panicked), Arc::clone(&self.outdated));
+        let fed = cache.clone();
+        let name = format!("{}/{}", resource.api_version, resource.plural);
+        let panicked = Arc::clone(&self.panicked);
+        let outdated = Arc::clone(&self.outdated);
         let feed = async move {
             let feed = fed.feed(&name, events, CancellationToken::new());
             if let Err(bug) = guard(Work::Controller, || format!("cache of {name}"), feed).await {
@@ -275,10 +278,13 @@ impl Kinds {
     }
 
     fn subscribe(&self, kind: Kind, plural: String, cache: &Untyped) {
-        let (graph, kind) = (Arc::clone(&self.graph), Arc::new(kind));
-        let (deleted, queue) = (Arc::clone(&self.deleted), self.queue.clone());
+        let graph = Arc::clone(&self.graph);
+        let kind = Arc::new(kind);
+        let deleted = Arc::clone(&self.deleted);
+        let queue = self.queue.clone();
         cache.subscribe(Box::new(move |old, new| {
-            let (old, new) = (old.map(|old| old.metadata()), new.map(|new| new.metadata()));
+            let old = old.map(|old| old.metadata());
+            let new = new.map(|new| new.metadata());
             let mut graph = graph.lock();
             let mut look = Vec::new();
             // Another object may have taken the name.

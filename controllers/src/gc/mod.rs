@@ -69,7 +69,8 @@ impl Collector {
     /// The collector, subscribed to the caches of other controllers. As it sees every
     /// kind, it also calls `deleted` for each deleted object.
     pub(crate) fn new(context: &Context, deleted: Deleted) -> Self {
-        let (graph, queue) = (Arc::default(), Queue::new());
+        let graph = Arc::default();
+        let queue = Queue::new();
         let kinds = Kinds::new(context, &graph, &queue, deleted);
         let slow_lookups = Semaphore::new(SLOW_LOOKUPS);
         Self { context: context.clone(), graph, queue, kinds, slow_lookups }
@@ -317,7 +318,8 @@ impl Collector {
                     if self.owns_none(uid, &object.namespace, &served).await {
                         continue;
                     }
-                    let (kind, group) = (served.resource.kind, served.resource.group);
+                    let kind = served.resource.kind;
+                    let group = served.resource.group;
                     let why = format!(
                         "{kind}.{group} cannot be listed; repair its API, or remove the finalizer \
                          {ORPHAN} if this object owns none"

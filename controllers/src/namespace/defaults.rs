@@ -35,7 +35,8 @@ pub(crate) struct NamespaceDefaults {
 impl NamespaceDefaults {
     /// The controller and the queue of namespace names that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.namespaces, |_, new| {
             new.map(|namespace| meta::name(&namespace.metadata).to_owned())
         });

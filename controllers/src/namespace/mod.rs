@@ -52,7 +52,8 @@ pub(crate) struct Namespaces {
 impl Namespaces {
     /// The controller and the queue of namespace names that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.namespaces, |_, new| {
             let deleting = new.filter(|namespace| meta::is_deleting(&namespace.metadata));
             deleting.map(|namespace| meta::name(&namespace.metadata).to_owned())
@@ -279,7 +280,8 @@ fn plan_conditions(
         format!("The API servers of these groups do not answer: {}", left.unavailable.join(", "))
     });
     let refused = (!left.deletion_failures.is_empty()).then(|| {
-        let (count, failures) = (left.deletion_failures.len(), left.deletion_failures.join(", "));
+        let count = left.deletion_failures.len();
+        let failures = left.deletion_failures.join(", ");
         format!("Failed to delete all resource types, {count} remaining: {failures}")
     });
     let remaining = (!left.resources.is_empty())

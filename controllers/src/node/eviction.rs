@@ -39,7 +39,8 @@ pub(crate) struct TaintEvictions {
 impl TaintEvictions {
     /// The controller and the queue of pods that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let pods = caches.pods.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new else { return Vec::new() };

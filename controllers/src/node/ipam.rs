@@ -63,7 +63,8 @@ impl NodeAddresses {
     }
 
     async fn give(&self, node: &Node, block: Cidrs) -> Result<(), Error> {
-        let (name, uid) = (meta::name(&node.metadata), meta::uid(&node.metadata));
+        let name = meta::name(&node.metadata);
+        let uid = meta::uid(&node.metadata);
         self.given.lock().insert(uid.to_owned(), Given { block, written: false });
         let all: Vec<_> = block.iter().map(|net| net.to_string()).collect();
         let patch = json!({
@@ -222,7 +223,8 @@ mod tests {
             let block = "10.244.0.0/24".parse().unwrap();
             HashMap::from([("uid-b".to_owned(), Given { block, written })])
         };
-        let (written, unwritten) = (given(true), given(false));
+        let written = given(true);
+        let unwritten = given(false);
         let cases = [
             (
                 "first",

@@ -68,7 +68,8 @@ struct Heartbeat {
 impl NodeLifecycle {
     /// The controller and the queue of node names that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let controller = Arc::new(Self {
             context: context.clone(),
             queue: queue.clone(),
@@ -76,16 +77,18 @@ impl NodeLifecycle {
             zones: Arc::default(),
             marked: Mutex::default(),
         });
-        let (heartbeats, zones) =
-            (Arc::clone(&controller.heartbeats), Arc::clone(&controller.zones));
-        let (grace, watched) = (context.config.node_monitor_grace, context.watched.clone());
+        let heartbeats = Arc::clone(&controller.heartbeats);
+        let zones = Arc::clone(&controller.zones);
+        let grace = context.config.node_monitor_grace;
+        let watched = context.watched.clone();
         let longest = grace.saturating_sub(AFTER_ELECTION.max(grace.div_f32(4.0)));
         let silence = move |object: &ObjectMeta| watched.unchanged(object).min(longest);
         let node_silence = silence.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new.or(old) else { return Vec::new() };
             let name = meta::name(&node.metadata).to_owned();
-            let (silent, node) = (node_silence(&node.metadata), new.map(|node| &**node));
+            let silent = node_silence(&node.metadata);
+            let node = new.map(|node| &**node);
             let grace = grace.saturating_sub(silent);
             let mut concerned = zones.lock().update(&name, node, Instant::now(), grace);
             match new {
@@ -178,7 +181,8 @@ impl NodeLifecycle {
     }
 
     async fn mark_pod(&self, pod: &Pod) -> Result<(), Error> {
-        let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
+        let namespace = meta::namespace(&pod.metadata);
+        let name = meta::name(&pod.metadata);
         let condition = json!({
             "type": "Ready",
             "status": "False",
@@ -226,7 +230,8 @@ impl Controller for NodeLifecycle {
             // The cache lags behind, and the node may be ready again.
             return tainted.map(|()| Next::OnChange);
         }
-        let (before, now) = (self.marked.lock().get(name).copied(), readiness(&node));
+        let before = self.marked.lock().get(name).copied();
+        let now = readiness(&node);
         if now == Readiness::Ready {
             self.marked.lock().remove(name);
         } else {
@@ -328,7 +333,8 @@ mod tests {
     async fn the_grace_period_begins_anew_after_the_master_was_stopped() {
         let context = testing::context(testing::server([200]).0);
         let (controller, _queue) = NodeLifecycle::new(&context);
-        let (node, grace) = (testing::node(vec![]), context.config.node_monitor_grace);
+        let node = testing::node(vec![]);
+        let grace = context.config.node_monitor_grace;
         context.caches.nodes.apply(node.clone());
         tokio::time::advance(Duration::from_secs(3600)).await;
         assert_eq!(controller.grace_left("node-1", &node), Some(grace));

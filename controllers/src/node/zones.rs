@@ -97,7 +97,8 @@ impl Zones {
         if self.nodes.get(name) == state.as_ref() {
             return Vec::new();
         }
-        let (was_off, rates) = (self.is_off(), self.rates());
+        let was_off = self.is_off();
+        let rates = self.rates();
         let before = match &state {
             Some(state) => self.nodes.insert(name.to_owned(), state.clone()),
             None => self.nodes.remove(name),
@@ -208,7 +209,8 @@ mod tests {
             let mut zones = zones(ready, not_ready, now);
             (zones.take_turn("n0", now), zones.take_turn("n1", now))
         };
-        let (held, wait) = (Eviction::Held, Eviction::In);
+        let held = Eviction::Held;
+        let wait = Eviction::In;
         let cases = [
             ("two of three", 1, 2, (Eviction::Now, wait(INTERVAL))),
             ("three of ten", 7, 3, (Eviction::Now, wait(INTERVAL))),

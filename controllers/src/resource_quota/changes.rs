@@ -97,7 +97,8 @@ impl Changes {
 
     /// Hands out the work of a pass, or fails with the time until the next one may run.
     pub(super) fn take(&self, key: &Key) -> Result<Due, Duration> {
-        let (mut counted, now) = (self.counted.lock(), Instant::now());
+        let mut counted = self.counted.lock();
+        let now = Instant::now();
         let (due, all_at) = match counted.get_mut(key) {
             Some(last) if last.at.elapsed() < INTERVAL => {
                 return Err(INTERVAL.saturating_sub(last.at.elapsed()));

@@ -56,7 +56,8 @@ pub(crate) struct ResourceQuotas {
 impl ResourceQuotas {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let changes = Changes::new(caches.resource_quotas.clone());
         let noted = changes.clone();
         queue.watches(&caches.resource_quotas, move |old, new| {
@@ -88,7 +89,8 @@ impl ResourceQuotas {
 
     /// A callback that queues the quotas which count a deleted object.
     pub(crate) fn on_deletion(&self, queue: &Queue<Key>) -> Deleted {
-        let (queue, changes) = (queue.clone(), self.changes.clone());
+        let queue = queue.clone();
+        let changes = self.changes.clone();
         Arc::new(move |group, plural, namespace| {
             changes.of_object(group, plural, namespace).into_iter().for_each(|key| queue.add(key));
         })
@@ -167,7 +169,8 @@ impl ResourceQuotas {
         let is_new = quota::parse(&observed["hard"]) != hard;
         let mut used = quota::parse(&observed["used"]);
         used.retain(|name, _| hard.contains_key(name) && quota::kind_of(name).is_some());
-        let (mut outcome, discovered) = (Ok(()), OnceCell::new());
+        let mut outcome = Ok(());
+        let discovered = OnceCell::new();
         for kind in quota::kinds(&hard).iter().filter(|kind| is_new || due.includes(kind)) {
             let own = quota::relevant(&hard, &kind.0, &kind.1);
             match self.count(&key.namespace, &spec, &own, kind, &discovered, now).await {

@@ -74,8 +74,10 @@ pub(crate) struct VolumeBinder {
 impl VolumeBinder {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context, binds: bool) -> (Arc<Self>, Queue<Task>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
-        let (volumes, claims) = (caches.volumes.clone(), caches.claims.clone());
+        let queue = Queue::new();
+        let caches = &context.caches;
+        let volumes = caches.volumes.clone();
+        let claims = caches.claims.clone();
         queue.watches(&caches.claims, move |old, new| {
             let Some(claim) = new.or(old) else { return Vec::new() };
             let key = Key::of(&claim.metadata);
@@ -122,7 +124,8 @@ impl VolumeBinder {
             released.retain(|volume| bound::is_released(volume));
             volume_tasks(&released)
         });
-        let (local, deletions) = (Local::new(context), Semaphore::new(DELETIONS));
+        let local = Local::new(context);
+        let deletions = Semaphore::new(DELETIONS);
         (Arc::new(Self { context: context.clone(), local, deletions, binds }), queue)
     }
 

@@ -32,7 +32,8 @@ pub(crate) struct VolumeRecorder {
 impl VolumeRecorder {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.volumes, |_, new| unrecorded(new.cloned()));
         let volumes = caches.volumes.clone();
         queue.watches(&caches.pods, move |old, new| {

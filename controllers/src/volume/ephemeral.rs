@@ -73,7 +73,8 @@ fn wanted(pod: &Pod) -> impl Iterator<Item = &Volume> {
 impl EphemeralVolumes {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.pods, |_, new| {
             let pod = new.filter(|pod| wanted(pod).next().is_some());
             pod.map(|pod| Key::of(&pod.metadata))
@@ -91,7 +92,8 @@ impl EphemeralVolumes {
     }
 
     async fn ensure_claim(&self, key: &Key, pod: &Pod, volume: &Volume) -> Result<(), Error> {
-        let (namespace, name) = (&key.namespace, claim_name(&key.name, volume).unwrap_or_default());
+        let namespace = &key.namespace;
+        let name = claim_name(&key.name, volume).unwrap_or_default();
         let known = self.context.caches.claims.get(&Key::new(namespace, &name));
         match plan(pod, volume, known.as_deref()) {
             Some(Plan::Create(claim)) => {

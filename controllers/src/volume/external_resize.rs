@@ -11,7 +11,8 @@ use crate::framework::meta::{self, Key};
 
 /// Records an Event whenever a claim asks for more than such a volume has.
 pub(crate) fn report_external_resizes(context: &Context) {
-    let (volumes, events) = (context.caches.volumes.clone(), context.events.clone());
+    let volumes = context.caches.volumes.clone();
+    let events = context.events.clone();
     context.caches.claims.subscribe(move |old, new| {
         if let Some((old, claim)) = old.zip(new)
             && unmet_request(claim) > unmet_request(old)

@@ -69,7 +69,8 @@ fn is_shut_down(pod: &Pod) -> bool {
 impl ClaimProtection {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.claims, |_, new| {
             let claim = &new?.metadata;
             let protected = meta::has_finalizer(claim, CLAIM_PROTECTION);
@@ -101,7 +102,8 @@ impl ClaimProtection {
     /// Whether a pod uses the claim, according to the cache and then to the server,
     /// since a pod may be new.
     async fn is_used(&self, claim: &ObjectMeta) -> Result<bool, Error> {
-        let (uses, namespace) = (|pod: &Pod| holds(pod, claim), meta::namespace(claim));
+        let uses = |pod: &Pod| holds(pod, claim);
+        let namespace = meta::namespace(claim);
         if self.context.caches.pods.in_namespace(namespace).iter().any(|pod| uses(pod)) {
             return Ok(true);
         }

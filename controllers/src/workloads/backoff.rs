@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn the_back_off_doubles_with_each_failure() {
         let place = |node: &str| ("uid".to_owned(), 1, node.to_owned());
-        let (mut failures, mut now) = (Failures::new(LONGEST), Instant::now());
+        let mut failures = Failures::new(LONGEST);
+        let mut now = Instant::now();
         let mut rests = Vec::new();
         for _ in 0..12 {
             assert_eq!(failures.rest(&place("a"), now), None);

@@ -74,7 +74,8 @@ impl PodControl {
 
     /// The same, with events in other words.
     pub(crate) fn worded(context: &Context, component: &'static str, wording: Wording) -> Self {
-        let (context, expectations) = (context.clone(), Expectations::of_pods());
+        let context = context.clone();
+        let expectations = Expectations::of_pods();
         Self { context, component, wording, expectations, attempts: Mutex::default() }
     }
 
@@ -101,7 +102,8 @@ impl PodControl {
             desired: usize::try_from(desired).unwrap_or(0),
             running: observed.into_iter().filter(runs).count(),
         };
-        let (mut all, now) = (self.attempts.lock(), Instant::now());
+        let mut all = self.attempts.lock();
+        let now = Instant::now();
         if all.get(key).is_some_and(|attempts| !attempts.apply_to(&progress, now)) {
             all.remove(key);
         }
@@ -225,7 +227,8 @@ impl OwnedPods<'_> {
     }
 
     async fn delete_one(&self, pod: &Pod) -> Result<(), Error> {
-        let (name, uid) = (meta::name(&pod.metadata), meta::uid(&pod.metadata));
+        let name = meta::name(&pod.metadata);
+        let uid = meta::uid(&pod.metadata);
         // The cache may show the deletion before the answer arrives.
         self.control.expectations.deleting(self.key, uid);
         let params = DeleteParams::default().preconditions(meta::identity(&pod.metadata));
@@ -273,7 +276,8 @@ mod tests {
         for (code, requests) in [(403, 1), (504, 2)] {
             let (client, asked) = testing::server([code, 200]);
             let control = PodControl::new(&testing::context(client), "test");
-            let (key, pod) = (Key::new("default", "web"), testing::pod("web"));
+            let key = Key::new("default", "web");
+            let pod = testing::pod("web");
             assert!(control.of(&key, &pod).create_one(&pod).await.is_err());
             assert_eq!(asked.lock().len(), requests, "{code}");
         }
@@ -283,7 +287,8 @@ mod tests {
     async fn a_pass_makes_and_deletes_a_bounded_number_of_pods() {
         let (client, asked) = testing::server([200]);
         let control = PodControl::new(&testing::context(client), "test");
-        let (key, pod) = (Key::new("default", "web"), testing::pod("web"));
+        let key = Key::new("default", "web");
+        let pod = testing::pod("web");
         let pods = control.of(&key, &pod);
         pods.create(std::iter::repeat_n(&pod, usize::MAX)).await.unwrap();
         assert_eq!(asked.lock().len(), BURST);
@@ -295,7 +300,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pods_that_never_run_are_replaced_ever_more_slowly() {
         let control = PodControl::new(&testing::context(testing::server([200]).0), "test");
-        let (key, pod) = (Key::new("default", "web"), testing::pod("web"));
+        let key = Key::new("default", "web");
+        let pod = testing::pod("web");
         let running = ["a"; 8].map(|name| Arc::new(testing::ready_pod(name, testing::at(0))));
         let back_off = |count: usize| control.back_off(&key, &pod, 10, &running[..count], true);
         let mut rests = Vec::new();

@@ -32,7 +32,8 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
     let _scheduler = preemption::schedule(&cluster);
     let post = async |path: &str, body: Value| send(client, "POST", path, body).await;
     let patch = async |path: &str, body: Value| send(client, "PATCH", path, body).await;
-    let (events, why) = (format!("{DEFAULT}/events"), format!("{DEFAULT}/pods/first/scheduling"));
+    let events = format!("{DEFAULT}/events");
+    let why = format!("{DEFAULT}/pods/first/scheduling");
     hollow::join(client, "a").await;
     hollow::join(client, "b").await;
     let status = json!({"allocatable": {"pods": "9"}, "volumesInUse": [unique_name("d", "h")]});
@@ -40,7 +41,8 @@ async fn a_volume_is_explained_attached_and_taken_from_a_node_out_of_service() {
     shows(client, &format!("{DEFAULT}/serviceaccounts/default"), "uid").await;
 
     // The pod repeats the troubles of its claim.
-    let (claims, size) = (format!("{DEFAULT}/persistentvolumeclaims"), json!({"storage": "1Gi"}));
+    let claims = format!("{DEFAULT}/persistentvolumeclaims");
+    let size = json!({"storage": "1Gi"});
     let spec = json!({"storageClassName": "disk", "accessModes": ["ReadWriteOnce"], "resources": {"requests": size}});
     let claim = post(&claims, json!({"metadata": {"name": "c"}, "spec": spec})).await;
     let claim = json!({"kind": "PersistentVolumeClaim", "namespace": "default", "name": "c", "uid": claim["metadata"]["uid"]});

@@ -86,7 +86,8 @@ async fn references_to_missing_owners_are_removed() {
     let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
     let create = |name: &'static str, owners: serde_json::Value| {
         let map = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name, "ownerReferences": owners } });
-        let (maps, map) = (maps.clone(), serde_json::from_value::<ConfigMap>(map).unwrap());
+        let maps = maps.clone();
+        let map = serde_json::from_value::<ConfigMap>(map).unwrap();
         async move { maps.create(&PostParams::default(), &map).await.unwrap() }
     };
     let owner = create("owner", json!([])).await;

@@ -56,7 +56,8 @@ async fn a_run_starts_once_though_the_leader_dies_before_it_is_recorded() {
 
     cluster.stop_controllers().await;
     crons.patch_status("new-year", &params, &patch(long_ago)).await.unwrap();
-    let (now, is) = (jiff::Timestamp::now(), |type_| json!({ "type": type_, "status": "True" }));
+    let now = jiff::Timestamp::now();
+    let is = |type_| json!({ "type": type_, "status": "True" });
     let ended = json!({ "status": { "startTime": now, "completionTime": now, "succeeded": 1,
         "conditions": [is("SuccessCriteriaMet"), is("Complete")] } });
     jobs.patch_status(&job.name_any(), &params, &patch(ended)).await.unwrap();

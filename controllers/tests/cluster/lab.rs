@@ -19,7 +19,8 @@ async fn hollow_nodes_run_pods() {
     // `HOLLOW=5000` measures a large cluster.
     let count = std::env::var("HOLLOW").map_or(60, |count| count.parse().unwrap());
     let cluster = Cluster::start().await;
-    let (client, cancel) = (cluster.client.clone(), CancellationToken::new());
+    let client = cluster.client.clone();
+    let cancel = CancellationToken::new();
     let scheduler = preemption::schedule(&cluster);
     let begun = Instant::now();
     let hollow = tokio::spawn(skiff_agent::hollow::run(client.clone(), count, cancel.clone()));

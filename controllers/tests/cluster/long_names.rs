@@ -13,7 +13,8 @@ use crate::{Cluster, eventually, hollow, typed};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workloads_with_long_names_get_pods() {
     let cluster = Cluster::start().await;
-    let (client, post) = (&cluster.client, PostParams::default());
+    let client = &cluster.client;
+    let post = PostParams::default();
     let (_, nodes) = hollow::start(client).await;
     for name in ["a".repeat(57), "a".repeat(63)] {
         Api::namespaced(client.clone(), "default").create(&post, &set(&name, 2)).await.unwrap();
@@ -22,7 +23,8 @@ async fn workloads_with_long_names_get_pods() {
         settled(client, &name, 2).await;
     }
 
-    let (name, mut web) = ("b".repeat(253), deployment("web", 1, "web:1"));
+    let name = "b".repeat(253);
+    let mut web = deployment("web", 1, "web:1");
     web.metadata.name = Some(name.clone());
     Api::namespaced(client.clone(), "default").create(&post, &web).await.unwrap();
     rolled_out(client, &name).await;

@@ -163,7 +163,8 @@ async fn replacements_of_victims_do_not_take_the_room_back() {
     let created = tokio::spawn({
         let pods = pods.clone();
         async move {
-            let (mut seen, mut names) = (std::collections::BTreeSet::new(), Vec::new());
+            let mut seen = std::collections::BTreeSet::new();
+            let mut names = Vec::new();
             let events = watcher(pods, watcher::Config::default()).default_backoff();
             let mut events = std::pin::pin!(events.applied_objects());
             while let Some(Ok(pod)) = events.next().await {
@@ -226,7 +227,8 @@ async fn only_the_description_of_a_priority_class_can_change() {
     let cluster = Cluster::start().await;
     let api: Api<PriorityClass> = Api::all(cluster.client.clone());
     let class = add_class(&cluster.client, "p1", 1).await;
-    let (patch, update) = (PatchParams::default(), PostParams::default());
+    let patch = PatchParams::default();
+    let update = PostParams::default();
     let raised = json!({ "value": 10 });
     assert!(api.patch("p1", &patch, &Patch::Strategic(&raised)).await.is_err());
     assert!(api.replace("p1", &update, &PriorityClass { value: 10, ..class }).await.is_err());

@@ -11,7 +11,8 @@ use crate::{Cluster, eventually, preemption, typed};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pod_waits_for_its_claims_and_templates() {
     let cluster = Cluster::start().await;
-    let (client, post) = (&cluster.client, PostParams::default());
+    let client = &cluster.client;
+    let post = PostParams::default();
     let scheduler = preemption::schedule(&cluster);
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
     let pod = typed(json!({ "metadata": { "name": "p" }, "spec": {

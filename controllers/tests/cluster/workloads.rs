@@ -184,7 +184,8 @@ async fn endpoints_follow_the_pods() {
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
     let of_web = ListParams::default().labels("kubernetes.io/service-name=web");
     let ready = |count: usize| {
-        let (slices, of_web) = (slices.clone(), of_web.clone());
+        let slices = slices.clone();
+        let of_web = of_web.clone();
         async move {
             let slices = slices.list(&of_web).await.unwrap().items;
             let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);
@@ -248,7 +249,8 @@ async fn hand_made_endpoints_become_slices() {
          endpointslice.kubernetes.io/managed-by=endpointslicemirroring-controller.k8s.io",
     );
     let leads_to = |expected: Vec<&'static str>| {
-        let (slices, mirrored) = (slices.clone(), mirrored.clone());
+        let slices = slices.clone();
+        let mirrored = mirrored.clone();
         async move {
             let slices = slices.list(&mirrored).await.unwrap().items;
             let endpoints = slices.iter().flat_map(|slice| &slice.endpoints);

@@ -53,7 +53,8 @@ async fn reconcile(
     site: Arc<Site>,
     client: Arc<Client>,
 ) -> Result<Action, finalizer::Error<kube::Error>> {
-    let (namespace, name) = (site.namespace().unwrap_or_default(), site.name_any());
+    let namespace = site.namespace().unwrap_or_default();
+    let name = site.name_any();
     let sites: Api<Site> = Api::namespaced((*client).clone(), &namespace);
     let deployments: Api<Deployment> = Api::namespaced((*client).clone(), &namespace);
     let maps: Api<ConfigMap> = Api::namespaced((*client).clone(), &namespace);

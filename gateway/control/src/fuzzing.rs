@@ -14,7 +14,8 @@ use crate::publish::{View, ready_pods};
 /// line of `data` is its URL. Returns the outcomes.
 pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (url, list) = std::str::from_utf8(data).ok()?.split_once('\n')?;
-    let (mut objects, mut model) = (Objects::default(), Model::default());
+    let mut objects = Objects::default();
+    let mut model = Model::default();
     for object in serde_json::from_str::<Vec<Value>>(list).ok()? {
         let kind = Kind::ALL.iter().find(|kind| object["kind"] == kind.name())?;
         objects.apply(*kind, Change::Put(object));
@@ -24,7 +25,8 @@ pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (table, _) = model.plan_table(&objects, &[[192, 0, 2, 1].into()], &[].into());
     let (objects, model, pods) = (&objects, &model, &ready_pods(&objects));
     if let Some(own) = pods.first() {
-        let (ingress_reach, now) = (&Reach::default(), String::new());
+        let ingress_reach = &Reach::default();
+        let now = String::new();
         let view = View { objects, model, pods, own, bound: &[], ingress_reach, now };
         changes.touched.iter().for_each(|key| drop(view.plan_writes(key)));
     }

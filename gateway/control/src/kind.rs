@@ -151,7 +151,8 @@ impl Key {
     }
 
     pub(crate) fn object(&self) -> references::Object {
-        let (namespace, name) = (self.namespace.to_string(), self.name.to_string());
+        let namespace = self.namespace.to_string();
+        let name = self.name.to_string();
         references::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
     }
 

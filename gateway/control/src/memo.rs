@@ -141,7 +141,8 @@ impl<'a> Pass<'a> {
         changes: &'a Changes,
         missing: &'a mut Missing,
     ) -> Self {
-        let (edited, dirty) = (&changes.edited, Reads::default());
+        let edited = &changes.edited;
+        let dirty = Reads::default();
         let mut pass = Self { objects, edited, dirty, translated: Vec::new(), missing };
         edited.iter().for_each(|key| pass.invalidate(key));
         pass

@@ -104,8 +104,9 @@ impl Model {
         addresses: &[IpAddr],
         host_ports: &HostPorts,
     ) -> (Table, Vec<Placement>) {
-        let (mut table, mut placements, mut opened) =
-            (Table::default(), Vec::new(), BTreeMap::new());
+        let mut table = Table::default();
+        let mut placements = Vec::new();
+        let mut opened = BTreeMap::new();
         let wildcards = Vec::from_iter(addresses.iter().map(|address| match address {
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -143,7 +144,8 @@ impl Model {
                 };
                 let port =
                     shared_port.as_ref().filter(|_| frontend.key == ingresses).unwrap_or(port);
-                let (frontend, port) = (frontend.key.clone(), port.clone());
+                let frontend = frontend.key.clone();
+                let port = port.clone();
                 placements.push(Placement { frontend, port, private: 0..0, node });
             }
         }

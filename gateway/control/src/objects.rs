@@ -144,7 +144,8 @@ impl Objects {
 
     fn put(&mut self, key: Key, mut value: Option<Value>) {
         self.issued.take(&key, value.as_mut());
-        let (old, new) = (self.all.remove(&key), value.map(Object::new));
+        let old = self.all.remove(&key);
+        let new = value.map(Object::new);
         if key.kind == Kind::EndpointSlice {
             let service = |slice: &Object| {
                 Key::new(

@@ -52,7 +52,8 @@ pub(crate) fn permitted(
 
 /// The certificate and key in a Secret.
 pub(crate) fn certificate(reader: &Reader<'_>, secret: &Key) -> ConfigResult<Certificate> {
-    let (chain, key) = (reader.entry(secret, "tls.crt")?, reader.entry(secret, "tls.key")?);
+    let chain = reader.entry(secret, "tls.crt")?;
+    let key = reader.entry(secret, "tls.key")?;
     Certificate::from_pem(&chain, &key).within(secret)
 }
 
@@ -84,7 +85,8 @@ pub(crate) fn ca_bundle(
             Err(problem(invalid!("ca.crt of {key} is not a PEM certificate")))
         }
     };
-    let (mut bundle, mut first_problem) = (Vec::new(), None);
+    let mut bundle = Vec::new();
+    let mut first_problem = None;
     for reference in references.list() {
         match read(reference) {
             Ok(pem) => bundle.extend(pem.into_iter().chain([b'\n'])),

@@ -94,7 +94,8 @@ impl Services {
 
     /// Fills new lists and those of the `changed` Services.
     pub(crate) fn update(&mut self, objects: &Objects, changed: &BTreeSet<Key>) {
-        let (lists, unfilled) = (self.lists.get_mut(), self.unfilled.take());
+        let lists = self.lists.get_mut();
+        let unfilled = self.unfilled.take();
         if !unfilled.is_empty() {
             lists.retain(|_, list| list.strong_count() > 0);
         }
@@ -180,7 +181,8 @@ pub(crate) fn fill(list: &Endpoints, slices: &[Value], port_name: &str, target: 
         let Some(port) = named(slice).or(stand_in) else { continue };
         for endpoint in slice["endpoints"].list() {
             let Ok(ip) = endpoint["addresses"][0].text().parse::<IpAddr>() else { continue };
-            let (address, pod) = (SocketAddr::new(ip, port), endpoint["targetRef"]["name"].text());
+            let address = SocketAddr::new(ip, port);
+            let pod = endpoint["targetRef"]["name"].text();
             if endpoint["conditions"]["ready"] != false {
                 ready.insert(address, pod);
             } else if endpoint["conditions"]["serving"] == true {

@@ -171,7 +171,8 @@ mod tests {
         let silent = |_| std::future::pending::<kube::Result<http::Response<Body>>>();
         let mut writer = Writer::new(Client::new(tower::service_fn(silent), "default"));
         let [late, other] = ["late", "other"].map(|name| Key::new(Kind::Ingress, "a", name));
-        let (began, planned) = (tokio::time::Instant::now(), RefCell::new(Vec::new()));
+        let began = tokio::time::Instant::now();
+        let planned = RefCell::new(Vec::new());
         writer.postpone(late.clone(), Duration::from_secs(1));
         writer.postpone(late.clone(), Duration::from_secs(5));
         writer.queue.extend([late.clone(), other.clone()]);

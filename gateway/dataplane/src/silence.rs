@@ -153,7 +153,8 @@ mod tests {
             near.writable().await.unwrap();
             (near, listener.accept().await.unwrap().0)
         };
-        let ((to_slow, _slow), (to_silent, silent)) = (connect().await, connect().await);
+        let (to_slow, _slow) = connect().await;
+        let (to_silent, silent) = connect().await;
         assert!(!Sender::of(&to_slow).unwrap().has_queue);
         while to_slow.try_write(&[0; 1 << 16]).is_ok() {}
         let drop_all = socket2::SockFilter::new(libc::BPF_RET as u16, 0, 0, 0);

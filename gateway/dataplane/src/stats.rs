@@ -45,7 +45,8 @@ impl Stats {
 
     /// Estimates a quantile of the latency in seconds, by interpolation within its bucket.
     pub fn quantile(&self, quantile: f64) -> f64 {
-        let (mut rank, mut lower) = (quantile * self.requests() as f64, 0.0);
+        let mut rank = quantile * self.requests() as f64;
+        let mut lower = 0.0;
         for (count, upper) in self.buckets.iter().map(|&count| count as f64).zip(BOUNDS) {
             if rank <= count {
                 return lower + (upper - lower) * rank / count.max(1.0);
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn quantiles_span_gateways() {
-        let (mut fast, mut slow) = (Stats::default(), Stats::default());
+        let mut fast = Stats::default();
+        let mut slow = Stats::default();
         (0..90).for_each(|_| fast.record(StatusCode::OK, 0.002));
         (0..10).for_each(|_| slow.record(StatusCode::BAD_GATEWAY, 0.7));
         fast.add(&slow);

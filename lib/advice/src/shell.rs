@@ -127,7 +127,8 @@ pub fn shown_arguments(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsS
 }
 
 fn without_token(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let (mut shown, mut is_token) = (Vec::new(), false);
+    let mut shown = Vec::new();
+    let mut is_token = false;
     for word in arguments {
         let follows_flag = std::mem::replace(&mut is_token, word == "--token");
         shown.push(match word.as_encoded_bytes().starts_with(b"--token=") {

@@ -100,7 +100,8 @@ fn watch(mut base: (Timestamp, Instant)) -> std::io::Result<()> {
                 Some(()) = async { kernel.as_ref()?.was_set().await.ok() } => {}
                 () = tokio::time::sleep(COMPARE_PERIOD) => {}
             }
-            let (wall, monotonic) = (Timestamp::now(), Instant::now());
+            let wall = Timestamp::now();
+            let monotonic = Instant::now();
             let jump = wall.duration_since(later(base.0, monotonic.duration_since(base.1)));
             if jump.abs() >= SMALLEST_JUMP {
                 base = (wall, monotonic);

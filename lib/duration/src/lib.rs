@@ -67,7 +67,8 @@ fn multiply(number: &str, unit: i128) -> Option<i128> {
     let append =
         |sum: i128, digit: u8| sum.saturating_mul(10).saturating_add((digit - b'0').into());
     // Digits of the fraction count while they fit 63 bits.
-    let (mut numerator, mut denominator) = (0, 1.0);
+    let mut numerator = 0;
+    let mut denominator = 1.0;
     for digit in fraction.bytes() {
         if append(numerator, digit) > 1 << 63 {
             break;

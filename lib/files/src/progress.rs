@@ -40,7 +40,8 @@ impl Progress {
         let (before, after, pause) =
             if std::io::stderr().is_terminal() { (ERASE, "", 400) } else { ("", "\n", 5000) };
         let rate = size(bytes * 1000 / millis);
-        let (done, share) = (size(bytes), share.unwrap_or_default());
+        let done = size(bytes);
+        let share = share.unwrap_or_default();
         let _ = write!(std::io::stderr(), "{before}  {done}{share}, {rate}/s{after}");
         self.due.store(millis + pause, Ordering::Relaxed);
     }

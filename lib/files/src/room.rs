@@ -160,7 +160,8 @@ impl Disk {
         let open = |dir: &Path| open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
         let handle = std::path::absolute(path)?.ancestors().find_map(open);
         let handle = File::from(handle.ok_or(ErrorKind::NotFound)?);
-        let (device, disk) = (handle.metadata()?.dev(), fstatvfs(&handle)?);
+        let device = handle.metadata()?.dev();
+        let disk = fstatvfs(&handle)?;
         let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks * disk.f_frsize);
         Ok(Self { handle, device, total, free })
     }
@@ -201,7 +202,8 @@ mod tests {
     #[test]
     fn the_threshold_of_the_node_replaces_the_default() {
         let dir = tempfile::tempdir().unwrap();
-        let (free, file) = (Disk::of(dir.path()).unwrap().free, dir.path().join("new/file"));
+        let free = Disk::of(dir.path()).unwrap().free;
+        let file = dir.path().join("new/file");
         let room = |bytes| Thresholds::around(dir.path()).with(dir.path(), bytes).room(&file);
         let mut tight = room(free / 2).unwrap();
         tight.take(STEP).unwrap();

@@ -136,7 +136,8 @@ mod tests {
         fs::create_dir_all(dir.path().join("skipped/c")).unwrap();
         fs::write(dir.path().join("a/file"), "").unwrap();
         let text = |name: &CStr| name.to_str().unwrap().to_owned();
-        let (mut entered, mut left) = (Vec::new(), Vec::new());
+        let mut entered = Vec::new();
+        let mut left = Vec::new();
         let enter = |entry: &Entry<'_>| {
             entered.push(text(entry.name));
             Ok(text(entry.name) != "skipped")

@@ -72,7 +72,8 @@ impl Client {
         Box::pin(async move {
             let http_status = std::sync::OnceLock::new();
             let service = tower::service_fn(|request| {
-                let (response, http_status) = (sender.send_request(request), &http_status);
+                let response = sender.send_request(request);
+                let http_status = &http_status;
                 async move {
                     let mut response = response.await?;
                     http_status.get_or_init(|| response.status());

@@ -44,7 +44,8 @@ async fn connects(
 #[tokio::test]
 async fn each_trust_accepts_only_its_servers() {
     let ca = authority();
-    let (good, foreign) = (issue(&ca, "a.test", 3000), issue(&authority(), "a.test", 3000));
+    let good = issue(&ca, "a.test", 3000);
+    let foreign = issue(&authority(), "a.test", 3000);
     let servers = [
         ("good", good.clone()),
         ("misnamed", issue(&ca, "b.test", 3000)),

@@ -122,7 +122,9 @@ mod tests {
 
     #[test]
     fn a_histogram_is_written_as_the_library_writes_it() {
-        let (odd, bounds, registry) = ("é\"\\\n", [0.00025, 1.0], Registry::new());
+        let odd = "é\"\\\n";
+        let bounds = [0.00025, 1.0];
+        let registry = Registry::new();
         let options = HistogramOpts::new("m", odd).buckets(bounds.into());
         let theirs = HistogramVec::new(options, &["a"]).unwrap();
         for value in [0.0, 0.5, 1.0, 7.0] {

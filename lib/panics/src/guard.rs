@@ -36,7 +36,8 @@ pub fn catch<T>(
     object: impl Fn() -> String,
     run: impl FnOnce() -> T,
 ) -> Result<T, Panicked> {
-    let (mut run, mut output) = (Some(run), None);
+    let mut run = Some(run);
+    let mut output = None;
     catch_and_log(work, &object, &mut || output = run.take().map(|run| run()));
     output.ok_or(Panicked)
 }

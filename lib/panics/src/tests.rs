@@ -19,7 +19,8 @@ async fn a_panic_that_is_passed_on_counts_once() {
 
 #[tokio::test(start_paused = true)]
 async fn pauses_grow_to_a_limit() {
-    let (begun, mut starts) = (tokio::time::Instant::now(), Vec::new());
+    let begun = tokio::time::Instant::now();
+    let mut starts = Vec::new();
     let start = || {
         starts.push(begun.elapsed().as_secs());
         let is_mended = starts.len() == 10;

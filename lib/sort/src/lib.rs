@@ -55,7 +55,9 @@ mod tests {
         for len in 0..=6_u32 {
             for number in 0..len.pow(len) {
                 let digits = Vec::from_iter((0..len).map(|at| (number / len.pow(at) % len, at)));
-                let (mut sorted, mut plain, mut cached) = (digits.clone(), digits.clone(), digits);
+                let mut sorted = digits.clone();
+                let mut plain = digits.clone();
+                let mut cached = digits;
                 sorted.sort_by_key(|(digit, _)| *digit);
                 plain.order_by_key(|(digit, _)| *digit);
                 cached.order_by_cached_key(|(digit, _)| *digit);

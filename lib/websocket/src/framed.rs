@@ -112,7 +112,8 @@ mod tests {
             wire.len()
         });
         for size in [1, 2, 3, 7, 1000, wire.len()] {
-            let (mut framed, mut cuts) = (Framed::new(Vec::new()), Vec::new());
+            let mut framed = Framed::new(Vec::new());
+            let mut cuts = Vec::new();
             for mut piece in wire.chunks(size) {
                 while !piece.is_empty() {
                     piece = &piece[framed.write(piece).await.unwrap()..];

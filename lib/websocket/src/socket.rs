@@ -115,7 +115,8 @@ mod tests {
 
     /// The bytes up to the connection's end, which must come without an answer or a wait.
     async fn rest(client: &mut WebSocketStream<DuplexStream>) -> Vec<u8> {
-        let (mut bytes, begun) = (Vec::new(), Instant::now());
+        let mut bytes = Vec::new();
+        let begun = Instant::now();
         client.get_mut().read_to_end(&mut bytes).await.unwrap();
         assert_eq!(begun.elapsed(), Duration::ZERO);
         bytes

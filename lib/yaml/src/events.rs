@@ -45,7 +45,8 @@ pub(crate) fn read(
 ) -> Result<(), Error> {
     let mut parser = MaybeUninit::<sys::yaml_parser_t>::uninit();
     let mut event = MaybeUninit::<sys::yaml_event_t>::uninit();
-    let (parser, event) = (parser.as_mut_ptr(), event.as_mut_ptr());
+    let parser = parser.as_mut_ptr();
+    let event = event.as_mut_ptr();
     // SAFETY: The parser is initialized first and deleted last. It points to itself and to
     // `text`, which both stay in place until then. An event is read only after a successful
     // call has filled it, and is deleted once.
@@ -116,7 +117,8 @@ fn problem(parser: &sys::yaml_parser_t, text: &str) -> Error {
     if parser.error == sys::YAML_READER_ERROR {
         return Error::at_byte(text.as_bytes(), parser.problem_offset as usize, why);
     }
-    let (at, begun) = (parser.problem_mark, parser.context_mark);
+    let at = parser.problem_mark;
+    let begun = parser.context_mark;
     let mut error = Error::new(at.line as usize + 1, why);
     error.column = Some(at.column as usize + 1);
     error.hint = match text.as_bytes().get(at.index as usize) {

@@ -18,7 +18,8 @@ pub(crate) fn apply(text: &str) -> Option<String> {
     {
         return None;
     }
-    let (mut masked, mut is_escape) = (String::new(), false);
+    let mut masked = String::new();
+    let mut is_escape = false;
     for (at, letter) in text.char_indices() {
         let rest = &text[at + letter.len_utf8()..];
         is_escape = letter == '\\' && !is_escape;

@@ -89,7 +89,8 @@ fn billion_laughs() -> String {
 fn size_and_time_are_limited() {
     const MEGA: usize = 1 << 20;
     let many = |what: &str| format!("\nb: [{}]\n", what.repeat(100_000));
-    let (deep, large) = ("nested deeper than 128", "more than 200000 values or 3145728 bytes");
+    let deep = "nested deeper than 128";
+    let large = "more than 200000 values or 3145728 bytes";
     let cases = [
         ("aliases of aliases", billion_laughs(), large),
         ("a long list", format!("a: &a [{}]", "x,".repeat(1000)) + &many("*a,"), large),

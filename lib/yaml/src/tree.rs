@@ -140,7 +140,8 @@ impl Builder {
         match kind {
             Kind::Document => self.anchors = HashMap::new(),
             Kind::List | Kind::Object => {
-                let (is_list, before) = (matches!(kind, Kind::List), self.size);
+                let is_list = matches!(kind, Kind::List);
+                let before = self.size;
                 self.count(line, size, 1)?;
                 self.open.push(Open {
                     line,
@@ -258,7 +259,8 @@ impl Builder {
     /// The entries of an object. A merge inserts its entries where it stands, so it overrides
     /// the keys before it, unlike in the specification.
     fn entries(&mut self, children: &[Child]) -> Result<Vec<(String, Rc<Node>)>, Error> {
-        let (mut entries, mut lines) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut lines = Vec::new();
         let mut pairs: Vec<&[Child; 2]> = children.as_chunks().0.iter().collect();
         if self.dialect == Dialect::Kustomize {
             pairs.sort_by_key(|[key, _]| !key.is_merge_key);

@@ -60,7 +60,8 @@ pub(crate) struct Archive {
 impl Archive {
     /// Reads only the headers. After a damaged one it searches for the next.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let (mut found, mut at) = (Self::default(), 0);
+        let mut found = Self::default();
+        let mut at = 0;
         let mut file = File::open(path)?;
         let end = if has_volumes(path) { file.metadata()?.len() } else { 0 };
         while at < end {
@@ -71,11 +72,13 @@ impl Archive {
                 at += BLOCK;
                 continue;
             };
-            let (start, length) = (at + entry.raw_file_position(), entry.size());
+            let start = at + entry.raw_file_position();
+            let length = entry.size();
             if length > end.saturating_sub(start) {
                 break;
             }
-            let (member, name) = (Member { path: path.into(), start, length }, entry.path()?);
+            let member = Member { path: path.into(), start, length };
+            let name = entry.path()?;
             let is_removed = name == Path::new(REMOVED);
             let name = name.file_name().unwrap_or_default().to_string_lossy();
             if let Some(volume) = name.strip_suffix(SUFFIX) {
@@ -146,7 +149,9 @@ impl Member {
 
     /// Compares a volume's archive with its checksum. Returns its unpacked size.
     pub(crate) fn verify(&self, progress: &dyn Fn(u64)) -> io::Result<u64> {
-        let (mut tar, mut buffer, mut size) = (GzDecoder::new(self.open()?), vec![0; 256 << 10], 0);
+        let mut tar = GzDecoder::new(self.open()?);
+        let mut buffer = vec![0; 256 << 10];
+        let mut size = 0;
         while self.length > 0
             && let count @ 1.. = tar.read(&mut buffer)?
         {

@@ -213,7 +213,9 @@ const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// The existing volumes and claims whose files are in `file` and not in `new`. Of another cluster,
 /// all count, by the names of their volumes.
 fn only_in(file: &Path, new: &Archive, now: &Catalog) -> anyhow::Result<Vec<String>> {
-    let (old, then, rows) = (Archive::open(file)?, Catalog::open(file).ok(), now.rows());
+    let old = Archive::open(file)?;
+    let then = Catalog::open(file).ok();
+    let rows = now.rows();
     let is_foreign = then.as_ref().is_some_and(|then| then.cluster() != now.cluster());
     let mut lost = Vec::new();
     for name in

@@ -37,7 +37,9 @@ impl Catalog {
     pub fn open(file: &Path) -> anyhow::Result<Self> {
         let archive = Archive::open(file)?;
         let objects = archive.objects(file)?;
-        let (mut namespaces, mut claims, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut namespaces = Vec::new();
+        let mut claims = Vec::new();
+        let mut volumes = Vec::new();
         skiff_store::plain_entries(
             &path_of(&objects),
             &mut |key, value| match object_keys::split(key) {

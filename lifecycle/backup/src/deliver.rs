@@ -60,7 +60,9 @@ pub async fn run(data_dir: &Path, objects: Client, tunnels: Client) -> std::io::
     let options = RecorderOptions { is_rate_limited: true, ..RecorderOptions::default() };
     let (events, write_events) = Recorder::new(objects.clone(), options);
     let names = stage::names(&dir)?;
-    let (start, looks, lanes) = (Instant::now(), Semaphore::new(16), Default::default());
+    let start = Instant::now();
+    let looks = Semaphore::new(16);
+    let lanes = Default::default();
     let sender = Sender { dir, objects, tunnels, events, start, looks, lanes };
     join(sender.run(names), write_events).await;
     Ok(())
@@ -175,7 +177,8 @@ impl Sender {
         let look = self.looks.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
         let agent = self.agent(volume, &nodes)?;
-        let (dir, name) = (self.dir.clone(), volume.name_any());
+        let dir = self.dir.clone();
+        let name = volume.name_any();
         let found = tokio::task::spawn_blocking(move || stage::find(&dir, &name)).await?;
         let archive = found.map_err(|error| {
             anyhow!("{error:#}; run `skiff restore BACKUP --volume {}`", argument(volume))
@@ -197,7 +200,8 @@ impl Sender {
         nodes: &[Node],
         has_own: bool,
     ) -> anyhow::Result<()> {
-        let (name, home) = (volume.name_any(), home_among(volume, nodes).map(Node::name_any).ok());
+        let name = volume.name_any();
+        let home = home_among(volume, nodes).map(Node::name_any).ok();
         if home.is_some() && volume.annotations().get(RESTORE_ON) == home.as_ref() {
             return Ok(());
         }

@@ -99,7 +99,8 @@ impl Verified {
 
     /// Checks that the new store fits. The volumes need no room.
     pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
-        let (dir, bytes) = (data_dir.join("store"), self.objects.metadata()?.len());
+        let dir = data_dir.join("store");
+        let bytes = self.objects.metadata()?.len();
         let fits = thresholds.room_for_objects(&dir)?.check(bytes);
         fits.with_context(|| format!("make room for {} in {}", size(bytes), dir.display()))
     }
@@ -115,9 +116,11 @@ impl Verified {
         // A node on this machine may unpack all of them onto the same disk.
         let needed = packed + self.unpacked_bytes + 3 * self.objects.metadata()?.len();
         let fits = packed == 0 || thresholds.room(&dir)?.check(needed).is_ok();
-        let (progress, mut copied) = (Progress::on_terminal(packed), 0);
+        let progress = Progress::on_terminal(packed);
+        let mut copied = 0;
         let mut copy = |member: &Member, path: PathBuf| {
-            let (mut from, mut to) = (member.open()?, File::create(path)?);
+            let mut from = member.open()?;
+            let mut to = File::create(path)?;
             while let count @ 1.. = io::copy(&mut (&mut from).take(8 << 20), &mut to)? {
                 copied += count;
                 progress.show(copied);
@@ -239,7 +242,8 @@ mod tests {
     #[tokio::test]
     async fn a_damaged_volume_is_named_and_blocks_no_other() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, [staged, _]) = (dir.path().join("backup"), dirs(dir.path()));
+        let file = dir.path().join("backup");
+        let [staged, _] = dirs(dir.path());
         for (part, at) in [("header", 130), ("content", 1000)] {
             let mut bytes = backup().await;
             bytes[at] ^= 1;
@@ -259,7 +263,8 @@ mod tests {
     #[tokio::test]
     async fn volumes_without_room_stay_in_the_backup() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, [staged, _]) = (dir.path().join("backup"), dirs(dir.path()));
+        let file = dir.path().join("backup");
+        let [staged, _] = dirs(dir.path());
         std::fs::write(&file, backup().await).unwrap();
         let backup = Verified { unpacked_bytes: 1 << 60, ..Verified::open(&file).unwrap() };
         let lines = backup.stage(dir.path(), &Thresholds::default()).unwrap();

@@ -128,7 +128,8 @@ impl<'a> Writer<'a> {
         }
         let mut pending = Vec::new();
         for volume in all {
-            let (name, shown) = (volume.name_any(), shown(&volume));
+            let name = volume.name_any();
+            let shown = shown(&volume);
             if self.done.contains(&name) {
                 continue;
             }
@@ -276,7 +277,8 @@ impl<'a> Writer<'a> {
 
     /// Appends the archive of a volume. An error leaves a part of it behind.
     async fn add(&mut self, volume: &PersistentVolume) -> anyhow::Result<()> {
-        let (name, shown) = (volume.name_any(), shown(volume));
+        let name = volume.name_any();
+        let shown = shown(volume);
         match Transfer::of(volume) {
             // Its controller starts again after a restore.
             Some(Transfer::Clone { .. }) => return Ok(()),

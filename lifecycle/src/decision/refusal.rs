@@ -92,7 +92,8 @@ impl Refused {
 
 impl Refusal {
     pub(crate) fn explain(self, names: &Names) -> Refused {
-        let (problem, advice) = (self.problem.text(names), self.advice.text(names));
+        let problem = self.problem.text(names);
+        let advice = self.advice.text(names);
         let text = if advice.is_empty() { problem } else { format!("{problem}. {advice}") };
         Refused { problem: self.problem, text }
     }
@@ -179,7 +180,8 @@ impl Advice {
     fn text(self, names: &Names) -> String {
         let Names { peer, backup, .. } = *names;
         let here = |command: &str| format!("`skiff {command}{}`", DATA_DIR.with(names.data_dir));
-        let (rejoin, recover) = (here("member rejoin"), here("member recover"));
+        let rejoin = here("member rejoin");
+        let recover = here("member recover");
         let restore = here(&format!("restore {backup} --replace"));
         let rejoin_at = format!("If another master runs, run {}", here("member rejoin URL"));
         let with_token = format!(

@@ -167,7 +167,10 @@ fn messages_have_one_line_and_move_or_erase_nothing() {
             continue;
         }
         seen.push(refusal);
-        let (data_dir, detail, peer, backup) = ("/a b".as_ref(), "", "10.0.0.2:6443", "BACKUP");
+        let data_dir = "/a b".as_ref();
+        let detail = "";
+        let peer = "10.0.0.2:6443";
+        let backup = "BACKUP";
         let names = Names { data_dir, uses_etcd: false, has_keys: true, detail, peer, backup };
         let text = refusal.explain(&names).to_string();
         assert!(

@@ -42,7 +42,8 @@ pub fn describe(dir: &Path) -> String {
 /// Blocks starts and empties the store's directory. Returns the place of the former state, if
 /// there was a store or the caller `replaces_keys`.
 pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<Option<PathBuf>> {
-    let (store, mark) = (store_dir(data_dir), data_dir.join(RESTORING));
+    let store = store_dir(data_dir);
+    let mark = data_dir.join(RESTORING);
     if let Some(former) = finish(data_dir)? {
         return Ok(Some(former));
     }
@@ -74,7 +75,8 @@ pub(crate) fn keep_copy(data_dir: &Path) -> anyhow::Result<PathBuf> {
 pub(crate) fn finish(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     let mark = data_dir.join(RESTORING);
     let Some(name) = super::read(&mark)?.filter(|name| !name.is_empty()) else { return Ok(None) };
-    let (store, former) = (store_dir(data_dir), data_dir.join(DIR).join(&name));
+    let store = store_dir(data_dir);
+    let former = data_dir.join(DIR).join(&name);
     move_store(&store, &store_dir(&former), &name)
         .with_context(|| format!("cannot move {} to {}", store.display(), former.display()))?;
     super::write(&mark, b"")?;
@@ -92,7 +94,8 @@ pub(crate) fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn create(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
-    let (all, now) = (data_dir.join(DIR), skiff_clock::now().strftime("%Y%m%dT%H%M%SZ"));
+    let all = data_dir.join(DIR);
+    let now = skiff_clock::now().strftime("%Y%m%dT%H%M%SZ");
     let names = std::iter::once(now.to_string()).chain((2..).map(|count| format!("{now}-{count}")));
     let former = names.map(|name| all.join(name)).find(|dir| !dir.exists()).unwrap_or_default();
     let fill = || {
@@ -136,7 +139,8 @@ fn move_store(from: &Path, to: &Path, time: &str) -> io::Result<()> {
 fn copy(from: &Path, to: &Path, names: &[impl AsRef<Path>]) -> io::Result<()> {
     make_dir(to)?;
     for name in names {
-        let (from, to) = (from.join(name), to.join(name));
+        let from = from.join(name);
+        let to = to.join(name);
         if from.is_dir() {
             let entries = fs::read_dir(&from)?.collect::<io::Result<Vec<_>>>()?;
             let files = entries.iter().filter(|entry| !entry.path().is_dir());

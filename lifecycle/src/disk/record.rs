@@ -67,7 +67,8 @@ impl Record {
 
     /// The record of a restored store, until its first start.
     pub(crate) fn of_restore(revision: u64, address: Option<SocketAddr>) -> Self {
-        let (backend, members) = (Some(Backend::BuiltIn), [(FIRST, String::new())].into());
+        let backend = Some(Backend::BuiltIn);
+        let members = [(FIRST, String::new())].into();
         Self { member: FIRST, backend, revision, address, members, ..Self::default() }
     }
 

@@ -27,7 +27,8 @@ pub async fn set_addresses(
     let Some(Survey { own, keys, .. }) = Survey::of_master(data_dir, is_running).await else {
         return Ok(Outcome::NeedsStop);
     };
-    let (mut moved, mut lines) = (BTreeMap::new(), Vec::new());
+    let mut moved = BTreeMap::new();
+    let mut lines = Vec::new();
     for &(id, ip, port) in given {
         let old = own.members.get(&id).with_context(|| {
             let known = own.members.iter().map(|(id, address)| format!("{id}={address}"));

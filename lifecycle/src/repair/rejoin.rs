@@ -59,10 +59,12 @@ impl Rejoin {
         }
 
         let target = survey.decisive.as_ref().context("no master answers")?;
-        let (address, node) = (self.address(&survey, target)?, disk::node_name(data_dir)?);
+        let address = self.address(&survey, target)?;
+        let node = disk::node_name(data_dir)?;
         let failed = || format!("{} does not let us join", target.url);
         // A restore uses ids again, so the old id counts only within its group.
-        let (old, is_same_group) = (survey.own.member, target.is_in(&survey.own));
+        let old = survey.own.member;
+        let is_same_group = target.is_in(&survey.own);
         if is_same_group && target.lists(old) {
             peers::members(&target.client, "DELETE", &format!("/{old}"))
                 .await

@@ -96,7 +96,8 @@ impl Settings {
         &self,
         force_new_group: bool,
     ) -> anyhow::Result<(Arc<Pki>, Store)> {
-        let (data_dir, api) = (&self.api.data_dir, self.api_with(None)?);
+        let data_dir = &self.api.data_dir;
+        let api = self.api_with(None)?;
         api.validate()?;
         let record = Record::read(data_dir);
         let key =

@@ -143,7 +143,8 @@ impl Member {
         let sockets = match self.offered(&info) {
             Some(sockets) => sockets,
             None if has_process => {
-                let (namespace, info) = (self.namespace.clone(), info.clone());
+                let namespace = self.namespace.clone();
+                let info = info.clone();
                 Arc::new(
                     tokio::task::spawn_blocking(move || Sockets::bind(namespace, &info)).await??,
                 )
@@ -156,7 +157,8 @@ impl Member {
             Err(reason) => return Ok(reason),
         };
         let guarded = if desired.is_wanted { guarded } else { Guarded::default() };
-        let (listeners, pod_ranges) = (sockets.addresses()?, self.hub.pod_ranges());
+        let listeners = sockets.addresses()?;
+        let pod_ranges = self.hub.pod_ranges();
         let capture = Some(Capture { listeners, scope, listed, pod_ranges, guarded });
         if capture != self.loaded {
             self.load(&desired.info, capture).await?;

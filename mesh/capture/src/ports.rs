@@ -48,7 +48,8 @@ pub(crate) fn forget_ended_flows(own: &[IpAddr]) -> io::Result<()> {
 pub(crate) fn has_unsent() -> io::Result<bool> {
     Ok(listing()?.lines().any(|line| {
         let mut fields = line.split_whitespace().skip(3);
-        let (state, queues) = (fields.next(), fields.next().and_then(|it| it.split_once(':')));
+        let state = fields.next();
+        let queues = fields.next().and_then(|it| it.split_once(':'));
         state == Some("08") || queues.is_some_and(|(unsent, _)| unsent != "00000000")
     }))
 }

@@ -55,7 +55,8 @@ impl Cluster {
     /// The destinations that the agent has to capture, and the ports of Services; `None`
     /// until everything is listed.
     pub(crate) fn scope(&self) -> Option<(Scope, BTreeSet<SocketAddr>)> {
-        let (table, ranges) = (self.table().ok()?, self.ranges_rx.borrow().clone()?);
+        let table = self.table().ok()?;
+        let ranges = self.ranges_rx.borrow().clone()?;
         let pods = self.directory.all();
         let members = pods.iter().filter(|pod| pod.is_member);
         let host_ports = members.flat_map(|pod| &pod.host_ports).map(|(outer, _)| outer);

@@ -29,7 +29,8 @@ pub(crate) struct Inbound {
 
 impl Hop for Inbound {
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
-        let (table, pod) = (self.cluster.table()?, self.pod.living()?);
+        let table = self.cluster.table()?;
+        let pod = self.pod.living()?;
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
         let to = to.ok_or("the original destination is not this pod")?;
         Ok(Arc::new(Destination {

@@ -41,7 +41,8 @@ impl Hop for Outbound {
     /// An unknown address fails only when it is dialled, so open streams outlive their Service.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
         let to = peer.destination.ok_or("the original destination is unknown")?;
-        let (table, directory) = (self.cluster.table()?, &self.cluster.directory);
+        let table = self.cluster.table()?;
+        let directory = &self.cluster.directory;
         if let Some(service) = table.outbound(&*self.pod.living()?, to) {
             return Ok(service);
         }

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn connections_outlast_a_membership_but_not_their_pod() {
-        let (pod, directory) = (LocalPod::default(), Directory::default());
+        let pod = LocalPod::default();
+        let directory = Directory::default();
         let info = Arc::new(PodInfo { uid: "1".into(), name: "db".into(), ..PodInfo::default() });
         let listed = |uid| Change::Put(json!({"metadata": {"name": "db", "uid": uid}}));
         directory.apply(Change::Listed([].into()));

@@ -81,7 +81,8 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
 }
 
 fn start_watches(client: &Client, config: &Config, tasks: &mut JoinSet<()>) -> Arc<Cluster> {
-    let (directory, certificates) = (Directory::default(), Certificates::new());
+    let directory = Directory::default();
+    let certificates = Certificates::new();
     let (link, linking) = Link::open(Path::new(DIRECTORY));
     let (table_tx, table_rx) = watch::channel(None);
     let (ranges_tx, ranges_rx) = watch::channel(None);
@@ -102,7 +103,8 @@ fn start_watches(client: &Client, config: &Config, tasks: &mut JoinSet<()>) -> A
 
 /// Serves the metrics and admin ports forever, and moves them with the node's addresses.
 async fn serve_ports(cluster: &Cluster, proxy: &Arc<Proxy>, config: &Config, own: Held) {
-    let (mut addresses, mut directory_rx) = (config.addresses.clone(), cluster.directory.changes());
+    let mut addresses = config.addresses.clone();
+    let mut directory_rx = cluster.directory.changes();
     loop {
         let tls = own.identity().server();
         let serving = cluster.telemetry.clone().serve(addresses.clone(), tls, proxy.clone());
@@ -131,8 +133,10 @@ async fn follow(
     config: &Config,
     mut end: BoxFuture<'_, ()>,
 ) {
-    let (mut pods_rx, mut directory_rx) = (cluster.link.pods(), cluster.directory.changes());
-    let (mut table_rx, mut ranges_rx) = (cluster.table_rx.clone(), cluster.ranges_rx.clone());
+    let mut pods_rx = cluster.link.pods();
+    let mut directory_rx = cluster.directory.changes();
+    let mut table_rx = cluster.table_rx.clone();
+    let mut ranges_rx = cluster.ranges_rx.clone();
     loop {
         // Certificates are requested while the first lists still run.
         let (pods, ended) = {

@@ -45,9 +45,12 @@ impl Observer for OfPod {
 
     fn request(&self, flow: Flow<'_>, outcome: Outcome<'_>) {
         let Telemetry { series, taps, spans, .. } = &*self.telemetry;
-        let (other, verdict) = (self.other(flow), Verdict::of(&outcome));
-        let (seen, notes) = (self.sighting(other.as_deref(), flow), outcome.notes);
-        let (status, grpc_status) = (outcome.status.as_u16(), notes.grpc_status);
+        let other = self.other(flow);
+        let verdict = Verdict::of(&outcome);
+        let seen = self.sighting(other.as_deref(), flow);
+        let notes = outcome.notes;
+        let status = outcome.status.as_u16();
+        let grpc_status = notes.grpc_status;
         let latency = notes.latency.unwrap_or(outcome.elapsed);
         series.request(&seen.key, (status, grpc_status), verdict, latency, Instant::now());
 

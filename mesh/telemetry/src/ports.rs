@@ -97,7 +97,8 @@ async fn bind(address: SocketAddr) -> TcpListener {
 
 impl Port {
     pub(crate) async fn accept(self, listener: TcpListener) {
-        let (mut strangers, mut known) = (JoinSet::new(), JoinSet::new());
+        let mut strangers = JoinSet::new();
+        let mut known = JoinSet::new();
         let mut by_age = VecDeque::<AbortHandle>::new();
         let name = || "a connection for telemetry".to_owned();
         loop {
@@ -167,7 +168,8 @@ impl Port {
         caller: Caller,
         request: Request<Incoming>,
     ) -> Option<(&'static str, Body)> {
-        let ((head, body), telemetry) = (request.into_parts(), self.telemetry);
+        let (head, body) = request.into_parts();
+        let telemetry = self.telemetry;
         let parameter = |name: &str| {
             let mut pairs = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
             pairs.find(|(key, _)| key == name).unwrap_or_default().1.into_owned()

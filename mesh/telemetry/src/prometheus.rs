@@ -24,7 +24,8 @@ pub(crate) fn render(series: &Table, dropped_spans: u64) -> String {
         let labels = pairs(&labels);
         refusals.add(&labels, counters.refusals);
         for ((status, grpc), count) in counters.statuses {
-            let (status, grpc) = (status.to_string(), grpc.map(|grpc| grpc.to_string()));
+            let status = status.to_string();
+            let grpc = grpc.map(|grpc| grpc.to_string());
             let mut labels = [&labels[..], &[("code", &status)]].concat();
             labels.extend(grpc.as_deref().map(|grpc| ("grpc_status", grpc)));
             requests.add(&labels, count);

@@ -158,7 +158,8 @@ impl Entry {
             self.slots.retain(|(start, _)| (now - (*start + SLOT)).as_secs() < MAX_WINDOW_SECONDS);
             self.slots.push_front((now, Counts::default()));
         }
-        let (slot, counters) = (&mut self.slots[0].1, &mut self.counters);
+        let slot = &mut self.slots[0].1;
+        let counters = &mut self.counters;
         slot.failures += u32::from(verdict == Verdict::Failure);
         slot.refusals += u32::from(verdict == Verdict::Refusal);
         counters.failures += u64::from(verdict == Verdict::Failure);
@@ -167,7 +168,9 @@ impl Entry {
     }
 
     fn series(&self, window: Duration, now: Instant) -> Series {
-        let (mut recent, mut covered_seconds, mut earlier_requests) = (Counts::default(), 0.0, 0.0);
+        let mut recent = Counts::default();
+        let mut covered_seconds = 0.0;
+        let mut earlier_requests = 0.0;
         for (start, counts) in &self.slots {
             let age = now - *start;
             if age <= window {
@@ -180,7 +183,8 @@ impl Entry {
                 covered_seconds = window.as_secs_f64();
             }
         }
-        let (labels, idle_seconds) = ((*self.labels).clone(), (now - self.used).as_secs_f64());
+        let labels = (*self.labels).clone();
+        let idle_seconds = (now - self.used).as_secs_f64();
         Series {
             labels,
             recent,

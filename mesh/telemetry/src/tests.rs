@@ -51,12 +51,13 @@ fn call(
     (status, grpc_status): (u16, Option<u8>),
 ) -> http::HeaderMap {
     let (mut head, ()) = request.body(()).unwrap().into_parts();
-    let (mut peer, endpoint) = (Peer::new(WEB.into()), Address::Ip((DB, 80).into()));
+    let mut peer = Peer::new(WEB.into());
+    let endpoint = Address::Ip((DB, 80).into());
     peer.identity = Some(mesh::spiffe_id("shop", "web").into());
     for (pod, side) in [("web", Side::Source), ("db", Side::Destination)] {
         let observer = telemetry.observer("shop", pod, side);
-        let (memo, response_headers) =
-            (observer.begin(&mut head), Some(head.headers.clone().into()));
+        let memo = observer.begin(&mut head);
+        let response_headers = Some(head.headers.clone().into());
         let notes = Notes { memo, grpc_status, response_headers, latency: None };
         let outcome = Outcome { status: status.try_into().unwrap(), notes, ..Outcome::default() };
         observer.request(Flow { peer: &peer, route: None, endpoint: Some(&endpoint) }, outcome);
@@ -96,7 +97,8 @@ fn a_certificate_overrules_the_address() {
         (Some(("shop", "cart")), "serviceaccount/cart mTLS"),
         (Some(("kube-system", "skiff-gateway")), "daemonset/skiff-gateway mTLS"),
     ] {
-        let (telemetry, mut peer) = (shop(), Peer::new(WEB.into()));
+        let telemetry = shop();
+        let mut peer = Peer::new(WEB.into());
         peer.identity = identity.map(|(space, account)| mesh::spiffe_id(space, account).into());
         let flow = Flow { peer: &peer, route: None, endpoint: None };
         let open = telemetry.observer("shop", "db", Side::Destination).stream(flow, None);
@@ -109,7 +111,8 @@ fn a_certificate_overrules_the_address() {
 
 #[test]
 fn only_plain_connections_that_pass_make_a_workload_mixed() {
-    let (telemetry, peer) = (shop(), Peer::new(WEB.into()));
+    let telemetry = shop();
+    let peer = Peer::new(WEB.into());
     call(&telemetry, Request::get("/"), (200, None));
     for (refusal, expected) in [(Some("strict"), "mTLS"), (None, "mixed")] {
         let flow = Flow { peer: &peer, route: None, endpoint: None };
@@ -121,7 +124,8 @@ fn only_plain_connections_that_pass_make_a_workload_mixed() {
 
 #[test]
 fn a_rate_is_right_from_the_start_and_fades() {
-    let (series, start) = (Table::default(), Instant::now());
+    let series = Table::default();
+    let start = Instant::now();
     let rate = |at| summary(&series, start + at).edges.pop().map(|it| it.requests_per_second);
     for second in 0..100 {
         (0..3).for_each(|_| record(&series, "shop", 0, start + second * SECOND));
@@ -132,7 +136,8 @@ fn a_rate_is_right_from_the_start_and_fades() {
 
 #[test]
 fn rates_of_nodes_add_up_although_their_slots_differ() {
-    let (nodes, start) = ([Table::default(), Table::default()], Instant::now());
+    let nodes = [Table::default(), Table::default()];
+    let start = Instant::now();
     for (node, first) in nodes.iter().zip([0, 4]) {
         (first..100).for_each(|second| record(node, "shop", 0, start + second * SECOND));
     }
@@ -169,7 +174,8 @@ fn reasons_quote_neither_requests_nor_keys() {
 
 #[test]
 fn a_namespace_with_too_many_series_leaves_room_for_others() {
-    let (series, now) = (Table::default(), Instant::now());
+    let series = Table::default();
+    let now = Instant::now();
     (0..MAX_SERIES).for_each(|owner| record(&series, "a", owner, now));
     record(&series, "b", 0, now);
     let rows = summary(&series, now).workloads.split_off(MAX_SERIES / 2);
@@ -198,7 +204,8 @@ async fn a_tap_hides_credentials_and_counts_what_it_leaves_out() {
 
 #[tokio::test]
 async fn spans_of_both_ends_form_a_chain() {
-    let (telemetry, (listener, address)) = (shop(), listen().await);
+    let telemetry = shop();
+    let (listener, address) = listen().await;
     for (percent, is_traced) in [("0", false), ("NaN", false), ("101", false), ("1e-30", true)] {
         let url = format!("http://{address}");
         telemetry.spans.configure(&json!({"otlp-endpoint": url, "trace-sample-percent": percent}));
@@ -208,7 +215,8 @@ async fn spans_of_both_ends_form_a_chain() {
     let arrived = call(&telemetry, request, (500, None));
     tokio::spawn(async move { telemetry.spans.export().await });
 
-    let (mut stream, mut read) = (listener.accept().await.unwrap().0, Vec::new());
+    let mut stream = listener.accept().await.unwrap().0;
+    let mut read = Vec::new();
     let sent: Value = loop {
         assert!(stream.read_buf(&mut read).await.unwrap() > 0);
         let body = read.rsplit(|byte| *byte == b'\n').next().unwrap();
@@ -238,7 +246,8 @@ async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
     }
     for (path, status) in [("\0", 400), ("/tap", 404), ("/stats?window=9", 404), ("/metrics", 200)]
     {
-        let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let mut answer = String::new();
         stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
@@ -247,11 +256,14 @@ async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
 
 #[tokio::test]
 async fn only_a_master_taps_and_its_tap_ends_with_its_connection() {
-    let (process, web) = (mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME), mesh::spiffe_id("a", "b"));
+    let process = mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME);
+    let web = mesh::spiffe_id("a", "b");
     let [process, member, master] =
         MeshIdentity::with_own_authority([&process, &web, MASTER]).unwrap();
-    let (telemetry, (listener, address)) = (shop(), listen().await);
-    let (proxy, tls) = (Proxy::start(Options::default()).unwrap().into(), Some(process.server()));
+    let telemetry = shop();
+    let (listener, address) = listen().await;
+    let proxy = Proxy::start(Options::default()).unwrap().into();
+    let tls = Some(process.server());
     tokio::spawn(ports::Port { telemetry: telemetry.clone(), proxy, tls }.accept(listener));
     for (caller, expected) in [(&member, ""), (&process, "HTTP/1.1 404"), (&master, "HTTP/1.1 200")]
     {

@@ -62,7 +62,9 @@ impl Link {
 
     /// Handles one packet or timer. Cancel-safe.
     pub(crate) async fn step(&mut self) {
-        let (mut heartbeat, mut arp, mut ndp) = ([0; 1500], [0; 64], [0; 64]);
+        let mut heartbeat = [0; 1500];
+        let mut arp = [0; 64];
+        let mut ndp = [0; 64];
         let solicitation = async { Some(self.ndp.as_ref()?.recv_from(&mut ndp).await) };
         let handled = tokio::select! {
             // After a stall, waiting heartbeats must come before an expired timer.

@@ -40,7 +40,8 @@ pub(crate) fn read_heartbeat(frame: &[u8]) -> Option<(Mac, Vec<IpAddr>)> {
 /// The address that an ARP request asks for, and the reply of its holder.
 pub(crate) fn answer_arp(own: Mac, request: &[u8]) -> Option<(Ipv4Addr, Vec<u8>)> {
     let (mac, rest) = request.get(14..)?.strip_prefix(ARP_REQUEST)?.split_first_chunk::<6>()?;
-    let (sender, target) = (rest.first_chunk::<4>()?, rest.get(10..)?.first_chunk::<4>()?);
+    let sender = rest.first_chunk::<4>()?;
+    let target = rest.get(10..)?.first_chunk::<4>()?;
     let reply = frame(*mac, own, ETHERTYPE_ARP, &[ARP_REPLY, &own, target, mac, sender]);
     // A request for the sender's own address is an announcement.
     (sender != target).then_some(((*target).into(), reply))

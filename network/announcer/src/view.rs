@@ -29,7 +29,8 @@ pub(crate) struct Duties {
 pub(crate) async fn follow(node_name: &str, client: Client, duties_tx: watch::Sender<Duties>) {
     let mut service_watch = follow_all::<Service>(&client, "spec.type=LoadBalancer");
     let mut node_watch = follow_all::<Node>(&client, &format!("metadata.name={node_name}"));
-    let (mut services, mut nodes) = (Cache::default(), Cache::default());
+    let mut services = Cache::default();
+    let mut nodes = Cache::default();
     let mut slices: Option<(Reflector<EndpointSlice>, Cache<Key>)> = None;
     loop {
         let endpoints = async {

@@ -129,7 +129,8 @@ fn stale_flow(payload: &[u8], is_stale: &dyn Fn(Tuple, Tuple) -> bool) -> Option
     // The attributes follow a four-byte header of all netfilter messages.
     let attributes = payload.get(4..)?;
     let original = attribute(attributes, FLOW_ORIGINAL)?;
-    let (asked, answered) = (tuple(&original)?, tuple(&attribute(attributes, FLOW_REPLY)?)?);
+    let asked = tuple(&original)?;
+    let answered = tuple(&attribute(attributes, FLOW_REPLY)?)?;
     let nested = FLOW_ORIGINAL | libc::NLA_F_NESTED as u16;
     is_stale(asked, answered).then(|| encode_attribute(nested, &original))
 }
@@ -192,7 +193,9 @@ mod tests {
 
     #[test]
     fn flows_to_invalid_endpoints_are_stale() {
-        let (vip, pod, other) = (at("10.96.0.9:53"), at("10.244.1.9:5353"), at("10.244.1.8:5353"));
+        let vip = at("10.96.0.9:53");
+        let pod = at("10.244.1.9:5353");
+        let other = at("10.244.1.8:5353");
         let local = BTreeSet::from([IpAddr::from([192, 0, 2, 10])]);
         let judged = |endpoints: &[SocketAddr]| {
             let endpoints: BTreeSet<_> = endpoints.iter().copied().collect();
@@ -246,7 +249,9 @@ mod tests {
             ]
             .concat()
         };
-        let (client, vip, pod) = (at("10.244.1.2:4000"), at("10.96.0.9:53"), at("10.244.1.9:53"));
+        let client = at("10.244.1.2:4000");
+        let vip = at("10.96.0.9:53");
+        let pod = at("10.244.1.9:53");
         let original = tuple_of(client, vip);
         let flow = [
             vec![0; 4],

@@ -171,7 +171,8 @@ fn concerns(message: &Message<'_>, interest: &Interest) -> bool {
             let name = payload.get(16..).and_then(|rest| attribute(rest, libc::IFLA_IFNAME));
             let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
             let name = name.as_deref().unwrap_or_default().trim_end_matches('\0');
-            let (flags, changed) = (word(8), word(12));
+            let flags = word(8);
+            let changed = word(12);
             let up = libc::IFF_UP as u32;
             let switched = changed & up != 0;
             // For a new interface all bits of `changed` are set.
@@ -238,9 +239,12 @@ mod tests {
 
     #[test]
     fn own_changes_are_ignored() {
-        let (ip, inet, ip6) = (libc::NFPROTO_IPV4, libc::NFPROTO_INET, libc::NFPROTO_IPV6);
-        let (rule, table, element) =
-            (libc::NFT_MSG_NEWRULE, libc::NFT_MSG_DELTABLE, libc::NFT_MSG_NEWSETELEM);
+        let ip = libc::NFPROTO_IPV4;
+        let inet = libc::NFPROTO_INET;
+        let ip6 = libc::NFPROTO_IPV6;
+        let rule = libc::NFT_MSG_NEWRULE;
+        let table = libc::NFT_MSG_DELTABLE;
+        let element = libc::NFT_MSG_NEWSETELEM;
         let ours = on_table(libc::NFT_MSG_DELSETELEM, ip, "ours", 1);
         let cases = [
             ("nothing", vec![], (false, false)),
@@ -282,10 +286,14 @@ mod tests {
             networks: vec!["10.244.0.0/16".parse().unwrap()],
             comes_and_goes: |name| name.starts_with("pod"),
         };
-        let (new, gone) = (libc::RTM_NEWLINK, libc::RTM_DELLINK);
-        let (up, all) = (libc::IFF_UP, u32::MAX);
-        let (laid, deleted) = (libc::RTM_NEWROUTE, libc::RTM_DELROUTE);
-        let (ours, theirs) = ([10, 244, 1, 0], [192, 0, 2, 0]);
+        let new = libc::RTM_NEWLINK;
+        let gone = libc::RTM_DELLINK;
+        let up = libc::IFF_UP;
+        let all = u32::MAX;
+        let laid = libc::RTM_NEWROUTE;
+        let deleted = libc::RTM_DELROUTE;
+        let ours = [10, 244, 1, 0];
+        let theirs = [192, 0, 2, 0];
         let cases = [
             ("an address", encode(libc::RTM_DELADDR, 0, 0, &[]), true),
             ("eth0 up", on_link(new, "eth0", up, up as u32), true),

@@ -82,7 +82,8 @@ fn plan_table() -> Vec<Json> {
         hooks.map(|hook| TABLE.add_chain(hook, Some(Hook { kind: "filter", hook, priority: 200 }))),
     );
     for family in Family::ALL {
-        let (set, address) = (format!("flows-{}", family.nft()), family.nft_address());
+        let set = format!("flows-{}", family.nft());
+        let address = family.nft_address();
         let fields = json!({
             "name": set, "type": [address, "inet_service", address],
             "flags": ["timeout"], "timeout": FLOW_SECONDS, "size": MAX_FLOWS,

@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn udp_flows_are_checked_against_all_pods_of_a_port() {
-        let (all, one) = (forward(None, 53), forward(Some([192, 0, 2, 1]), 53));
+        let all = forward(None, 53);
+        let one = forward(Some([192, 0, 2, 1]), 53);
         let pod: SocketAddr = "10.244.1.7:53".parse().unwrap();
         let forwards = Forwards::from([("0a1b2c3d4e".into(), vec![one.clone()])]);
         let judged = judge_flows(&forwards, [&all].into_iter());

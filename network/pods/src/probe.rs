@@ -161,7 +161,9 @@ impl Prober {
     /// Probes a peer until it has our verdict. `asks` requests its own in return.
     fn start(&mut self, peer: IpAddr, asks: bool) {
         let Some(path) = self.paths.get_mut(&peer) else { return };
-        let (own, target, attempts) = (self.own, path.target, Arc::clone(&self.attempts));
+        let own = self.own;
+        let target = path.target;
+        let attempts = Arc::clone(&self.attempts);
         let probe = async move {
             let mut delay = LAG;
             loop {
@@ -187,7 +189,8 @@ async fn attempt(
     target: Option<IpAddr>,
     asks: bool,
 ) -> io::Result<bool> {
-    let (plain, bare) = (UdpSocket::bind((own, 0)).await?, UdpSocket::bind((own, 0)).await?);
+    let plain = UdpSocket::bind((own, 0)).await?;
+    let bare = UdpSocket::bind((own, 0)).await?;
     plain.connect((peer, PROBE_PORT)).await?;
     let mut dropped = true;
     for target in [target; LOSSES].into_iter().flatten() {

@@ -238,7 +238,8 @@ impl PodNetwork {
         Routing { laid, prober }: &mut Routing,
     ) -> Result<bool, NetworkError> {
         let Stack { family, cluster_cidr, .. } = *stack;
-        let (node, own) = (&self.node, self.config.node_ips);
+        let node = &self.node;
+        let own = self.config.node_ips;
         let mut mended = stack.ensure_catch_all(node).await?;
         mended |= sysctl::forwarding(family).apply()?;
         let needed = own.get(family).unwrap_or(own.primary());
@@ -316,7 +317,8 @@ impl PodNetwork {
             peer.pod_cidr.primary() != self.config.pod_cidr.primary()
                 || peer.ips.primary() == own.primary()
         });
-        let (mut paths, mut desired) = (BTreeMap::new(), BTreeMap::new());
+        let mut paths = BTreeMap::new();
+        let mut desired = BTreeMap::new();
         if family == own.family() {
             if peers.iter().filter(|peer| peer.ips.primary() == own.primary()).count() > 1 {
                 warn!(

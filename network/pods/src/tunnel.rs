@@ -111,7 +111,8 @@ pub(super) async fn ensure_host_address(
     {
         delete_link(handle, &link).await?;
     }
-    let (bridge, net) = (LinkBridge::new(HOST_INTERFACE).build(), IpNet::from(address));
+    let bridge = LinkBridge::new(HOST_INTERFACE).build();
+    let net = IpNet::from(address);
     ensure_interface(handle, HOST_INTERFACE, bridge, net.into(), local).await.map(drop)
 }
 

@@ -78,6 +78,7 @@ fn read_flow(element: &Value, protocol: Protocol) -> Option<(String, u64)> {
 
 fn parse(name: &str) -> Option<(IpAddr, IpAddr, Protocol, u16)> {
     let mut words = name.strip_prefix("flow ")?.split(' ');
-    let (client, server) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    let client = words.next()?.parse().ok()?;
+    let server = words.next()?.parse().ok()?;
     Some((client, server, Protocol::parse(words.next()?)?, words.next()?.parse().ok()?))
 }

@@ -33,7 +33,9 @@ impl Pod {
     /// Reads a pod. `None` if it uses the host's network or has ended; the address of
     /// an ended pod may belong to another one.
     pub fn read(pod: &Value) -> Option<Self> {
-        let (metadata, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
+        let metadata = &pod["metadata"];
+        let spec = &pod["spec"];
+        let status = &pod["status"];
         if spec["hostNetwork"] == true || matches!(text(&status["phase"]), "Succeeded" | "Failed") {
             return None;
         }

@@ -126,7 +126,8 @@ pub(crate) enum Namespaces {
 
 impl Policy {
     pub(crate) fn read(policy: &Value) -> Self {
-        let (spec, namespace) = (&policy["spec"], text(&policy["metadata"]["namespace"]));
+        let spec = &policy["spec"];
+        let namespace = text(&policy["metadata"]["namespace"]);
         let rules = |direction: Direction, list: &str| {
             let rules =
                 items(&spec[list]).iter().map(|rule| Rule::read(rule, direction, namespace));
@@ -153,7 +154,8 @@ impl Policy {
 impl Rule {
     /// Reads a rule of a policy in `namespace`.
     pub fn read(rule: &Value, direction: Direction, namespace: &str) -> Self {
-        let (peers, ports) = (direction.peers(rule), items(&rule["ports"]));
+        let peers = direction.peers(rule);
+        let ports = items(&rule["ports"]);
         Self {
             peers: (!peers.is_empty()).then(|| Peers::read(peers, namespace)),
             ports: (!ports.is_empty()).then(|| ports.iter().filter_map(read_port).collect()),
@@ -247,7 +249,9 @@ mod tests {
             Pod::read(&json!({"metadata": metadata})).unwrap()
         };
         let labels = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
-        let (server, client, address) = (pod("a"), pod("b"), "10.0.0.1".parse().unwrap());
+        let server = pod("a");
+        let client = pod("b");
+        let address = "10.0.0.1".parse().unwrap();
         let blue = json!({"matchLabels": {"team": "blue"}});
         let cases = [
             (json!({"podSelector": {}}), false),

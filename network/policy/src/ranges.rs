@@ -34,7 +34,8 @@ impl Ranges {
         if !is_offline(own) {
             return self.contains(own);
         }
-        let (public, private) = ([192, 0, 1, 1].into(), [192, 168, 0, 1].into());
+        let public = [192, 0, 1, 1].into();
+        let private = [192, 168, 0, 1].into();
         let is_internet = own.is_ipv4() && self.contains(public) && !self.contains(private);
         !is_internet && (self.contains(own) || self.contains(Family::of(own).offline()))
     }

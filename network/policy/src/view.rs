@@ -200,7 +200,8 @@ mod tests {
 
     #[test]
     fn a_mirror_annotation_does_not_replace_another_pod() {
-        let (mut view, web) = (View::default(), pod("web", "web"));
+        let mut view = View::default();
+        let web = pod("web", "web");
         let mut other = pod("x", "other");
         other["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "web"});
         view.put(Kind::Pod, &web);

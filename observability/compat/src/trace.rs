@@ -108,7 +108,8 @@ impl<'a> Scope<'a> {
     }
 
     pub fn trace(&self, answers: &Answers) -> Trace {
-        let (explanations, reports) = (answers.explanations.clone(), answers.reports.clone());
+        let explanations = answers.explanations.clone();
+        let reports = answers.reports.clone();
         convert(&self.0.trace(&current::Answers { explanations, reports, ..Default::default() }))
     }
 }
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn released_clients_read_newer_values_and_newer_clients_lose_none() {
-        let (stage, state) = (current::Stage::Socket, current::State::Unchecked);
+        let stage = current::Stage::Socket;
+        let state = current::State::Unchecked;
         let steps = vec![current::Step { stage, state, ..Default::default() }, Default::default()];
         let sent = current::Trace { state, steps, ..Default::default() };
         assert_eq!(convert::<current::Trace>(&sent), sent);

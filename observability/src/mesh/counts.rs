@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn quantiles_of_a_sum_are_within_five_percent() {
-        let (mut sum, mut slow) = (Counts::default(), Counts::default());
+        let mut sum = Counts::default();
+        let mut slow = Counts::default();
         assert_eq!(sum.quantile_millis(0.5), None);
         (0..900).for_each(|millis| sum.record(Duration::from_millis(millis)));
         (0..99).for_each(|_| slow.record(Duration::from_secs(7)));

@@ -64,7 +64,8 @@ impl Summary {
     pub fn of(all: &[Series], namespace: &str) -> Self {
         let [mut workloads, mut edges, mut routes]: [Groups<'_>; 3] = Default::default();
         for series in all.iter().filter(|series| series.labels.touches(namespace)) {
-            let (labels, to) = (&series.labels, &series.labels.destination);
+            let labels = &series.labels;
+            let to = &series.labels.destination;
             edges.entry((Some(&labels.source), to)).or_default().push(series);
             if let Some(route) = &labels.route {
                 routes.entry((Some(route), to)).or_default().push(series);
@@ -97,7 +98,9 @@ fn row(source: Option<&Name>, destination: &Name, group: &[&Series]) -> Row {
     let newest = group.iter().map(|series| series.idle_seconds).fold(f64::MAX, f64::min);
 
     let mut row = Row::default();
-    let (mut recent, mut earlier, mut seconds) = (Counts::default(), 0.0, 1f64);
+    let mut recent = Counts::default();
+    let mut earlier = 0.0;
+    let mut seconds = 1f64;
     for &series in group {
         if client_reports && is_mutual_at(series, Side::Destination) {
             // Only the server can tell its guards' answers from the application's.

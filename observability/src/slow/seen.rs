@@ -30,7 +30,8 @@ const FACTS: [(&str, &str); 17] = [
 
 /// Such as `Pod default/web`, or `Pod default/web-…` before the server has chosen the name.
 pub fn name(object: &Value) -> String {
-    let (kind, metadata) = (text(&object["kind"]), &object["metadata"]);
+    let kind = text(&object["kind"]);
+    let metadata = &object["metadata"];
     let generated = || format!("{}…", text(&metadata["generateName"]));
     let name = metadata["name"].as_str().map_or_else(generated, str::to_owned);
     match metadata["namespace"].as_str() {

@@ -106,7 +106,8 @@ fn severity(line: &str) -> usize {
 
 /// Drops colours, and replaces the characters that steer a terminal or reorder text.
 fn printable(line: &str) -> String {
-    let (mut text, mut characters) = (String::new(), line.chars().peekable());
+    let mut text = String::new();
+    let mut characters = line.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
             '\x1b' if characters.peek() == Some(&'[') => {

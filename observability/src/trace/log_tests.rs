@@ -109,8 +109,10 @@ fn a_server_that_denies_its_clients_is_healthy() {
 
 #[test]
 fn the_instance_in_trouble_gets_an_excerpt_beside_its_step() {
-    let (running, ended) = (json!({"running": {}}), json!({"terminated": {"exitCode": 1}}));
-    let (looping, none) = (json!({"waiting": {"reason": "CrashLoopBackOff"}}), json!({}));
+    let running = json!({"running": {}});
+    let ended = json!({"terminated": {"exitCode": 1}});
+    let looping = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+    let none = json!({});
     let lists = [["containers", "containerStatuses"], ["initContainers", "initContainerStatuses"]];
     let [main, init] = lists;
     let cases = [

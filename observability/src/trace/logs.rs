@@ -47,13 +47,15 @@ impl From<Trace> for Diagnosis {
 impl<'a> Scope<'a> {
     /// Computes the trace, with excerpts for the containers that fail or hold up their pod.
     pub fn diagnosis(&self, answers: &Answers) -> Diagnosis {
-        let (trace, mut logs) = (self.trace(answers), BTreeMap::new());
+        let trace = self.trace(answers);
+        let mut logs = BTreeMap::new();
         for (pod, status) in self.containers() {
             let Some(log) = log_of(answers, pod, &status.name) else { continue };
             let Some(step) = step_of_log(&trace, pod, status) else { continue };
             let lines = excerpt::telling_lines(log);
             if !lines.is_empty() {
-                let (container, previous) = (status.name.clone(), reads_previous(pod, status));
+                let container = status.name.clone();
+                let previous = reads_previous(pod, status);
                 logs.insert(step.id.clone(), Excerpt { container, previous, lines });
             }
         }

@@ -191,7 +191,8 @@ impl<'a> Scope<'a> {
         let own_faults = steps.split_off(steps.partition_point(|step| step.state < State::Warning));
         steps.extend(of_neighbours.into_iter().map(|step| Step { state: State::Warning, ..step }));
         steps.extend(own_faults);
-        let (object, uid) = (self.root.title(), self.root.metadata.uid.clone());
+        let object = self.root.title();
+        let uid = self.root.metadata.uid.clone();
         Trace { object, uid, state, summary, steps }
     }
 

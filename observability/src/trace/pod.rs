@@ -150,7 +150,9 @@ fn pending(lookup: Lookup<'_>, why: Option<&Explanation>) -> Step {
 /// The reason why the node runs no containers of the pod.
 fn node_obstacle(lookup: Lookup<'_>, events: &[&Object]) -> Option<Step> {
     let Lookup { cluster, user: pod, .. } = lookup;
-    let (step, status, name) = (Step::new(Stage::Node, pod, ""), &pod.status, &pod.spec.node_name);
+    let step = Step::new(Stage::Node, pod, "");
+    let status = &pod.status;
+    let name = &pod.spec.node_name;
     if status.phase == "Failed" && !status.reason.is_empty() {
         return Some(step.failed(
             &format!("{}: {}", status.reason, status.message),

@@ -29,8 +29,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
 pub(super) fn deletion(object: &Object, answers: &Answers) -> Option<Step> {
     // A pod's timestamp is the end of its grace period.
     let overdue = answers.seconds_since(Some(object.metadata.deletion_timestamp?));
-    let (step, finalizers) =
-        (Step::new(Stage::Controller, object, "deletion"), &object.metadata.finalizers);
+    let step = Step::new(Stage::Controller, object, "deletion");
+    let finalizers = &object.metadata.finalizers;
     let is_foreign = |name: &&String| {
         !name.contains("kubernetes.io/")
             && !["foregroundDeletion", "orphan"].contains(&name.as_str())
@@ -51,14 +51,16 @@ pub(super) fn deletion(object: &Object, answers: &Answers) -> Option<Step> {
 
 /// Whether a StatefulSet's pod has an earlier template than its owner.
 pub(super) fn is_outdated(pod: &Object, owner: &Object) -> bool {
-    let (own, wanted) =
-        (pod.metadata.labels.get("controller-revision-hash"), &owner.status.update_revision);
+    let own = pod.metadata.labels.get("controller-revision-hash");
+    let wanted = &owner.status.update_revision;
     !wanted.is_empty() && own.is_some_and(|own| own != wanted)
 }
 
 fn rollout(scope: &Scope<'_>) -> Option<Step> {
-    let (root, revision) = (scope.root, &scope.intermediate?.metadata.annotations.revision);
-    let (step, old) = (Step::new(Stage::Controller, root, "rollout"), scope.earlier_pods());
+    let root = scope.root;
+    let revision = &scope.intermediate?.metadata.annotations.revision;
+    let step = Step::new(Stage::Controller, root, "rollout");
+    let old = scope.earlier_pods();
     let ready = old.iter().filter(|pod| pod.is("Ready")).count();
     let is_late = root
         .condition("Progressing")
@@ -80,7 +82,8 @@ fn rollout(scope: &Scope<'_>) -> Option<Step> {
 
 /// An update that the strategy keeps from pods.
 fn held_update(scope: &Scope<'_>) -> Option<Step> {
-    let (root, strategy) = (scope.root, &scope.root.spec.update_strategy);
+    let root = scope.root;
+    let strategy = &scope.root.spec.update_strategy;
     let old = match root.kind {
         Kind::DaemonSet => usize::try_from(
             root.status.current_number_scheduled - root.status.updated_number_scheduled,
@@ -112,7 +115,8 @@ fn governed_set<'a>(scope: &Scope<'a>) -> Option<&'a Object> {
 
 /// The headless Service that gives a StatefulSet's pods their names.
 fn governing_service(scope: &Scope<'_>, set: &Object) -> Option<Step> {
-    let (cluster, name) = (scope.cluster, &set.spec.service_name);
+    let cluster = scope.cluster;
+    let name = &set.spec.service_name;
     let service = cluster.find(Kind::Service, &set.metadata.namespace, name);
     let (fault, remedy) = match service {
         _ if name.is_empty() || !cluster.may_read(Kind::Service) => return None,
@@ -155,7 +159,8 @@ fn omitted_nodes(scope: &Scope<'_>) -> Option<Step> {
 }
 
 fn schedule(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
-    let (root, events) = (scope.root, scope.cluster.events(scope.root));
+    let root = scope.root;
+    let events = scope.cluster.events(scope.root);
     let step = Step::new(Stage::Controller, root, "schedule");
     if root.spec.suspend {
         return Some(step.warning("Suspended", "To start Jobs again, set spec.suspend to false."));

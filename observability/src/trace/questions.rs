@@ -87,7 +87,8 @@ impl Scope<'_> {
         questions.missing = [network::missing(self), self.missing()].concat();
         questions.logs = self.wanted_logs();
         for service in self.services.iter().filter(|service| service.cluster_ip().is_some()) {
-            let (own, all) = (network::revisions(self.cluster, service), &mut questions.revisions);
+            let own = network::revisions(self.cluster, service);
+            let all = &mut questions.revisions;
             *all = Revisions {
                 services: all.services.max(own.services),
                 slices: all.slices.max(own.slices),

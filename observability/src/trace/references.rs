@@ -35,7 +35,8 @@ impl Lookup<'_> {
 
     /// Offers a similar name, the other kind or another namespace, as far as they exist.
     pub(super) fn absent(self, kind: Kind, name: &str) -> String {
-        let (word, namespace) = (kind.name(), &self.user.metadata.namespace);
+        let word = kind.name();
+        let namespace = &self.user.metadata.namespace;
         let create = format!("Create {word} {name} in namespace {namespace}");
         let confused = match kind {
             Kind::ConfigMap => self.find(Kind::Secret, name),

@@ -17,7 +17,8 @@ use crate::object::{Object, items};
 const FIRST_METRICS_SECONDS: i64 = 90;
 
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
-    let (cluster, root) = (scope.cluster, scope.root);
+    let cluster = scope.cluster;
+    let root = scope.root;
     let list = |kind| cluster.list(kind, &root.metadata.namespace);
     let is_root = |object: &Object| std::ptr::eq(object, root);
     let concerns =
@@ -47,7 +48,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
 
 /// The pods of a claim, a budget or an autoscaler's target.
 pub(super) fn pods<'a>(cluster: &'a Cluster, root: &'a Object) -> Vec<&'a Object> {
-    let (namespace, to) = (&root.metadata.namespace, &root.spec.scale_target_ref);
+    let namespace = &root.metadata.namespace;
+    let to = &root.spec.scale_target_ref;
     let target = Kind::named(&to.kind).and_then(|kind| cluster.find(kind, namespace, &to.name));
     cluster
         .list(Kind::Pod, namespace)
@@ -104,7 +106,8 @@ fn claim(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<Step> {
 }
 
 fn budget(scope: &Scope<'_>, budget: &Object) -> Step {
-    let (step, status) = (Step::new(Stage::Controller, budget, ""), &budget.status);
+    let step = Step::new(Stage::Controller, budget, "");
+    let status = &budget.status;
     let needs =
         format!("{} of {} must stay", status.desired_healthy, count(status.expected_pods, "pod"));
     let overlaps = |other: &&Object| {
@@ -136,7 +139,8 @@ fn budget(scope: &Scope<'_>, budget: &Object) -> Step {
 }
 
 fn autoscaler(scope: &Scope<'_>, answers: &Answers, scaler: &Object) -> Step {
-    let (step, to) = (Step::new(Stage::Controller, scaler, ""), &scaler.spec.scale_target_ref);
+    let step = Step::new(Stage::Controller, scaler, "");
+    let to = &scaler.spec.scale_target_ref;
     let failing = |name| scaler.condition(name).filter(|one| one.status == "False");
     let target = scope.cluster.find(Kind::Deployment, &scaler.metadata.namespace, &to.name);
     if to.kind == "Deployment" && target.is_some_and(|target| sleeps(scope.cluster, target)) {

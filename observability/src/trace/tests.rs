@@ -299,7 +299,8 @@ fn a_member_shows_its_guards_and_routes() {
 
 #[test]
 fn two_budgets_of_one_pod_get_no_tick() {
-    let (mut cluster, kind) = (Cluster::default(), Kind::PodDisruptionBudget);
+    let mut cluster = Cluster::default();
+    let kind = Kind::PodDisruptionBudget;
     put(&mut cluster, Kind::Pod, "p", [1, 1], running(true));
     for name in ["a", "b"] {
         put(&mut cluster, kind, name, [2, 2], json!({"spec": {"selector": {}}}));

@@ -101,7 +101,8 @@ fn failed_job(scope: &Scope<'_>, reason: &str) -> &'static str {
 
 /// The reason why a controller has not created all pods.
 fn obstacle(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
-    let (root, owner) = (scope.root, scope.intermediate.unwrap_or(scope.root));
+    let root = scope.root;
+    let owner = scope.intermediate.unwrap_or(scope.root);
     let step = Step::new(Stage::Controller, root, "");
     let target = advice::target(root);
     let desired = match owner.kind {

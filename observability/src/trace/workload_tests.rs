@@ -150,8 +150,8 @@ fn a_replica_set_without_a_controller_is_pointed_out() {
 
 #[test]
 fn variables_come_from_config_maps_and_never_from_secrets() {
-    let (map, secret) =
-        (json!({"configMapRef": {"name": "c"}}), json!({"secretRef": {"name": "c"}}));
+    let map = json!({"configMapRef": {"name": "c"}});
+    let secret = json!({"secretRef": {"name": "c"}});
     let key = json!({"configMapKeyRef": {"name": "c", "key": "DB_HOST"}});
     let cases = [
         (json!({"envFrom": [map]}), "DB_HOST names the host db,"),

@@ -67,7 +67,8 @@ fn owner<'a>(applied: &'a Applied, frontend: &str) -> Option<&'a str> {
 
 #[test]
 fn changes_affect_only_their_service() {
-    let (mut view, mut applied) = (View::default(), Applied::default());
+    let mut view = View::default();
+    let mut applied = Applied::default();
     let one = put(&mut view, "one", "192.0.2.1:80", 2);
     let two = put(&mut view, "two", "192.0.2.2:80", 2);
     let first = update(&mut applied, &view, &[&one, &two]);
@@ -82,7 +83,8 @@ fn changes_affect_only_their_service() {
 
 #[test]
 fn flows_are_checked_after_endpoint_changes() {
-    let (mut view, mut applied) = (View::default(), Applied::default());
+    let mut view = View::default();
+    let mut applied = Applied::default();
     let frontend: SocketAddr = "192.0.2.1:80".parse().unwrap();
     // Number of endpoints, and number of valid destinations.
     let steps = [
@@ -102,7 +104,8 @@ fn flows_are_checked_after_endpoint_changes() {
 
 #[test]
 fn the_older_service_gets_a_contested_frontend() {
-    let (mut view, mut applied) = (View::default(), Applied::default());
+    let mut view = View::default();
+    let mut applied = Applied::default();
     let at = "192.0.2.1:80";
     let old = put_created(&mut view, "old", at, 1, 100);
     let new = put_created(&mut view, "new", at, 2, 200);
@@ -127,8 +130,10 @@ fn the_older_service_gets_a_contested_frontend() {
 
 #[test]
 fn api_server_addresses_are_released_by_services() {
-    let (mut view, mut applied) = (View::default(), Applied::default());
-    let (master, agent) = ("192.0.2.77:6443", "192.0.2.77:10250");
+    let mut view = View::default();
+    let mut applied = Applied::default();
+    let master = "192.0.2.77:6443";
+    let agent = "192.0.2.77:10250";
     let thief = put(&mut view, "thief", master, 1);
     let second = put(&mut view, "second", agent, 1);
     update(&mut applied, &view, &[&thief, &second]);
@@ -159,7 +164,8 @@ fn api_server_addresses_are_released_by_services() {
 
 #[test]
 fn adding_an_endpoint_changes_one_verdict_each() {
-    let (mut view, mut applied) = (View::default(), Applied::default());
+    let mut view = View::default();
+    let mut applied = Applied::default();
     let mut last = 0;
     for count in (100..=400).step_by(100) {
         for more in 0..3 {

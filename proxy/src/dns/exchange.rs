@@ -83,7 +83,8 @@ pub(super) async fn exchange(server: SocketAddr, question: &Question) -> anyhow:
         message = send(server, &query).await?;
     }
     let Message { metadata, answers, authorities, additionals, .. } = message;
-    let (code, authoritative) = (metadata.response_code, metadata.authoritative);
+    let code = metadata.response_code;
+    let authoritative = metadata.authoritative;
     let reply = Reply { code, authoritative, answers, authorities, additionals };
     Ok(Response { reply, is_authentic: metadata.authentic_data })
 }
@@ -97,7 +98,8 @@ async fn send(server: SocketAddr, query: &Message) -> anyhow::Result<Message> {
         let fits = is_bare || message.queries == query.queries;
         (fits && message.message_type == MessageType::Response).then_some(message)
     };
-    let (bytes, mut buffer) = (query.to_vec()?, vec![0; 4096]);
+    let bytes = query.to_vec()?;
+    let mut buffer = vec![0; 4096];
     let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
     socket.connect(server).await?;
     socket.send(&bytes).await?;

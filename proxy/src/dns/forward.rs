@@ -226,7 +226,9 @@ mod tests {
         let fake =
             async |ip| crate::dns::upstream::tests::fake(ip, Some(ResponseCode::NoError)).await.0;
         let question = Question::plain("no-such-host.test.".parse().unwrap(), RecordType::A);
-        let (machine, loopback, real) = ([127, 0, 1, 1], [127, 0, 0, 1], [192, 0, 2, 1]);
+        let machine = [127, 0, 1, 1];
+        let loopback = [127, 0, 0, 1];
+        let real = [192, 0, 2, 1];
         for (stub, uplink, expected) in [
             (machine, Some(real), Some(real)),
             (loopback, Some(real), Some(real)),

@@ -257,21 +257,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_masters_server_refuses_machines_that_are_no_kubelets() {
-        let (pods, services) = ("10.244.0.0/16".parse().unwrap(), "10.96.0.0/12".parse().unwrap());
+        let pods = "10.244.0.0/16".parse().unwrap();
+        let services = "10.96.0.0/12".parse().unwrap();
         let zone = Zone::new("cluster.local", [10, 96, 0, 10].into(), pods, services);
-        let (own, (machines_tx, machines)) =
-            (SocketAddr::from(([127, 0, 0, 1], 0)), watch::channel([].into()));
+        let own = SocketAddr::from(([127, 0, 0, 1], 0));
+        let (machines_tx, machines) = watch::channel([].into());
         let bind = |_| {
             let listed = watch::channel(true).1;
             DnsServer::bind_at(own, zone.clone(), Arc::default(), listed, Some(machines.clone()))
                 .ok()
         };
-        let (server, client) =
-            ((0..9).find_map(bind).unwrap(), UdpSocket::bind(own).await.unwrap());
+        let server = (0..9).find_map(bind).unwrap();
+        let client = UdpSocket::bind(own).await.unwrap();
         assert!(server.handler.admits([10, 244, 7, 2].into()));
         client.connect(server.address()).await.unwrap();
         tokio::spawn(server.serve(CancellationToken::new()));
-        let (mut question, mut answer) = (Message::query(), [0; 512]);
+        let mut question = Message::query();
+        let mut answer = [0; 512];
         question.add_query(Query::query("ns.dns.cluster.local.".parse().unwrap(), RecordType::A));
         for expected in [ResponseCode::Refused, ResponseCode::NoError] {
             client.send(&question.to_vec().unwrap()).await.unwrap();

@@ -124,7 +124,8 @@ impl Server {
         self.mark_silent();
         // A cached answer would prove nothing.
         self.cache.lock().clear();
-        let (server, question) = (self.clone(), question.clone());
+        let server = self.clone();
+        let question = question.clone();
         let sockets = sockets.clone();
         let trial = async move { server.ask(&question, &sockets).await };
         let trial = guard(Work::Request, || "trial of a name server".into(), trial);

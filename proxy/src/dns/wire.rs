@@ -34,7 +34,8 @@ pub(super) fn question(request: &Request) -> Result<Question, ResponseCode> {
     if is_transfer || query.query_class() != DNSClass::IN {
         return Err(ResponseCode::Refused);
     }
-    let (name, kind) = (query.name().clone(), query.query_type());
+    let name = query.name().clone();
+    let kind = query.query_type();
     let checking_disabled = request.metadata.checking_disabled;
     Ok(Question { name, kind, dnssec_ok: wants_dnssec(request), checking_disabled })
 }

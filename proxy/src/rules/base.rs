@@ -327,7 +327,8 @@ fn input_rules(family: Family) -> Vec<Rule> {
 fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let known = matches(json!({"ct": {"key": "state"}}), "in", json!(["established", "related"]));
     let not_a_pod = matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr));
-    let (syn, ack) = (0x02, 0x10);
+    let syn = 0x02;
+    let ack = 0x10;
     let midstream = matches(json!({"&": [header("tcp", "flags"), syn | ack]}), "!=", syn);
     let untranslated = matches(ip(family, "daddr"), "==", prefix(config.service_cidr));
     let refused = matches(frontend(family, Scope::Address), "==", "@refused");

@@ -153,7 +153,8 @@ impl SharedChains {
         added: impl Iterator<Item = &'a Target>,
         cluster_cidr: IpNet,
     ) -> (Fragment, Fragment) {
-        let (mut before, mut after) = (Fragment::default(), Fragment::default());
+        let mut before = Fragment::default();
+        let mut after = Fragment::default();
         // Added first, so that chains in both lists stay.
         for target in added.flat_map(Target::with_picks) {
             if let Some(users) = self.users.get_mut(&target) {

@@ -212,7 +212,8 @@ fn victims(
         let violated = cluster.budgets().violated_by(live.iter().map(AsRef::as_ref));
         let (protected, others): (Vec<_>, Vec<_>) =
             live.into_iter().zip(violated).partition(|(_, violated)| *violated);
-        let (mut violations, mut victims) = (0, Vec::new());
+        let mut violations = 0;
+        let mut victims = Vec::new();
         for (other, violated) in protected.into_iter().chain(others) {
             node.add(other.clone());
             if fits(&node).is_err() {

@@ -283,7 +283,8 @@ fn plain_victims(pod: &Plain, node: &[Plain], allowed: [i32; 2]) -> Option<(usiz
         left[other.app] -= 1;
         groups[usize::from(left[other.app] >= 0)].push(other);
     }
-    let (mut violations, mut victims) = (0, Vec::new());
+    let mut violations = 0;
+    let mut victims = Vec::new();
     for (group, others) in groups.into_iter().enumerate() {
         for other in others {
             if used(&stay) + other.cores + pod.cores <= CORES {

@@ -97,7 +97,8 @@ impl Scheduler {
                 (Verdict::Schedulable, format!("Waiting for its volumes on {node}."), Vec::new())
             }
         };
-        let (node, nodes) = (Some(node.clone()), self.cluster.nodes().len());
+        let node = Some(node.clone());
+        let nodes = self.cluster.nodes().len();
         Some(Explanation {
             verdict,
             message,

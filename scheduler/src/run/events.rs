@@ -135,7 +135,8 @@ impl Scheduler {
                 let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                 let reported = self.queue.reported(uid).map(str::to_owned);
                 let waiting = self.explain_waiting(uid);
-                let (placer, cluster) = (&mut self.placer, &mut self.cluster);
+                let placer = &mut self.placer;
+                let cluster = &mut self.cluster;
                 let answer = if let Some(waiting) = waiting {
                     waiting
                 } else if self.synced.all() {
@@ -316,7 +317,8 @@ impl Scheduler {
             self.free(&info.uid);
         } else if self.cluster.pods_by_uid(&info.uid).is_none() {
             // It is pending: it joins the queue, and keeps its nomination.
-            let (uid, info) = (info.uid.clone(), Arc::new(info));
+            let uid = info.uid.clone();
+            let info = Arc::new(info);
             let nominated = match self.queue.get(&uid) {
                 Some(_) => self.cluster.nominated_node(&uid),
                 // An earlier scheduler has made room.

@@ -59,7 +59,8 @@ impl Scheduler {
     /// Changes that may help after a failed preemption. If some node had enough victims, a rule
     /// about other nodes or volumes was in the way, which the refusals do not show.
     fn hint_without_victims(&self, pod: &PodInfo, why: &Unschedulable) -> QueueingHint {
-        let (cluster, hint) = (&self.cluster, hint(why));
+        let cluster = &self.cluster;
+        let hint = hint(why);
         let is_hidden = hint.changes.intersects(Changes::POD_GONE)
             && cluster.has_lower(pod.priority)
             && may_run(pod, &Vec::from_iter(0..cluster.nodes().len()), cluster);
@@ -105,7 +106,8 @@ impl Scheduler {
         info!(pod = %pod.name, namespace = %pod.namespace, %node, victims = victims.len(), "preempting");
         // First the nomination: the next leader must know for whom the victims go.
         self.refuse(pod, why, hint(why), Nomination::Set(node.clone()));
-        let (pod, updates_tx) = (pod.clone(), self.updates_tx.clone());
+        let pod = pod.clone();
+        let updates_tx = self.updates_tx.clone();
         self.writes.start(Lane::Urgent, pod, |binder, pod| async move {
             for victim in victims {
                 if let Err(error) = binder.evict(&victim, &pod, &node).await {

@@ -20,7 +20,8 @@ pub async fn run(
     mut questions: Questions,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let (mut quarantine, mut backoff) = (Quarantine::default(), Backoff::default());
+    let mut quarantine = Quarantine::default();
+    let mut backoff = Backoff::default();
     let schedule = async {
         loop {
             match run_once(client.clone(), &mut questions, &quarantine).await {
@@ -63,7 +64,8 @@ async fn run_once(client: Client, questions: &mut Questions, quarantine: &Quaran
         std::future::pending().await
     };
     let mut scheduler = Scheduler::new(client.clone(), updates_tx.clone());
-    let (needs_csi, needs_events) = (scheduler.needs_csi.clone(), scheduler.needs_events.clone());
+    let needs_csi = scheduler.needs_csi.clone();
+    let needs_events = scheduler.needs_events.clone();
     tasks.spawn(when(needs_csi, forward_csi(client.clone(), updates_tx.clone())));
     let about_claims = all().fields("involvedObject.kind=PersistentVolumeClaim");
     tasks.spawn(when(needs_events, async move {

@@ -92,7 +92,8 @@ impl Writes {
             Lane::Usual => self.usual.clone(),
             Lane::Urgent => self.urgent.clone(),
         };
-        let (binder, updates_tx) = (self.binder.clone(), self.updates_tx.clone());
+        let binder = self.binder.clone();
+        let updates_tx = self.updates_tx.clone();
         let shared = self.pods.entry(uid.clone()).or_default().clone();
         self.tasks.spawn(subtask(Work::Scheduling, || "a write".into(), async move {
             let _permit = permits.acquire().await;
@@ -153,7 +154,8 @@ mod tests {
     fn writes() -> (Writes, mpsc::Receiver<Asked>) {
         let (asked_tx, asked_rx) = mpsc::channel(8);
         let api = tower::service_fn(move |request: http::Request<Body>| {
-            let (asked_tx, (answer_tx, answer_rx)) = (asked_tx.clone(), oneshot::channel());
+            let asked_tx = asked_tx.clone();
+            let (answer_tx, answer_rx) = oneshot::channel();
             async move {
                 let body = request.into_body().collect_bytes().await.unwrap();
                 let patch: Value = serde_json::from_slice(&body).unwrap();
@@ -173,7 +175,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_refusal_holds_up_only_its_own_pod() {
-        let ((mut writes, mut asked), (bound_tx, mut bound_rx)) = (writes(), mpsc::channel(2));
+        let (mut writes, mut asked) = writes();
+        let (bound_tx, mut bound_rx) = mpsc::channel(2);
         let [slow, other] = ["slow", "other"].map(|name| Arc::new(pod(name, json!({}))));
         writes.refuse(&slow, refused("full", Report::First, Nomination::Keep));
         let unanswered = asked.recv().await;
@@ -194,7 +197,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_refusals_become_one_that_a_preemption_takes_along() {
-        let ((mut writes, mut asked), pod) = (writes(), Arc::new(pod("p", json!({}))));
+        let (mut writes, mut asked) = writes();
+        let pod = Arc::new(pod("p", json!({})));
         writes.usual.forget_permits(WRITES_AT_ONCE);
         writes.refuse(&pod, refused("old", Report::First, Nomination::Set("a".into())));
         writes.refuse(&pod, refused("new", Report::Again, Nomination::Keep));

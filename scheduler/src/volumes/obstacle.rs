@@ -149,7 +149,8 @@ impl Volumes {
             let fix = format!("let that node join again, or run {restore}");
             return Some(("has its data on a node that has left the cluster".to_owned(), fix));
         };
-        let (name, refusals) = (home.name(), every_refusal(pod, home));
+        let name = home.name();
+        let refusals = every_refusal(pod, home);
         let target = nodes.iter().find(|node| {
             !self.without_directory.contains(node.name()) && every_refusal(pod, node).is_empty()
         });

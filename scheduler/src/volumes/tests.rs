@@ -185,7 +185,8 @@ fn a_choice_ends_with_its_volume_its_reservation_or_a_new_list() {
         Volumes::clear_claims,
     ];
     for end in ends {
-        let (mut volumes, mut data) = (Volumes::default(), claim("data", "", Value::Null, ""));
+        let mut volumes = Volumes::default();
+        let mut data = claim("data", "", Value::Null, "");
         data["metadata"]["namespace"] = json!("default");
         let mut taken = volume("v", "b");
         volumes.assume("b", &[Choice::Take(Arc::new(typed(data)), Arc::new(typed(taken.clone())))]);
@@ -255,8 +256,8 @@ fn a_volume_counts_once_against_the_limit_until_it_is_detached() {
             node: Some("a".into()),
             ..pod("q", json!({"volumes": volumes}))
         }));
-        let (csi, drivers) =
-            (&mut cluster.volumes_mut().csi, json!([{"name": "d", "allocatable": {"count": 1}}]));
+        let csi = &mut cluster.volumes_mut().csi;
+        let drivers = json!([{"name": "d", "allocatable": {"count": 1}}]);
         csi.apply(CsiChange::Node(put(
             json!({"metadata": {"name": "a"}, "spec": {"drivers": drivers}}),
         )));
@@ -328,7 +329,8 @@ fn a_stranded_local_volume_has_a_way_out() {
 #[test]
 fn a_warning_ends_when_provisioning_begins_but_not_when_it_is_repeated() {
     let mut cluster = cluster(vec![claim("data", "later", Value::Null, ""), class("d")]);
-    let (failed, begun) = (("Warning", "ProvisioningFailed"), ("Normal", "Provisioning"));
+    let failed = ("Warning", "ProvisioningFailed");
+    let begun = ("Normal", "Provisioning");
     let events = [(failed, true), (begun, false), (failed, true), (begun, true)];
     for (revision, ((severity, reason), is_told)) in events.into_iter().enumerate() {
         let event: Event = typed(json!({

@@ -379,7 +379,8 @@ impl<L: LogStore> Core<L> {
         }
 
         // Start a checkpoint if one is due, and drop the log that a finished one covers.
-        let (log_bytes, state_bytes) = (self.node.log().bytes(), self.machine.bytes());
+        let log_bytes = self.node.log().bytes();
+        let state_bytes = self.machine.bytes();
         let covered = self.checkpointer.follow(state_bytes, log_bytes, self.applied.position)?;
         if let Some(covered) = covered {
             let kept = self.retention.cut(covered);
@@ -513,7 +514,8 @@ impl<L: LogStore> Core<L> {
 
     /// Publishes the position of the last entry, committed or not.
     fn publish_log_end(&self) {
-        let (log, counters) = (self.node.log(), &self.shared.counters);
+        let log = self.node.log();
+        let counters = &self.shared.counters;
         counters.last_index.store(log.last_index(), Ordering::Relaxed);
         counters.last_term.store(log.term(log.last_index()).unwrap_or(0), Ordering::Relaxed);
     }

@@ -198,7 +198,8 @@ impl<L: LogStore> Core<L> {
     pub(super) fn send_waiting(&mut self) {
         let term = self.node.term();
         let leads = self.node.is_raft_leader();
-        let (leader, timeout) = (self.node.leadership().leader, self.election_timeout());
+        let leader = self.node.leadership().leader;
+        let timeout = self.election_timeout();
         while let Some(seq) = self.proposals.unsent.front().copied() {
             let Some(waiting) = self.proposals.waiting.get_mut(&seq) else {
                 self.proposals.unsent.pop_front();
@@ -226,7 +227,8 @@ impl<L: LogStore> Core<L> {
             } else if let Some(leader) = leader {
                 // A follower forwards it under a new number.
                 self.proposals.forwarded += 1;
-                let (number, run) = (self.proposals.forwarded, self.proposals.run);
+                let number = self.proposals.forwarded;
+                let run = self.proposals.run;
                 waiting.sent = Some(Forwarded {
                     number,
                     resend_at: self.ticks + timeout,
@@ -247,7 +249,8 @@ impl<L: LogStore> Core<L> {
     /// Forwards proposals again that the leader may not have received. After a
     /// change of the term [`Core::retry_lost_before`] decides instead.
     fn resend_forwards(&mut self) {
-        let (term, now) = (self.node.term(), self.ticks);
+        let term = self.node.term();
+        let now = self.ticks;
         let Some(leader) = self.node.leadership().leader.filter(|_| !self.node.is_raft_leader())
         else {
             return;
@@ -261,7 +264,9 @@ impl<L: LogStore> Core<L> {
             }
             sent.resend_at = now + sent.backoff;
             sent.backoff *= 2;
-            let (number, run, payload) = (sent.number, self.proposals.run, waiting.payload.clone());
+            let number = sent.number;
+            let run = self.proposals.run;
+            let payload = waiting.payload.clone();
             let forward = Forward { term, run, number, seq: *seq, payload };
             self.outbox.push((leader, PeerMessage::Forward(forward)));
         }
@@ -332,7 +337,8 @@ impl<L: LogStore> Core<L> {
     pub(super) fn retry_proposals(&mut self) {
         self.send_waiting();
         self.resend_forwards();
-        let (now, is_leaderless) = (self.ticks, self.is_leaderless_too_long());
+        let now = self.ticks;
+        let is_leaderless = self.is_leaderless_too_long();
         let is_expired = |waiting: &Pending| {
             waiting.deadline <= now || (is_leaderless && waiting.term.is_none())
         };

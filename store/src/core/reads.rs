@@ -48,7 +48,9 @@ pub(super) struct Reads {
 
 impl Reads {
     pub(super) fn new(run: u64) -> Self {
-        let (unsent, in_flight, confirmed) = (Vec::new(), VecDeque::new(), Vec::new());
+        let unsent = Vec::new();
+        let in_flight = VecDeque::new();
+        let confirmed = Vec::new();
         Self { run, next: 0, unsent, in_flight, confirmed }
     }
 

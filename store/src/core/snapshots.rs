@@ -128,7 +128,8 @@ impl<L: LogStore> Core<L> {
                 incoming.offer = offer;
             }
             _ => {
-                let (entries, wait) = (Entries::new(), Wait::begin(self.ticks));
+                let entries = Entries::new();
+                let wait = Wait::begin(self.ticks);
                 self.incoming = Some(IncomingSnapshot { from, offer, meta, entries, wait });
             }
         }
@@ -154,7 +155,8 @@ impl<L: LogStore> Core<L> {
                 sending.wait.begin_next(now);
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let mut rest = sending.entries.range::<_, str>((start, Bound::Unbounded));
-                let (mut records, mut bytes) = (Vec::new(), 0);
+                let mut records = Vec::new();
+                let mut bytes = 0;
                 let mut last = true;
                 for (_, entry) in rest.by_ref() {
                     let Ok(record) = wire::encode_entry(entry, &self.cipher) else {

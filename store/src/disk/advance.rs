@@ -81,7 +81,8 @@ impl<'a> Replayed<'a> {
         let cipher = Cipher::with_others(&config.encryption_key, other_keys);
         let cipher = Arc::new(cipher.map_err(|error| disk(dir, &error))?);
         let Parts { member, log, mut machine, applied, lock, .. } = open(config, cipher.clone())?;
-        let (mut position, mut members) = (applied.position, Members::clone(&applied.members));
+        let mut position = applied.position;
+        let mut members = Members::clone(&applied.members);
         force::replay(&log, &cipher, &mut machine, &mut position, |entry| {
             if let Some(changed) = members_after(&members, entry) {
                 members = changed;

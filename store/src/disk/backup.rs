@@ -107,7 +107,8 @@ impl Backup {
         cipher: Arc<Cipher>,
         recovery: Option<([u8; 32], Vec<u8>)>,
     ) -> Result<Self, EncryptionError> {
-        let (mut entries, revision) = (snapshot.entries().clone(), snapshot.revision());
+        let mut entries = snapshot.entries().clone();
+        let revision = snapshot.revision();
         if let Some(stale) = entries.remove(recovery::KEY) {
             digest = digest.wrapping_sub(entry_digest(&stale));
         }
@@ -117,7 +118,8 @@ impl Backup {
             entries.insert(entry.key.clone(), Arc::new(entry));
         }
         let recovery_key_id = recovery.map(|(key, _)| key_id(&key));
-        let (snapshot, sum) = (Snapshot::new(entries, revision), Context::new(&SHA256));
+        let snapshot = Snapshot::new(entries, revision);
+        let sum = Context::new(&SHA256);
         Ok(Self { snapshot, digest, cipher, recovery_key_id, sum, next: Next::Head })
     }
 

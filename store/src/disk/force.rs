@@ -79,7 +79,8 @@ fn begin_group(
         Some(loaded) => loaded,
         None => load_snapshot(&snapshots, log, bootstrap.clone(), cipher)?,
     };
-    let (mut machine, old) = (loaded.machine, loaded.applied);
+    let mut machine = loaded.machine;
+    let old = loaded.applied;
     let applied = new_group(member, log, cipher, &mut machine, &old, rand::random())?;
     let index = applied.position.index;
     // The lost members may have been ahead, and clients have seen their revisions.

@@ -59,7 +59,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_backup_has_only_its_own_recovery_entry() {
-        let (dir, store) = (tempfile::tempdir().unwrap(), Store::memory().await.unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::memory().await.unwrap();
         let file = dir.path().join("backup");
         // An earlier release has restored the entry.
         let bytes = entry(&[9; 32], b"stale", Revision(1)).unwrap().value;

@@ -179,7 +179,8 @@ impl EngineLog {
 
     /// Checks that the log holds all committed entries.
     fn check_commit(&self) -> Result<(), LogError> {
-        let (last, commit) = (self.last_index, self.hard_state.commit);
+        let last = self.last_index;
+        let commit = self.hard_state.commit;
         if commit <= last {
             return Ok(());
         }
@@ -298,7 +299,8 @@ impl LogStore for EngineLog {
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let first_recent = self.first_recent();
         let mut entries = if low >= first_recent {
-            let (from, to) = ((low - first_recent) as usize, (high - first_recent) as usize);
+            let from = (low - first_recent) as usize;
+            let to = (high - first_recent) as usize;
             self.recent.range(from..to).cloned().collect()
         } else {
             // Limited here, because the engine allocates memory for the
@@ -385,7 +387,9 @@ impl Mark {
             return Err(WireError::Invalid("not a mark"));
         }
         let ordinal = reader.u64()?;
-        let (term, vote, commit) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let term = reader.u64()?;
+        let vote = reader.u64()?;
+        let commit = reader.u64()?;
         let hard_state = HardState { term, vote, commit, ..HardState::default() };
         reader.end()?;
         Ok(Self { hard_state, ordinal })

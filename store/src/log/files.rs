@@ -89,7 +89,8 @@ impl LogFiles {
     }
 
     fn file(&self, path: &Path, is_newest: bool, descriptor: Descriptor) -> LogFile {
-        let (path, closed_at) = (path.to_path_buf(), self.closed_at);
+        let path = path.to_path_buf();
+        let closed_at = self.closed_at;
         LogFile { descriptor: Arc::new(descriptor), path, is_newest, closed_at }
     }
 }

@@ -112,8 +112,10 @@ impl PeerMessage {
         let message = match reader.u8()? {
             1 => Self::Raft(Box::new(message(&mut reader)?)),
             2 => {
-                let (term, run, number, seq) =
-                    (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
+                let term = reader.u64()?;
+                let run = reader.u64()?;
+                let number = reader.u64()?;
+                let seq = reader.u64()?;
                 let payload = match reader.u8()? {
                     1 => Payload::Batch(data(&mut reader)?),
                     2 => Payload::Change(data(&mut reader)?),
@@ -127,7 +129,8 @@ impl PeerMessage {
             },
             4 => Self::Pull { position: position(&mut reader)?, after: optional(&mut reader)? },
             5 => {
-                let (position, after) = (position(&mut reader)?, optional(&mut reader)?);
+                let position = position(&mut reader)?;
+                let after = optional(&mut reader)?;
                 let there = reader.flag()?;
                 let records = (0..reader.count()?)
                     .map(|_| data(&mut reader))

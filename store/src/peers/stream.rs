@@ -108,7 +108,9 @@ impl Greeting {
 
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = wire::open_frame(Kind::Greeting, bytes)?;
-        let (group, from, to) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let group = reader.u64()?;
+        let from = reader.u64()?;
+        let to = reader.u64()?;
         let contact = Contact::decode(&mut reader)?;
         reader.end()?;
         Ok(Self { group, from, to, contact })

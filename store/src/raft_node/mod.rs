@@ -198,7 +198,8 @@ impl<L: LogStore> RaftNode<L> {
     /// A heartbeat commits only entries that its receiver has acknowledged in the same term.
     /// Raft relies on that: it panics if they are missing, and commits any others in their place.
     pub(crate) fn check_heartbeat(&self, message: &Message) -> Result<(), StoreError> {
-        let (term, last) = (self.term(), self.raw.raft.raft_log.last_index());
+        let term = self.term();
+        let last = self.raw.raft.raft_log.last_index();
         let commits = message.get_msg_type() == MessageType::MsgHeartbeat
             && message.commit > self.committed();
         if commits && (message.term, message.commit) > (term, last) {

@@ -209,7 +209,8 @@ impl Disk {
         let applied = new_group(member, &log, cipher, &mut machine, &applied, random)
             .map_err(|error| error.to_string())?;
         let index = applied.position.index;
-        let (entries, revision) = (machine.entries().clone(), machine.revision());
+        let entries = machine.entries().clone();
+        let revision = machine.revision();
         self.content().received = Some(Saved { entries, revision, applied });
         Ok(index)
     }
@@ -458,7 +459,8 @@ impl Checkpointer for SimCheckpointer {
 
     fn receive(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError> {
         self.saving = None;
-        let (entries, applied) = (entries.clone(), meta.applied.clone());
+        let entries = entries.clone();
+        let applied = meta.applied.clone();
         let saved = Saved { entries, revision: meta.revision, applied };
         self.disk.content().at_risk(|content| content.received = Some(saved)).map_err(refused)
     }

@@ -59,10 +59,15 @@ impl Plan {
         let mut rate = |often: f64, share: f64| {
             if rng.random_bool(share) { rng.random_range(0.0..often) } else { 0.0 }
         };
-        let (loss, repeat) = (rate(0.2, 0.6), rate(0.2, 0.6));
-        let (crashes, pauses, partitions) = (rate(0.5, 0.7), rate(0.4, 0.5), rate(0.5, 0.6));
-        let (full_disks, membership) = (rate(0.2, 0.3), rate(0.4, 0.4));
-        let (failpoint, damage) = (rate(0.02, 0.6), rate(0.6, 0.4));
+        let loss = rate(0.2, 0.6);
+        let repeat = rate(0.2, 0.6);
+        let crashes = rate(0.5, 0.7);
+        let pauses = rate(0.4, 0.5);
+        let partitions = rate(0.5, 0.6);
+        let full_disks = rate(0.2, 0.3);
+        let membership = rate(0.4, 0.4);
+        let failpoint = rate(0.02, 0.6);
+        let damage = rate(0.6, 0.4);
         let mut plan = Self {
             seed,
             members: *[1, 3, 3, 3, 5].get(rng.random_range(0..5)).unwrap_or(&3),

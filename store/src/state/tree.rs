@@ -367,7 +367,8 @@ mod tests {
             writer.put(ENTRY, b"large", &vec![1; 4 * SEGMENT_BYTES], 0)?;
             writer.flush()
         };
-        let (failing, other) = (state("failing"), state("other"));
+        let failing = state("failing");
+        let other = state("other");
         let (done_tx, done_rx) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let failed = failing.with(|db| {

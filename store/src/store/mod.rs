@@ -282,7 +282,8 @@ impl Store {
         };
         // The source comes last, so it knows the keys of any rotation that the snapshot records.
         let cipher = Arc::new(self.inner.cipher.current());
-        let (source, id) = (self.inner.recovery.lock().clone(), cipher.id());
+        let source = self.inner.recovery.lock().clone();
+        let id = cipher.id();
         let recovery = tokio::task::spawn_blocking(move || source?(&id)).await;
         Backup::new(&snapshot, digest, cipher, recovery.map_err(|_| StoreError::Closed)?)
             .map_err(unusable)

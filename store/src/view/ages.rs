@@ -63,11 +63,13 @@ mod tests {
 
     #[test]
     fn a_day_of_writes_has_few_marks_and_close_ages() {
-        let (mut ages, day) = (Ages::default(), 864_000);
+        let mut ages = Ages::default();
+        let day = 864_000;
         (1..=day).for_each(|tick| ages.advance(100, Revision(tick)));
         assert!(ages.marks.len() <= MAX_MARKS);
         for ticks in [0, 1, 400, 3_000, 36_000, 863_999] {
-            let (age, exact) = (ages.of(Revision(day - u64::from(ticks))), TICK * ticks);
+            let age = ages.of(Revision(day - u64::from(ticks)));
+            let exact = TICK * ticks;
             assert!(age <= exact && age >= exact - exact / 16, "{age:?} for {exact:?}");
         }
         assert_eq!(ages.of(Revision(day + 1)), Duration::ZERO);

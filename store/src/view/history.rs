@@ -296,7 +296,8 @@ mod tests {
             );
         }
         for max in [1, 2, 3, 7, 1000] {
-            let (mut seen, mut all) = (Revision(0), Vec::new());
+            let mut seen = Revision(0);
+            let mut all = Vec::new();
             while seen < Revision(50) {
                 let page = history.page(&[KeyRange::all()], seen, max).unwrap();
                 assert!(page.seen > seen);

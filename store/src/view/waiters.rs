@@ -138,7 +138,8 @@ mod tests {
     fn write(waiters: &mut Waiters, history: &mut History, key: &str, values: [Option<&str>; 2]) {
         let revision = Revision(history.newest().0 + 1);
         let [previous, entry] = values.map(|value| {
-            let (key, value) = (key.into(), value?.to_owned().into());
+            let key = key.into();
+            let value = value?.to_owned().into();
             let entry =
                 Entry { key, value, created: revision, modified: revision, encrypted: false };
             Some(Arc::new(entry))
@@ -184,7 +185,8 @@ mod tests {
         let woken = watches.map(|(place, node, _)| {
             waiters.join(&place.into(), node.and_then(|node| Tag::new("node", node)).as_ref())
         });
-        let (on_a, on_b) = (Some(r#"{"node":"a"}"#), Some(r#"{"node":"b"}"#));
+        let on_a = Some(r#"{"node":"a"}"#);
+        let on_b = Some(r#"{"node":"b"}"#);
         write(&mut waiters, &mut history, "/nodes/ab", [None, on_a]);
         write(&mut waiters, &mut history, "/nodes/a", [None, on_a]);
         write(&mut waiters, &mut history, "/pods/default/1", [None, Some("{}")]);

@@ -49,7 +49,8 @@ impl Watch {
         shared.view.read().history.page(&ranges, after, 0)?;
         let newest_rx = shared.newest_tx.subscribe();
         let ended_rx = shared.ended_tx.subscribe();
-        let (places, woken_rxs) = (ranges.iter().map(place_of).collect(), Vec::new());
+        let places = ranges.iter().map(place_of).collect();
+        let woken_rxs = Vec::new();
         Ok(Self { shared, ranges, tag: None, seen: after, places, woken_rxs, newest_rx, ended_rx })
     }
 

@@ -62,9 +62,11 @@ pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireE
 /// Reads one live entry without a key; `None` if it is encrypted.
 pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireError> {
     let mut reader = open_frame(Kind::Entry, bytes)?;
-    let (key, created, modified) =
-        (reader.key()?, Revision(reader.u64()?), Revision(reader.u64()?));
-    let (encrypted, value) = (reader.flag()?, reader.bytes()?.to_vec().into());
+    let key = reader.key()?;
+    let created = Revision(reader.u64()?);
+    let modified = Revision(reader.u64()?);
+    let encrypted = reader.flag()?;
+    let value = reader.bytes()?.to_vec().into();
     reader.end()?;
     Ok((!encrypted).then_some(Entry { key, value, created, modified, encrypted }))
 }
@@ -95,11 +97,13 @@ pub(crate) fn encode_event(
 pub(crate) fn decode_event(bytes: &[u8], cipher: &Cipher) -> Result<(Event, u32, u32), WireError> {
     let mut reader = open_frame(Kind::Event, bytes)?;
     let revision = Revision(reader.u64()?);
-    let (nth, of) = (reader.u32()?, reader.u32()?);
+    let nth = reader.u32()?;
+    let of = reader.u32()?;
     let mut side = || -> Result<_, WireError> {
         Ok(if reader.flag()? { Some(Arc::new(entry(&mut reader, cipher)?)) } else { None })
     };
-    let (entry, previous) = (side()?, side()?);
+    let entry = side()?;
+    let previous = side()?;
     reader.end()?;
     if entry.is_none() && previous.is_none() {
         return Err(WireError::Invalid("an event without a before and an after"));
@@ -117,7 +121,8 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry, cipher: &Cipher) -> Result<(), En
 
 fn entry(reader: &mut Reader<'_>, cipher: &Cipher) -> Result<Entry, WireError> {
     let key = reader.key()?;
-    let (created, modified) = (Revision(reader.u64()?), Revision(reader.u64()?));
+    let created = Revision(reader.u64()?);
+    let modified = Revision(reader.u64()?);
     let encrypted = reader.flag()?;
     let value = reader.value(&key, encrypted, cipher)?;
     Ok(Entry { key, value, created, modified, encrypted })
@@ -155,7 +160,8 @@ mod tests {
     fn entries_and_events_survive_encoding() {
         let cipher = cipher();
         let entry = |key: &str, len: usize, encrypted: bool| {
-            let (created, modified) = (Revision(3), Revision(u64::MAX));
+            let created = Revision(3);
+            let modified = Revision(u64::MAX);
             Entry {
                 key: Key::from(key),
                 value: Bytes::from(vec![7; len]),

@@ -81,7 +81,8 @@ pub(crate) fn encode_batch<'a>(
 /// Reads the content of one log entry.
 pub(crate) fn decode_batch(bytes: &[u8], cipher: &Cipher) -> Result<Batch, WireError> {
     let mut reader = open_frame(Kind::Batch, bytes)?;
-    let (origin, seq) = (reader.u64()?, reader.u64()?);
+    let origin = reader.u64()?;
+    let seq = reader.u64()?;
     let count = reader.count()?;
     let mut txns = Vec::with_capacity(count);
     for _ in 0..count {

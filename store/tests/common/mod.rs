@@ -32,7 +32,8 @@ impl EtcdServer {
 
     /// Starts a cluster of two members, which needs both for its quorum.
     pub fn start_pair() -> [Self; 2] {
-        let (one, two) = (Port::reserve(), Port::reserve());
+        let one = Port::reserve();
+        let two = Port::reserve();
         let cluster = format!("test=http://{},other=http://{}", one.address(), two.address());
         [("test", one), ("other", two)].map(|(name, peer)| {
             // With the election time-out of a single member, a stall would cost the leader.

@@ -66,7 +66,8 @@ fn topology(world: &World, pods: &[Sandbox]) {
         let spec = json!({"selector": {"app": "all"}, "trafficDistribution": distribution});
         cluster_ips(&world.service(name, None, spec))
     };
-    let (zone, node) = (create("zone", "PreferSameZone"), create("node", "PreferSameNode"));
+    let zone = create("zone", "PreferSameZone");
+    let node = create("node", "PreferSameNode");
     reaches(&pods[2], &node, "c");
     reaches(&pods[2], &zone, "abcd");
     world.kubectl("label node node-1 node-2 topology.kubernetes.io/zone=east").ok();
@@ -175,7 +176,8 @@ fn sctp(world: &World, pods: &[Sandbox]) {
                 Socket::new(Domain::for_address(to), Type::RAW, Some(Protocol::SCTP)).unwrap(),
             )
         };
-        let (client, server) = (pods[0].run(open), pods[2].run(open));
+        let client = pods[0].run(open);
+        let server = pods[2].run(open);
         server.set_read_timeout(Some(scaled(PATIENCE))).unwrap();
         let mut packet = [0; 100];
         let length = eventually("the INIT", LIMIT, || {

@@ -461,11 +461,14 @@ impl Clients {
         let stop = Arc::new(AtomicBool::new(false));
         let (goal, goal_rx) = watch::channel(None);
         let callers = locations.iter().zip(seed..).map(|(location, seed)| {
-            let (recorder, stop, pause) = (recorder.clone(), stop.clone(), location.longest_pause);
+            let recorder = recorder.clone();
+            let stop = stop.clone();
+            let pause = location.longest_pause;
             location.take(move |apis| caller(apis, recorder, seed).run(stop, Call::choose, pause))
         });
         let watchers = locations.iter().map(|location| {
-            let (recorder, goal) = (recorder.clone(), goal_rx.clone());
+            let recorder = recorder.clone();
+            let goal = goal_rx.clone();
             let range = Range { after: from, to: from, told: Vec::new() };
             let lists_again = location.lists_again;
             location.take(move |apis| {
@@ -473,14 +476,16 @@ impl Clients {
                 Watcher { apis, recorder, range, goal, lists_again, complaint }.run()
             })
         });
-        let (callers, watchers) = (callers.collect(), watchers.collect());
+        let callers = callers.collect();
+        let watchers = watchers.collect();
         Self { locations: locations.to_vec(), recorder, stop, goal, callers, watchers }
     }
 
     /// Starts a client that accepts any state of its master as the newest one, although
     /// it may be stale.
     pub(crate) fn start_stale_reader(&mut self, location: &Location) {
-        let (recorder, stop) = (self.recorder.clone(), self.stop.clone());
+        let recorder = self.recorder.clone();
+        let stop = self.stop.clone();
         let any_state = |_: &mut StdRng, _| Call::List(Freshness::Any);
         let pause = location.longest_pause;
         let read = move |apis| caller(apis, recorder, 0).run(stop, any_state, pause);

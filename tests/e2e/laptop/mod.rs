@@ -67,7 +67,8 @@ impl Laptop {
     /// Each check gives the Ingress a new host, which only a gateway with a live watch learns.
     fn works(&mut self, address: &str, limit: Duration) {
         self.checks += 1;
-        let (host, begun) = (format!("shop-{}.test", self.checks), Instant::now());
+        let host = format!("shop-{}.test", self.checks);
+        let begun = Instant::now();
         let patch = format!(r#"[{{"op":"replace","path":"/spec/rules/0/host","value":"{host}"}}]"#);
         let [web, node_port] =
             [80, 30080].map(|port| SocketAddr::new(address.parse().unwrap(), port).to_string());
@@ -106,7 +107,9 @@ fn shell(namespace: &str, tools: &str, router: &Namespace, line: &str) -> Comman
 
 #[test]
 fn a_day() {
-    let (home, office, vpn) = ("172.30.1.7", "172.30.2.7", "10.8.0.2");
+    let home = "172.30.1.7";
+    let office = "172.30.2.7";
+    let vpn = "10.8.0.2";
     step("start offline");
     let mut laptop = Laptop::start(":", Vec::new());
     laptop.works(OFFLINE, START);

@@ -20,7 +20,8 @@ const OPAQUE: &str = "\x01\r\n\r\n";
 #[test]
 fn connections_wait_for_a_killed_process_which_has_no_back_off() {
     let world = World::get();
-    let (before, client) = (world.plain_packets(), world.pod("client"));
+    let before = world.plain_packets();
+    let client = world.pod("client");
     let to = world.service("server", WEB)[0];
     for _ in 0..3 {
         let killed = kill_process(&world);
@@ -39,7 +40,8 @@ fn connections_wait_for_a_killed_process_which_has_no_back_off() {
 #[test]
 fn requests_need_no_agent_no_node_rules_and_no_master() {
     let world = World::get();
-    let (before, client) = (world.plain_packets(), world.pod("client"));
+    let before = world.plain_packets();
+    let client = world.pod("client");
     let to = world.service("server", WEB)[0];
     Load::during(&world, "undisturbed", |load| {
         for machine in ["node-1", "master-1"] {
@@ -90,7 +92,8 @@ fn pods_return_as_members_after_docker_and_the_machine_restart() {
 #[test]
 fn expired_certificates_refuse_until_a_master_returns() {
     let world = World::get();
-    let (before, client) = (world.plain_packets(), world.pod("client"));
+    let before = world.plain_packets();
+    let client = world.pod("client");
     let to = world.service("server", WEB)[0];
     let settings = "configmap skiff-mesh -n kube-system";
     world.kubectl(&format!("create {settings} --from-literal certificate-lifetime=10s"));
@@ -134,7 +137,8 @@ fn kill_process(world: &World) -> Instant {
         world.pid(pods.find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).ok_or("no pod")?)
     });
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-    let (killed, path) = (Instant::now(), format!("/proc/{pid}"));
+    let killed = Instant::now();
+    let path = format!("/proc/{pid}");
     eventually("its end", LIMIT, || {
         if Path::new(&path).exists() { Err(path.clone()) } else { Ok(()) }
     });

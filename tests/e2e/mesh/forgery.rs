@@ -20,10 +20,12 @@ const TTL: u32 = 192;
 fn marks_addresses_and_headers_give_no_identity() {
     let world = World::get();
     let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
-    let (direct, service) = ((server.addresses[0], WEB).into(), world.service("server", WEB)[0]);
+    let direct = (server.addresses[0], WEB).into();
+    let service = world.service("server", WEB)[0];
 
     // The node disguises the outsider as the client, so that even the replies arrive.
-    let (real, forged) = (outsider.addresses[0], client.addresses[0]);
+    let real = outsider.addresses[0];
+    let forged = client.addresses[0];
     let table = format!(
         "add table ip forgery {{ chain sent {{ type nat hook postrouting priority 90; \
          ip saddr {real} snat to {forged}; }}; }}"

@@ -8,7 +8,8 @@ use super::world::{LIMIT, WEB, World, wait_for_refusal};
 #[test]
 fn the_gateway_reaches_a_strict_member() {
     let world = World::get();
-    let (outsider, edge) = (world.pod("outsider"), (world.machine("node-1").1, 80).into());
+    let outsider = world.pod("outsider");
+    let edge = (world.machine("node-1").1, 80).into();
     let admit = |account: &str| {
         let authorization = json!({"allow": [{"serviceAccounts": [account]}]});
         world.guard(json!({"mutualTLS": "Strict", "authorization": authorization}));

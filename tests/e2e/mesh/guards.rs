@@ -24,7 +24,8 @@ fn strict_mode_ends_open_plain_connections() {
     let from_before = open(&client);
     world.switch("enable");
     world.wait_for_encryption();
-    let (plain, mutual) = (open(&outsider), open(&client));
+    let plain = open(&outsider);
+    let mutual = open(&client);
     world.guard(json!({"mutualTLS": "Strict"}));
     for (case, (mut near, _far)) in [("from before", from_before), ("an outsider's", plain)] {
         eventually(case, LIMIT, || near.write_all(b"x").err().ok_or_else(|| "open".to_owned()));
@@ -37,9 +38,11 @@ fn garbage_ends_one_connection() {
     let world = World::get();
     let [client, server, outsider] = ["client", "server", "outsider"].map(|name| world.pod(name));
     let (listener, to) = world.expose("bystander");
-    let (near, far) = (connect(&client, to[0]).unwrap(), accept(&listener));
+    let near = connect(&client, to[0]).unwrap();
+    let far = accept(&listener);
     pass(&far, &near, "hello");
-    let (web, node) = (SocketAddr::new(server.addresses[0], WEB), world.machine("node-2").1);
+    let web = SocketAddr::new(server.addresses[0], WEB);
+    let node = world.machine("node-2").1;
     let noise = Vec::from_iter((0..20_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 9) as u8));
     let beginnings: [&[u8]; 5] = [
         b"",

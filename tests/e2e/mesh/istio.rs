@@ -127,7 +127,8 @@ impl Lesson<'_> {
         let issuers = ["other", "lab"].map(|name| format!("{{issuer: {name}, jwks: '{keys}'}}"));
         self.put("RequestAuthentication", &format!("jwtRules: [{}]", issuers.join(", ")));
         let valid = format!("Authorization: Bearer {TOKEN}");
-        let (forged, twice) = (valid.replace(".eyJ", ".fyJ"), format!("{valid}\r\n{valid}"));
+        let forged = valid.replace(".eyJ", ".fyJ");
+        let twice = format!("{valid}\r\n{valid}");
         let required = "from: [{source: {requestPrincipals: [lab/ann]}}]";
         for (rule, expected) in [("", "200 200 401 400"), (required, "403 200 401 400")] {
             self.put("AuthorizationPolicy", &format!("rules: [{{{rule}}}]"));
@@ -142,7 +143,8 @@ impl Lesson<'_> {
     fn put(&self, kind: &str, spec: &str) {
         let group = if kind.contains("Auth") { "security" } else { "networking" };
         let spec: Value = serde_yaml::from_str(&format!("{{{spec}}}")).unwrap();
-        let (version, metadata) = (format!("{group}.istio.io/v1beta1"), json!({"name": "lesson"}));
+        let version = format!("{group}.istio.io/v1beta1");
+        let metadata = json!({"name": "lesson"});
         let object =
             json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec});
         self.world.lab.apply(&[object]);
@@ -165,7 +167,8 @@ impl Lesson<'_> {
     #[track_caller]
     fn wait_for(&self, path: &str, part: &str) -> Duration {
         eventually(part, LIMIT, || {
-            let (began, text) = (Instant::now(), answer(self.send(path, "end-user: ann")));
+            let began = Instant::now();
+            let text = answer(self.send(path, "end-user: ann"));
             if text.contains(part) { Ok(began.elapsed()) } else { Err(text) }
         })
     }

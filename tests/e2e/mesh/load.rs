@@ -28,8 +28,10 @@ pub(super) struct Load {
 impl Load {
     /// Runs `work` under load on a new Service, and asserts that no request failed.
     pub(super) fn during(world: &World, service: &str, work: impl FnOnce(&Self)) {
-        let ((listener, addresses), client) = (&world.expose(service), &world.pod("client"));
-        let (load, began) = (&Self::default(), Instant::now());
+        let (listener, addresses) = &world.expose(service);
+        let client = &world.pod("client");
+        let load = &Self::default();
+        let began = Instant::now();
         let outcome = std::thread::scope(|scope| {
             scope.spawn(|| {
                 while let Ok((stream, _)) = listener.accept() {

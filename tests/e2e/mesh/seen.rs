@@ -19,7 +19,8 @@ fn calls_are_seen_and_a_tap_needs_its_own_right() {
         return;
     }
     let world = World::get();
-    let (client, server) = (world.pod("client"), world.service("server", WEB)[0]);
+    let client = world.pod("client");
+    let server = world.service("server", WEB)[0];
     let kubeconfig = world.lab.kubeconfig();
     let ctl = |line: &str| run(skiffctl(&kubeconfig, &words(line)), None);
 

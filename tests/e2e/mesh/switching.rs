@@ -10,7 +10,8 @@ const CONTAINERS: &str = "get pods client server -o jsonpath={..containerID}";
 #[test]
 fn ten_times_off_and_on_under_load() {
     let world = World::get();
-    let (containers, client) = (world.kubectl(CONTAINERS), world.pod("client"));
+    let containers = world.kubectl(CONTAINERS);
+    let client = world.pod("client");
     let (listener, to) = world.expose("lasting");
     // One connection from each phase, all of which go on through every later one.
     let mut streams = Vec::new();
@@ -58,7 +59,8 @@ fn new_processes_take_over_under_load() {
     Load::during(&world, "restarted", |load| {
         step("an upgrade, which an open stream outlives: a new agent, then a roll-out");
         let old = world.processes();
-        let (near, far) = (connect(&world.pod("client"), to[0]).unwrap(), accept(&listener));
+        let near = connect(&world.pod("client"), to[0]).unwrap();
+        let far = accept(&listener);
         pass(&far, &near, "220 hello\r\n");
         world.lab.lab(&["stop", "node-1"]).ok();
         world.lab.lab(&["start", "node-1"]).ok();

@@ -13,7 +13,8 @@ use super::world::{
 #[test]
 fn bytes_arrive_as_they_were_sent() {
     let world = World::get();
-    let (before, client) = (world.plain_packets(), world.pod("client"));
+    let before = world.plain_packets();
+    let client = world.pod("client");
     let (listener, addresses) = world.expose("verbatim");
     for (to, own) in addresses.iter().zip(&client.addresses) {
         step(&format!("HTTP to {to}"));
@@ -137,7 +138,8 @@ fn a_new_pod_is_a_member_from_its_first_packet(world: &World) {
 fn network_policies_keep_their_peers_and_ports() {
     let world = World::get();
     let [client, outsider] = ["client", "outsider"].map(|name| world.pod(name));
-    let ((listener, closed), open) = (world.expose("closed"), world.service("server", WEB));
+    let (listener, closed) = world.expose("closed");
+    let open = world.service("server", WEB);
     let rule = json!({
         "from": [{"podSelector": {"matchLabels": {"app": "client"}}}], "ports": [{"port": WEB}],
     });

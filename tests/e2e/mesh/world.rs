@@ -26,7 +26,8 @@ impl World {
         let world = WORLD.get();
         world.kubectl("delete trafficpolicies,networkpolicies --all");
         world.switch("enable");
-        let (outsider, server) = (world.pod("outsider"), world.service("server", WEB)[0]);
+        let outsider = world.pod("outsider");
+        let server = world.service("server", WEB)[0];
         eventually("the policies end", LIMIT, || outsider.run(|| fetch(server, "/")));
         world.wait_for_encryption();
         world

@@ -13,7 +13,8 @@ use tokio::sync::Notify;
 async fn relay(listener: TcpListener, server: String, reset: Arc<Notify>) {
     while let Ok((mut near, _)) = listener.accept().await {
         socket2::SockRef::from(&near).set_linger(Some(Duration::ZERO)).unwrap();
-        let (mut far, reset) = (TcpStream::connect(&server).await.unwrap(), reset.clone());
+        let mut far = TcpStream::connect(&server).await.unwrap();
+        let reset = reset.clone();
         tokio::spawn(async move {
             tokio::select! {
                 _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
@@ -30,7 +31,8 @@ fn a_wait_probes_its_connection_and_outlives_a_reset() {
     let server = master.kubectl("config view -o jsonpath={.clusters[0].cluster.server}").ok();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-    let (address, reset) = (listener.local_addr().unwrap().to_string(), Arc::new(Notify::new()));
+    let address = listener.local_addr().unwrap().to_string();
+    let reset = Arc::new(Notify::new());
     runtime.spawn(relay(listener, server.replace("https://", ""), reset.clone()));
 
     let mut command =

@@ -98,7 +98,8 @@ fn reading_prints_the_same_as_kubectl() {
     let master = master();
     let mut differences = String::new();
     for line in SAME.lines() {
-        let (theirs, ours) = (master.kubectl(line), ctl(&master, line, None));
+        let theirs = master.kubectl(line);
+        let ours = ctl(&master, line, None);
         // Older versions of `kubectl` word this line of a projected volume differently.
         let printed = theirs
             .stdout

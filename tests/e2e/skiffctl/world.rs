@@ -156,7 +156,8 @@ fn key(root: &str, plural: &str, object: &Value) -> (String, String) {
 /// Whether a client has made the object, not the master.
 fn is_users(object: &Value) -> bool {
     let metadata = &object["metadata"];
-    let (name, namespace) = (text(&metadata["name"]), text(&metadata["namespace"]));
+    let name = text(&metadata["name"]);
+    let namespace = text(&metadata["namespace"]);
     ["", "default", "shop"].contains(&namespace)
         && !name.starts_with("kube")
         && name != "default"

@@ -36,7 +36,8 @@ pub(super) fn back_up_volumes(world: &World, shop: &Shop, step: &Step) {
     let rows = shop.rows.acknowledged();
     let dump = "pg_dump -f /data/dump.new; mv /data/dump.new /data/dump.sql";
     world.insist("pg_dump", || world.shell("db-0", dump));
-    let (objects, files) = (shop.objects.acknowledged(), shop.files.acknowledged());
+    let objects = shop.objects.acknowledged();
+    let files = shop.files.acknowledged();
     let file = back_up(world, step, &["--volumes"]);
     lock(&shop.backups).push(Backup { file, objects, volumes: Some((rows, files)) });
 }
@@ -46,7 +47,8 @@ fn back_up(world: &World, step: &Step, flags: &[&str]) -> PathBuf {
     let file = world.scratch("backups").join(step.kind.to_string());
     world.insist("backup", || {
         let master = step.choose(&world.machines.members("master"));
-        let (program, dir) = (world.program_of(&master), world.lab.path().join(&master));
+        let program = world.program_of(&master);
+        let dir = world.lab.path().join(&master);
         let line = [plain(&program), "backup", plain(&file), "--data-dir", plain(&dir)];
         let result = world.lab.exec(&master, &[&line, flags].concat()).result();
         assert_eq!(file.exists(), result.is_ok(), "only a success makes the file: {result:?}");
@@ -59,7 +61,8 @@ fn back_up(world: &World, step: &Step, flags: &[&str]) -> PathBuf {
 /// restores them as `docs/operate/backup.md` says.
 pub(super) fn restore(world: &World, shop: &Shop, step: &Step) {
     scale(world, "statefulset/db", 0);
-    let (objects, rows) = (shop.objects.acknowledged(), shop.rows.acknowledged());
+    let objects = shop.objects.acknowledged();
+    let rows = shop.rows.acknowledged();
     let file = back_up(world, step, &["--volumes"]);
     scale(world, "statefulset/db", 1);
     let later_rows = shop.rows.wait_for_more(world, 2, LIMIT).pop_last().unwrap();
@@ -67,7 +70,8 @@ pub(super) fn restore(world: &World, shop: &Shop, step: &Step) {
     scale(world, "statefulset/db", 0);
 
     let all = world.hold(|| world.machines.members(""));
-    let (masters, home) = (world.machines.members("master"), home_of(world, &shop.database_volume));
+    let masters = world.machines.members("master");
+    let home = home_of(world, &shop.database_volume);
     for machine in masters.iter().chain([&home]) {
         world.lab.lab(&["stop", machine]).ok();
     }
@@ -144,8 +148,8 @@ impl Drop for Spare {
 
 /// Starts a master from a backup, and reads its Secrets.
 fn restore_objects(world: &World, file: &Path) -> Entries {
-    let (network, spare) =
-        (skiff_test_netns::Namespace::new(), Spare(tempfile::tempdir().unwrap()));
+    let network = skiff_test_netns::Namespace::new();
+    let spare = Spare(tempfile::tempdir().unwrap());
     let [data, pid] = ["data", "pid"].map(|name| spare.0.path().join(name));
     let pki = world.lab.path().join(&world.machines.members("master")[0]).join("pki");
     let line = ["restore", plain(file), "--data-dir", plain(&data), "--pki", plain(&pki)];

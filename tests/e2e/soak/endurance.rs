@@ -40,7 +40,8 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
     }
     // The first `kubectl apply` fetches the OpenAPI documents, whose peak would widen the bound.
     run_pods(&lab, 0, 1);
-    let (begun, mut first_peak) = (Instant::now(), Usage::new());
+    let begun = Instant::now();
+    let mut first_peak = Usage::new();
     for tenth in 1..=10 {
         let peak = with_peak(&lab, || update(&lab, tenth, updates), || run_pods(&lab, tenth, pods));
         lab.kubectl_line("delete --raw /api/v1/namespaces/default/events").ok();
@@ -66,7 +67,8 @@ fn updates_and_pods_leave_memory_and_disk_flat() {
 /// Does both pieces of work at once, and returns the highest usage meanwhile.
 fn with_peak(lab: &Lab, one: impl FnOnce() + Send, other: impl FnOnce() + Send) -> Usage {
     std::thread::scope(|scope| {
-        let (threads, mut peak) = ([scope.spawn(one), scope.spawn(other)], measure(lab));
+        let threads = [scope.spawn(one), scope.spawn(other)];
+        let mut peak = measure(lab);
         while !threads.iter().all(|thread| thread.is_finished()) {
             std::thread::sleep(Duration::from_millis(500));
             for (what, now) in measure(lab) {
@@ -95,7 +97,9 @@ fn update(lab: &Lab, tenth: u32, count: u64) {
     let write = async |object: u64| {
         let client = client_of(&lab.kubeconfig(), &server).await;
         let api = Api::<ConfigMap>::namespaced(client, "default");
-        let (name, how, mut failures) = (format!("object-{object}"), PatchParams::default(), 0);
+        let name = format!("object-{object}");
+        let how = PatchParams::default();
+        let mut failures = 0;
         for turn in 0..count.div_ceil(OBJECTS) {
             let value = format!("{tenth}-{turn:x<OBJECT_BYTES$}");
             let patch = Patch::Merge(json!({"data": {"value": value}}));
@@ -114,7 +118,8 @@ fn update(lab: &Lab, tenth: u32, count: u64) {
 /// Runs `count` pods to their end, and deletes them.
 fn run_pods(lab: &Lab, tenth: u32, count: u64) {
     for first in (0..count).step_by(BATCH as usize) {
-        let (name, completions) = (format!("batch-{tenth}-{first}"), BATCH.min(count - first));
+        let name = format!("batch-{tenth}-{first}");
+        let completions = BATCH.min(count - first);
         lab.apply(&[json!({
             "apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name},
             "spec": {"completions": completions, "parallelism": AT_ONCE, "template": {"spec": {

@@ -162,8 +162,8 @@ fn write_ballast(world: &World) {
             "apiVersion": "v1", "kind": "ConfigMap", "data": {"content": content},
             "metadata": {"name": format!("ballast-{number}"), "labels": {"ballast": "yes"}},
         });
-        let (line, map) =
-            (words("apply --server-side --request-timeout=30s -f -"), map.to_string());
+        let line = words("apply --server-side --request-timeout=30s -f -");
+        let map = map.to_string();
         world.insist("write ballast", || world.skiffctl(&line, Some(&map)).result());
     }
 }
@@ -177,7 +177,8 @@ fn with_narrow_link(world: &World, machine: &str, rate: &str, meanwhile: impl Fn
         serde_json::from_str(&run(command, None).ok()).unwrap_or(serde_json::Value::Null)
     };
     let plan = world.plan();
-    let (own, switch) = (&plan.machine(machine).unwrap().namespace, &plan.switch);
+    let own = &plan.machine(machine).unwrap().namespace;
+    let switch = &plan.switch;
     let peer = &tool("ip", format!("-n {own} -j link show eth0"))[0]["link_index"];
     let ports = tool("ip", format!("-n {switch} -j link show"));
     let port = ports.as_array().unwrap().iter().find(|port| port["ifindex"] == *peer).unwrap();
@@ -195,7 +196,8 @@ fn with_narrow_link(world: &World, machine: &str, rate: &str, meanwhile: impl Fn
 /// Keeps the disk of a master or node full. A process that has ended for that starts again.
 pub(super) fn fill_disk(world: &World, role: &str, step: &Step) {
     let held = world.hold(|| vec![step.choose(&world.machines.members(role))]);
-    let (machine, begun) = (&held.names[0], Instant::now());
+    let machine = &held.names[0];
+    let begun = Instant::now();
     world.note(&format!("    a full disk on {machine}"));
     let disk = world.machines.disk(machine);
     while begun.elapsed() < step.lasts {

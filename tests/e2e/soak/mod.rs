@@ -53,7 +53,8 @@ fn a_year_of_operations_and_faults_loses_nothing() {
     let world = World::start(seed, kinds.contains(&Kind::Upgrade));
     let shop = Shop::open(&world);
 
-    let (begun, mut unmet) = (Instant::now(), BTreeSet::from_iter(kinds.iter().copied()));
+    let begun = Instant::now();
+    let mut unmet = BTreeSet::from_iter(kinds.iter().copied());
     for (number, steps) in (1..).zip(Rounds::new(seed, &kinds)) {
         world.journal.begin_round(number, &steps);
         let clients = start_clients(&world, &steps, seed + number);

@@ -109,7 +109,8 @@ pub(super) fn select(only: &str, without: &str) -> Vec<Kind> {
         };
         Vec::from_iter(names.split([',', ' ']).filter(|name| !name.is_empty()).map(find))
     };
-    let (only, without) = (named(only), named(without));
+    let only = named(only);
+    let without = named(without);
     let is_wanted =
         |kind: &Kind| (only.is_empty() || only.contains(kind)) && !without.contains(kind);
     all.into_iter().filter(is_wanted).collect()
@@ -162,7 +163,8 @@ impl Rounds {
     /// Adds the faults or the operations below the deck when it has run out of them.
     fn refill(&mut self) {
         let lacks = |faults| self.deck.iter().all(|kind| kind.is_fault() != faults);
-        let (faults, operations) = (lacks(true), lacks(false));
+        let faults = lacks(true);
+        let operations = lacks(false);
         let cards = self.shuffled(|kind| if kind.is_fault() { faults } else { operations });
         self.deck.extend(cards);
     }

@@ -53,7 +53,8 @@ impl Registry {
 
     /// Makes `tag` the image whose `/version` has this number.
     pub(super) fn push(&self, tag: &str, version: u64) {
-        let (text, mut header) = (format!("{version}\n"), tar::Header::new_gnu());
+        let text = format!("{version}\n");
+        let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o644);
         header.set_uid(0);
@@ -82,7 +83,8 @@ impl Registry {
 
     /// Stores a blob and returns its descriptor.
     fn put(&self, kind: &str, blob: Vec<u8>) -> Value {
-        let (name, size) = (digest(&blob), blob.len());
+        let name = digest(&blob);
+        let size = blob.len();
         self.content.lock().unwrap().insert(name.clone(), blob);
         json!({"mediaType": format!("application/vnd.docker.{kind}"), "size": size, "digest": name})
     }
@@ -111,7 +113,8 @@ impl Registry {
             _ if path == "/v2/" => ("200 OK", "application/json", b"{}".to_vec()),
             _ => ("404 Not Found", "application/json", b"{}".to_vec()),
         };
-        let (length, digest) = (body.len(), digest(&body));
+        let length = body.len();
+        let digest = digest(&body);
         let head = format!(
             "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {length}\r\n\
              Docker-Content-Digest: {digest}\r\nConnection: close\r\n\r\n"
@@ -130,7 +133,8 @@ fn busybox() -> (Value, Vec<u8>) {
     let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
     let parse = |name: &str| serde_json::from_slice::<Value>(&read(name)).unwrap();
     let manifest = &parse("manifest.json")[0];
-    let (layer, mut plain) = (read(manifest["Layers"][0].as_str().unwrap()), Vec::new());
+    let layer = read(manifest["Layers"][0].as_str().unwrap());
+    let mut plain = Vec::new();
     // Docker's containerd store saves compressed layers.
     let is_gzip = flate2::read::GzDecoder::new(&layer[..]).read_to_end(&mut plain).is_ok();
     (parse(manifest["Config"].as_str().unwrap()), if is_gzip { plain } else { layer })

@@ -277,7 +277,8 @@ fn new_program() -> PathBuf {
 
 /// Builds the library that slows the syncs of each machine with a file in `dir`.
 fn compile_slow_sync(dir: &Path) -> PathBuf {
-    let (library, mut cc) = (dir.with_extension("so"), Command::new("cc"));
+    let library = dir.with_extension("so");
+    let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-xc", "-", "-o"]).arg(&library);
     cc.arg(format!("-DSLOW_DIR=\"{}\"", dir.display()));
     run(cc, Some(include_str!("slow_sync.c"))).ok();

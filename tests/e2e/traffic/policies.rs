@@ -129,8 +129,8 @@ fn nodes_read_only_identities(lab: &Lab) {
     step("nodes see no commands of other nodes' pods");
     let get =
         |path: &str, user: &str| lab.kubectl(&words(&format!("get --raw {path} --as {user}")));
-    let (path, node) =
-        ("/apis/network.skiff.dev/v1/podidentities", "system:node:node-1 --as-group system:nodes");
+    let path = "/apis/network.skiff.dev/v1/podidentities";
+    let node = "system:node:node-1 --as-group system:nodes";
     for query in ["", "?watch=true&timeoutSeconds=1"] {
         let said = get(&format!("{path}{query}"), node).ok();
         assert!(said.contains(r#""app":"client""#) && !said.contains("httpd"), "{said}");

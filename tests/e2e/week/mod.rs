@@ -122,9 +122,11 @@ fn switch_off_and_on(lab: &Lab, round: usize) {
 
 /// Restores one backup twice, while the nodes run.
 fn back_up_and_restore(lab: &Lab, round: usize) {
-    let (data, spare) = (lab.path().join("master-1"), tempfile::tempdir().unwrap());
+    let data = lab.path().join("master-1");
+    let spare = tempfile::tempdir().unwrap();
     let file = spare.path().join("backup");
-    let (file, dir) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = file.to_str().unwrap();
+    let dir = data.to_str().unwrap();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
     let services = kubectl(lab, "get services -o name");
     lab.exec("master-1", &[&program, "backup", file, "--data-dir", dir]).ok();
@@ -146,7 +148,8 @@ fn release(lab: &Lab, oldest: usize, newest: usize) {
 
 /// Makes a new custom object of this version the only owner of a claim.
 fn adopt(lab: &Lab, claim: &str, version: usize) {
-    let (api_version, name) = (format!("example.com/v{version}"), format!("shop-{version}"));
+    let api_version = format!("example.com/v{version}");
+    let name = format!("shop-{version}");
     let owner = json!({"apiVersion": api_version, "kind": "Database", "metadata": {"name": name}});
     let create = ["create", "-f", "-", "-o", "jsonpath={.metadata.uid}"];
     let uid = lab.kubectl_with(&create, &owner.to_string()).ok();

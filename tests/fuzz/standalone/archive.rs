@@ -31,7 +31,8 @@ pub fn check(data: &[u8]) -> bool {
     }
     let mut rest = data.as_slice();
     let Ok(first) = Scratch::unpack(&mut rest) else { return false };
-    let (whole, files) = (&data[..data.len() - rest.len()], list(&first.volume()));
+    let whole = &data[..data.len() - rest.len()];
+    let files = list(&first.volume());
     assert!(Scratch::unpack(&mut &whole[..whole.len() - 1]).is_err(), "truncated");
     assert_eq!(product::measure(&first.volume()).expect("a size") == 0, files.is_empty());
 
@@ -72,7 +73,8 @@ struct Scratch(PathBuf);
 impl Scratch {
     fn unpack(archive: &mut dyn BufRead) -> io::Result<Self> {
         let scratch = Self(tempfile::tempdir().expect("a directory").keep());
-        let (volume, kept) = (scratch.volume(), scratch.volume().with_file_name("kept"));
+        let volume = scratch.volume();
+        let kept = scratch.volume().with_file_name("kept");
         fs::create_dir_all(&volume).and_then(|()| fs::write(&kept, "kept")).expect("files");
         let outside = || {
             let paths = kept.ancestors().take(DEPTH + 1);
@@ -126,7 +128,8 @@ fn is_confined(data: &[u8]) -> bool {
 fn list(root: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let add = |entry: &Entry<'_>| {
-        let (Entry { parent, name, stat }, mut content) = (entry, Vec::new());
+        let Entry { parent, name, stat } = entry;
+        let mut content = Vec::new();
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Symlink => content = readlinkat(parent, *name, Vec::new())?.into_bytes(),
             FileType::RegularFile => {

@@ -75,7 +75,8 @@ impl CsiDriver {
 
     /// A `ReadWriteOnce` volume and its claim in `default`, both named like the volume's id.
     pub fn volume(name: &str) -> [Value; 2] {
-        let (modes, size) = (["ReadWriteOnce"], json!({"storage": "1Mi"}));
+        let modes = ["ReadWriteOnce"];
+        let size = json!({"storage": "1Mi"});
         [
             json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
                 "spec": {"accessModes": modes, "capacity": size, "storageClassName": "csi",
@@ -176,7 +177,8 @@ async fn attach(api: Api<VolumeAttachment>, storage: watch::Sender<Storage>) {
         .boxed();
     while let Some(change) = changes.next().await {
         let Ok(VolumeAttachment { metadata, spec, status }) = change else { continue };
-        let (name, node) = (metadata.name.unwrap_or_default(), spec.node_name);
+        let name = metadata.name.unwrap_or_default();
+        let node = spec.node_name;
         let volume = spec.source.persistent_volume_name.unwrap_or_default();
         let finalizers = |all: &[&str]| Patch::Merge(json!({"metadata": {"finalizers": all}}));
         let params = PatchParams::default();

@@ -44,7 +44,8 @@ impl Node {
     pub(super) async fn serve(self, listener: UnixListener) {
         let mut connections = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
-            let (node, die) = (self.clone(), Arc::new(Notify::new()));
+            let node = self.clone();
+            let die = Arc::new(Notify::new());
             let died = die.clone();
             let service = hyper::service::service_fn(move |request| {
                 node.clone().route(Call(request, die.clone())).map(Ok::<_, Infallible>)
@@ -66,8 +67,8 @@ impl Node {
         match path.as_str() {
             "/pluginregistration.Registration/GetInfo" => {
                 self.answer::<(), _>(call, |node, _, _| {
-                    let (name, endpoint) =
-                        (CsiDriver::NAME.into(), node.socket.display().to_string());
+                    let name = CsiDriver::NAME.into();
+                    let endpoint = node.socket.display().to_string();
                     Ok(PluginInfo {
                         kind: "CSIPlugin".into(),
                         name,
@@ -125,7 +126,9 @@ impl Node {
     {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
         let service = tower::service_fn(move |request: tonic::Request<Q>| {
-            let (node, die, method) = (self.clone(), die.clone(), method.clone());
+            let node = self.clone();
+            let die = die.clone();
+            let method = method.clone();
             async move {
                 let request = request.into_inner();
                 let fault = node.begin(method, &request).await;

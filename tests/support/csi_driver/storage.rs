@@ -49,7 +49,8 @@ impl Storage {
     }
 
     pub(super) fn stage(&mut self, node: &str, call: &Stage) -> Result<(), Status> {
-        let (key, volume) = (key(node, &call.volume), &call.volume);
+        let key = key(node, &call.volume);
+        let volume = &call.volume;
         self.require(self.attached.contains(&key), volume, "staged while detached")?;
         self.require(call.attachment.get("node") == Some(&key.0), volume, "no publish context")?;
         self.require(call.capability.is_some(), volume, "no capability")?;
@@ -70,8 +71,9 @@ impl Storage {
     }
 
     pub(super) fn publish(&mut self, node: &str, call: &Publish) -> Result<(), Status> {
-        let (key, volume, target) =
-            (key(node, &call.volume), &call.volume, Path::new(&call.target));
+        let key = key(node, &call.volume);
+        let volume = &call.volume;
+        let target = Path::new(&call.target);
         let is_inline =
             call.context.get("csi.storage.k8s.io/ephemeral").is_some_and(|is| is == "true");
         if !is_inline && self.staged.get(&call.staging) != Some(&key) {

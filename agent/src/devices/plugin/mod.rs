@@ -168,7 +168,8 @@ impl Plugins {
     }
 
     async fn save(&self) -> Result<(), StepError> {
-        let (file, state_rx) = (self.file.clone(), self.state.subscribe());
+        let file = self.file.clone();
+        let state_rx = self.state.subscribe();
         let saved = blocking::guarded(Work::Pod, "device assignments", move || {
             // The state is read under the lock, so an older one never replaces a newer one.
             let file = file.lock();

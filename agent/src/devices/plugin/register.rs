@@ -78,8 +78,8 @@ impl Plugins {
         remove_sockets(&dir)?;
         let listener = grpc::listen(&dir.join("kubelet.sock"))?;
         let register = move |request: RegisterRequest| {
-            let (plugins, socket) =
-                (self.clone(), dir.join(request.endpoint.trim_start_matches('/')));
+            let plugins = self.clone();
+            let socket = dir.join(request.endpoint.trim_start_matches('/'));
             let connect = async move {
                 let resource = request.resource_name;
                 plugins.connect(&resource, socket, &[request.version]).await.map_err(|error| {

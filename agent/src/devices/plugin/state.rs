@@ -148,7 +148,8 @@ impl State {
                 }
             }
         }
-        let (count, left) = (request.count, free.len());
+        let count = request.count;
+        let left = free.len();
         if left < count {
             return Err(format!(
                 "{left} devices are healthy and free, and the container needs {count}; see the device plug-in's log"

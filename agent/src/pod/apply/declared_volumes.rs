@@ -202,7 +202,8 @@ async fn old_volumes(
     wanted: &Spec,
     path: &Path,
 ) -> Result<Vec<(Container, PathBuf)>> {
-    let (all, mut old) = (containers_of(ctx, pod).await?, Vec::new());
+    let all = containers_of(ctx, pod).await?;
+    let mut old = Vec::new();
     for name in sharers(pod, wanted, path) {
         let last = all
             .iter()

@@ -100,7 +100,8 @@ async fn pull(
         let mut last = last.lock();
         if last.elapsed() >= PROGRESS_PERIOD {
             *last = Instant::now();
-            let (came, all) = (now.came >> 20, now.all >> 20);
+            let came = now.came >> 20;
+            let all = now.all >> 20;
             let message = format!("Pulling image \"{asked}\": {came} of {all} MiB so far");
             report.event(Severity::Normal, reasons::PULLING, message);
         }
@@ -167,7 +168,8 @@ struct PullSecrets<'a> {
 }
 
 async fn pull_secrets<'a>(ctx: &Context, pod: &'a Pod, image: &str) -> PullSecrets<'a> {
-    let (mut secrets, mut missing) = (Vec::new(), Vec::new());
+    let mut secrets = Vec::new();
+    let mut missing = Vec::new();
     // Charts often leave an entry without a name.
     let references = spec(pod).image_pull_secrets.iter().flatten();
     for reference in references.filter(|reference| !reference.name.is_empty()) {

@@ -206,7 +206,8 @@ async fn ensure_files(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> std::io::Resu
         }
         let text = match name {
             "resolv.conf" => {
-                let (dns, domain) = (ctx.config.cluster_dns, &ctx.config.cluster_domain);
+                let dns = ctx.config.cluster_dns;
+                let domain = &ctx.config.cluster_domain;
                 let host = read("/etc/resolv.conf").await;
                 files::resolv_conf(pod, dns, domain, &host, &read(UPLINK).await)
             }

@@ -156,7 +156,8 @@ async fn container_spec(
     of_plugins.apply(&mut spec);
     access.grant(wanted, &mut spec);
     confine(ctx, pod, wanted, start, &mut spec).await.map_err(config_error)?;
-    let (data_dir, logs_dir) = (&ctx.config.data_dir, ctx.runtime.logs_dir());
+    let data_dir = &ctx.config.data_dir;
+    let logs_dir = ctx.runtime.logs_dir();
     volume::for_add_ons::complete(&mut spec.mounts, data_dir, logs_dir)
         .await
         .map_err(config_error)?;

@@ -135,7 +135,8 @@ pub struct Stop {
 /// can start draining while the application still uses it.
 pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Container>, RuntimeError> {
     let Stop { name, id, grace, message, ips, turn } = stop;
-    let (name, id) = (name.as_str(), id.as_str());
+    let name = name.as_str();
+    let id = id.as_str();
     let event_message =
         if message.is_empty() { format!("Stopping container {name}") } else { message };
     ctx.recorder.pod(pod, Some(name), Severity::Normal, reasons::KILLING, event_message);

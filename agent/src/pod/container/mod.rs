@@ -83,7 +83,8 @@ pub fn labels_of(
     attempt: u32,
     sandbox: u32,
 ) -> BTreeMap<String, String> {
-    let (namespace, pod) = (fields::namespace(owner.pod), fields::name(owner.pod));
+    let namespace = fields::namespace(owner.pod);
+    let pod = fields::name(owner.pod);
     let mut all = labels::of_container(owner.instance, owner.node, namespace, pod, container);
     all.insert(labels::POD_UID.into(), uid(owner.pod).into());
     all.insert(labels::ATTEMPT.into(), attempt.to_string());
@@ -95,7 +96,8 @@ pub fn labels_of(
 /// fails.
 pub fn name_of(owner: &Owner<'_>, container: &str, attempt: u32) -> String {
     let container = if container == labels::SANDBOX { "POD" } else { container };
-    let (pod, namespace) = (fields::name(owner.pod), fields::namespace(owner.pod));
+    let pod = fields::name(owner.pod);
+    let namespace = fields::namespace(owner.pod);
     format!("skiff_{}_{container}_{pod}_{namespace}_{}_{attempt}", owner.instance, uid(owner.pod))
 }
 
@@ -240,7 +242,8 @@ pub fn container(
 /// Capabilities to add and to drop. One in both lists is dropped; Docker would add it.
 fn capabilities(context: &SecurityContext) -> (Vec<String>, Vec<String>) {
     let lists = context.capabilities.clone().unwrap_or_default();
-    let (mut added, dropped) = (lists.add.unwrap_or_default(), lists.drop.unwrap_or_default());
+    let mut added = lists.add.unwrap_or_default();
+    let dropped = lists.drop.unwrap_or_default();
     added.retain(|one| !dropped.iter().any(|other| other.eq_ignore_ascii_case(one)));
     (added, dropped)
 }

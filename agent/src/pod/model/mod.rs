@@ -549,7 +549,9 @@ mod tests {
             (labels::STEADY, 1, 0, Some(at(10))),
             ("", 137, 0, Some(at(10))),
         ] {
-            let (started, finished, error) = (Some(at(0)), at(ran), String::new());
+            let started = Some(at(0));
+            let finished = at(ran);
+            let error = String::new();
             let state = State::Exited { exit_code, oom_killed: false, error, started, finished };
             let mut ended = container("proxy", 1, state);
             ended.labels.insert(labels::BACK_OFF.into(), rule.into());

@@ -207,7 +207,8 @@ pub fn deadline_of(pod: &Pod) -> Option<Timestamp> {
 }
 
 fn plan_run(view: View<'_>) -> Plan {
-    let (View { pod, observed, .. }, mut plan) = (view, Plan::default());
+    let View { pod, observed, .. } = view;
+    let mut plan = Plan::default();
     // The sandbox comes first: it holds the network of all containers.
     if !plan_sandbox(view, &mut plan) {
         return plan;
@@ -419,7 +420,8 @@ impl Plan {
         } else {
             return self.resize(view, container, attempt);
         };
-        let (container, id) = (container.name.clone(), attempt.id().to_owned());
+        let container = container.name.clone();
+        let id = attempt.id().to_owned();
         self.actions.push(Action::Stop { container, id, grace, message, after: Vec::new() });
     }
 
@@ -430,7 +432,8 @@ impl Plan {
         match failure.and_then(|failure| failure.waits_until(now)) {
             Some(due) => self.look_at(due),
             None => {
-                let (container, id) = (container.name.clone(), attempt.id().to_owned());
+                let container = container.name.clone();
+                let id = attempt.id().to_owned();
                 self.actions.push(Action::Resize { container, id, limits });
             }
         }

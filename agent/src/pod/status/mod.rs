@@ -154,7 +154,8 @@ impl View<'_> {
     /// The statuses of init, regular and ephemeral containers.
     fn containers(&self, done: bool, old: &PodStatus) -> [Option<Vec<ContainerStatus>>; 3] {
         let spec = spec(self.pod);
-        let (mut inits, mut regular) = (Vec::new(), Vec::new());
+        let mut inits = Vec::new();
+        let mut regular = Vec::new();
         let has_containers =
             old.container_statuses.is_some() || !self.observed.containers.is_empty();
         // A refused pod never has containers.

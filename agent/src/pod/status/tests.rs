@@ -380,7 +380,8 @@ fn evictions_set_a_condition_and_survive_a_restart() {
     let told = |found: &Observed| {
         let status = compute(&pod(spec()), found, &[], at(1000));
         let mut pod = pod(spec());
-        let (phase, reason) = (status.phase.clone().unwrap(), status.reason.clone());
+        let phase = status.phase.clone().unwrap();
+        let reason = status.reason.clone();
         pod.status = Some(status);
         (phase, reason, disruption_of(&pod))
     };

@@ -10,7 +10,8 @@ async fn tokens_and_deadlines_follow_the_wall_clock() {
         return;
     }
     let move_hours = |hours| skiff_clock::move_clock(jiff::SignedDuration::from_hours(hours));
-    let (node, mut spec) = (hollow().await, one());
+    let node = hollow().await;
+    let mut spec = one();
     let sources = json!([{"serviceAccountToken": {"path": "token"}}]);
     spec["volumes"] = json!([{"name": "t", "projected": {"sources": sources}}]);
     spec["containers"][0]["volumeMounts"] = json!([{"name": "t", "mountPath": "/t"}]);

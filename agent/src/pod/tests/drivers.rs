@@ -62,7 +62,8 @@ async fn until_calls(node: &TestNode<FakeRuntime>, calls: &[&str]) {
 
 #[tokio::test]
 async fn a_driver_can_create_the_object_of_another_volume() {
-    let (mut node, mut spec) = (hollow().await, with_volume());
+    let mut node = hollow().await;
+    let mut spec = with_volume();
     let mounts = spec["containers"][0]["volumeMounts"].as_array_mut().unwrap();
     mounts.push(json!({"name": "c", "mountPath": "/c"}));
     spec["volumes"].as_array_mut().unwrap().push(json!({"name": "c", "configMap": {"name": "c"}}));

@@ -39,7 +39,8 @@ async fn no_step_is_planned_while_the_runtime_is_down() {
         json!({"containers": [{"name": "a", "image": "img:1", "livenessProbe": probe}]}),
     );
     node.until("Ready", ready).await;
-    let (app, sandbox) = (node.app("a").await, node.app(labels::SANDBOX).await);
+    let app = node.app("a").await;
+    let sandbox = node.app(labels::SANDBOX).await;
     // A probe requests the end of a container that no longer exists, nor does the
     // sandbox that the next one would join.
     node.runtime.set_down(true);
@@ -171,7 +172,8 @@ async fn sidecars_drain_while_the_application_stops() {
         json!([{"name": "s", "image": "img:1", "restartPolicy": "Always", "lifecycle": hook}]);
     node.apply("p", spec);
     node.until("Ready", ready).await;
-    let (app, sidecar) = (node.app("a").await.id, node.app("s").await.id);
+    let app = node.app("a").await.id;
+    let sidecar = node.app("s").await.id;
     node.runtime.slow_stops(Duration::from_millis(300));
     node.delete("p").await;
     let at = |call: String| node.runtime.calls().iter().position(|known| *known == call);

@@ -82,7 +82,8 @@ async fn a_restarted_agent_adopts_and_writes_nothing() {
     })
     .await;
     node.stop().await;
-    let (before, writes) = (node.containers().await, node.api.status_writes());
+    let before = node.containers().await;
+    let writes = node.api.status_writes();
     node.start();
     // Only the network is checked again.
     while node.network.attached.load(Ordering::Relaxed) < 2 {
@@ -346,7 +347,8 @@ async fn a_crash_before_the_first_list_of_pods_is_noticed() {
     node.apply("p", one());
     node.until_phase("Running").await;
     node.stop().await;
-    let (app, calls) = (node.app("a").await, node.runtime.calls().len());
+    let app = node.app("a").await;
+    let calls = node.runtime.calls().len();
     node.api.set_down(true);
     node.start();
     while !node.runtime.calls()[calls..].iter().any(|call| call.starts_with("list")) {

@@ -133,7 +133,8 @@ impl<R> Drop for TestNode<R> {
 impl<R: Runtime> TestNode<R> {
     async fn new(runtime: Arc<R>) -> Self {
         sandbox_image::ensure(runtime.as_ref()).await.unwrap();
-        let (api, network) = (FakeApi::new(), Arc::default());
+        let api = FakeApi::new();
+        let network = Arc::default();
         let mut node = Self {
             api,
             runtime,

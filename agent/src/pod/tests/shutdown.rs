@@ -14,7 +14,8 @@ const LATE: &str = "/api/v1/namespaces/ns/pods/late";
 async fn node_with_logind(delay: u64) -> TestNode<FakeRuntime> {
     let mut node = hollow().await;
     node.stop().await;
-    let (dir, conf_dir) = (node.dir.path(), node.config().logind_conf_dir);
+    let dir = node.dir.path();
+    let conf_dir = node.config().logind_conf_dir;
     node.logind = Some(FakeLogind::start(dir, &conf_dir, Duration::from_secs(delay)).await);
     node.grace = GracePeriods::new(Duration::from_secs(2), Duration::from_secs(1)).unwrap();
     node.start();
@@ -79,7 +80,8 @@ async fn pods_end_in_order_before_the_shutdown_continues() {
     logind(&node).until_locks(0).await;
     assert_terminated(&node.api.get(POD).unwrap());
     assert_terminated(&node.api.get(OTHER).unwrap());
-    let (plain, critical) = (node.app("a").await.id, node.app("b").await.id);
+    let plain = node.app("a").await.id;
+    let critical = node.app("b").await.id;
     let calls = node.runtime.calls();
     let stopped = |id: &str| calls.iter().position(|call| *call == format!("stop {id}")).unwrap();
     assert!(stopped(&plain) < stopped(&critical), "{calls:?}");

@@ -102,7 +102,8 @@ async fn until_replaced(node: &TestNode<FakeRuntime>, old: &str) {
 async fn a_static_pod_restored_while_it_ends_restarts() {
     let mut node = slowly_ending().await;
     let first = node.app("a").await;
-    let (file, aside) = (node.static_dir().join("web.yaml"), node.dir.path().join("web.yaml"));
+    let file = node.static_dir().join("web.yaml");
+    let aside = node.dir.path().join("web.yaml");
     std::fs::rename(&file, &aside).unwrap();
     node.until_event("Killing").await;
     std::fs::rename(&aside, &file).unwrap();
@@ -133,7 +134,8 @@ async fn a_changed_static_pod_waits_for_the_old_one() {
 #[tokio::test]
 async fn a_pod_of_another_name_does_not_replace_a_mirror() {
     let mut node = slowly_ending().await;
-    let (mut forged, path) = (node.api.get(MIRROR).unwrap(), "/api/v1/namespaces/ns/pods/forged");
+    let mut forged = node.api.get(MIRROR).unwrap();
+    let path = "/api/v1/namespaces/ns/pods/forged";
     forged["metadata"]["name"] = "forged".into();
     forged["metadata"]["uid"] = "uid-forged".into();
     node.api.put(path, forged);

@@ -59,7 +59,8 @@ fn claim(node: &TestNode<FakeRuntime>, path: &Path) -> Value {
 
 #[tokio::test]
 async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
-    let (mut node, data) = (hollow().await, tempfile::tempdir().unwrap());
+    let mut node = hollow().await;
+    let data = tempfile::tempdir().unwrap();
     let mut spec = labelled(vec![claim(&node, data.path())]);
     spec["containers"][0]["lifecycle"] = json!({"preStop": {"sleep": {"seconds": 2}}});
     node.apply("p", spec);
@@ -174,7 +175,8 @@ async fn pods_restart_while_the_api_is_unavailable() {
     let spec = labelled(vec![claim(&node, data.path()), token]);
     node.apply("p", spec);
     node.until("Ready", ready).await;
-    let (sandbox, app) = (node.app(labels::SANDBOX).await, node.app("a").await);
+    let sandbox = node.app(labels::SANDBOX).await;
+    let app = node.app("a").await;
     node.api.set_down(true);
     // As during an upgrade of Docker.
     node.runtime.exit(&app.id, 137);

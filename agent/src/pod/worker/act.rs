@@ -152,9 +152,11 @@ impl Worker {
             self.ctx.recorder.pod(&self.pod, None, Severity::Normal, "SandboxChanged", message);
         }
         self.observed.busy.insert(labels::SANDBOX.into(), Work::Starting);
-        let (ctx, pod, old) =
-            (self.ctx.clone(), self.desired.clone(), self.observed.sandbox.clone());
-        let (shared, known) = (self.shared.clone(), self.volumes.clone().unwrap_or_default());
+        let ctx = self.ctx.clone();
+        let pod = self.desired.clone();
+        let old = self.observed.sandbox.clone();
+        let shared = self.shared.clone();
+        let known = self.volumes.clone().unwrap_or_default();
         let pace = self.pace(Job::SetUp);
         let handle = self.spawn_job(pace.run(async move {
             JobResult::SetUp(apply::set_up(&ctx, &pod, attempt, old, &shared, &known).await)
@@ -180,7 +182,8 @@ impl Worker {
             shared: self.shared.clone(),
         };
         self.observed.busy.insert(name.to_owned(), Work::Starting);
-        let (ctx, pod) = (self.ctx.clone(), self.desired.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.desired.clone();
         let pace = self.pace(Job::Start(name));
         let handle = self.spawn_job(pace.run(async move {
             let result = apply::start(&ctx, &pod, &start).await;
@@ -205,8 +208,10 @@ impl Worker {
 
     fn resize(&mut self, name: &str, id: &str, limits: Limits) {
         self.observed.busy.insert(name.to_owned(), Work::Resizing);
-        let (ctx, pod) = (self.ctx.clone(), self.desired.clone());
-        let (name, id) = (name.to_owned(), id.to_owned());
+        let ctx = self.ctx.clone();
+        let pod = self.desired.clone();
+        let name = name.to_owned();
+        let id = id.to_owned();
         let pace = self.pace(Job::Resize(&name));
         self.spawn_job(pace.run(async move {
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
@@ -220,9 +225,12 @@ impl Worker {
             self.request_kill(&stop.id, &stop.message);
         }
         let until = later(now, signed(stop.grace));
-        let (key, id) = (stop.name.clone(), stop.id.clone());
+        let key = stop.name.clone();
+        let id = stop.id.clone();
         self.observed.busy.insert(key.clone(), Work::Stopping(until));
-        let (ctx, pod, name) = (self.ctx.clone(), self.pod.clone(), key.clone());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let name = key.clone();
         let pace = self.pace(Job::Stop(&name, &stop.message));
         let handle = self.spawn_job(pace.run(async move {
             let result = apply::stop(&ctx, &pod, stop).await;
@@ -276,9 +284,11 @@ impl Worker {
         }
         self.volumes_stale = false;
         self.observed.busy.insert(VOLUMES.into(), Work::Clearing);
-        let (ctx, pod, ips) = (self.ctx.clone(), self.desired.clone(), self.observed.ips.clone());
-        let (tokens, known) =
-            (self.shared.tokens.clone(), self.volumes.clone().unwrap_or_default());
+        let ctx = self.ctx.clone();
+        let pod = self.desired.clone();
+        let ips = self.observed.ips.clone();
+        let tokens = self.shared.tokens.clone();
+        let known = self.volumes.clone().unwrap_or_default();
         self.refreshing = Some(self.spawn_job(async move {
             JobResult::Volumes(apply::prepare_volumes(&ctx, &pod, &ips, &tokens, &known).await)
         }));
@@ -287,7 +297,8 @@ impl Worker {
     /// Starts probing all running containers.
     pub(super) async fn watch_probes(&mut self) {
         // Find the containers whose probes can begin: those past their postStart hook.
-        let (shown, mut targets) = (self.api_pod(), Vec::new());
+        let shown = self.api_pod();
+        let mut targets = Vec::new();
         for (name, attempt) in self.observed.running() {
             let Some(container) = container_named(&self.pod, name) else { continue };
             let probes =

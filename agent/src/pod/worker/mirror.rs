@@ -69,7 +69,8 @@ impl Worker {
             return;
         }
         self.mirror = Mirror::Creating;
-        let (ctx, mirror) = (self.ctx.clone(), mirror_of(&self.pod));
+        let ctx = self.ctx.clone();
+        let mirror = mirror_of(&self.pod);
         self.spawn_job(async move { JobResult::Mirrored(api::create_mirror(&ctx, &mirror).await) });
     }
 

@@ -370,7 +370,8 @@ impl Worker {
                 Some(Disruption::Evicted { message, grace }),
                 Disruption::Evicted { grace: now, .. },
             ) if now < grace => {
-                let (message, grace) = (message.clone(), *now);
+                let message = message.clone();
+                let grace = *now;
                 self.observed.disruption = Some(Disruption::Evicted { message, grace });
                 return;
             }

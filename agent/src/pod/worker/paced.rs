@@ -63,7 +63,8 @@ impl Worker {
             Job::Release => ("release", "releases the sandbox".into()),
             Job::CleanUp => ("clean-up", "removes the remains".into()),
         };
-        let (namespace, pod) = (fields::namespace(&self.pod), fields::name(&self.pod));
+        let namespace = fields::namespace(&self.pod);
+        let pod = fields::name(&self.pod);
         let action = format!("{action} of Pod {namespace}/{pod}");
         let act =
             json!({"work": work, "namespace": namespace, "pod": pod, "action": action, "saw": saw});
@@ -74,7 +75,8 @@ impl Worker {
     fn describe_observed(&self) -> Vec<String> {
         let spec = skiff_api::pod::spec(&self.pod);
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers).map(|one| {
-            let (name, latest) = (&one.name, self.observed.latest(&one.name));
+            let name = &one.name;
+            let latest = self.observed.latest(&one.name);
             match latest.map(|attempt| (attempt.is_running(), attempt.exit_code())) {
                 Some((true, _)) => format!("container {name} runs"),
                 Some((_, Some(code))) => format!("container {name} has ended with code {code}"),

@@ -21,7 +21,8 @@ impl Worker {
     /// Runs until the pod is removed from the API and from this node, or until
     /// cancelled; then the pod's containers keep running.
     pub async fn run(mut self, cancel: CancellationToken) {
-        let (name, mut backoff) = (self.describe("worker"), Backoff::default());
+        let name = self.describe("worker");
+        let mut backoff = Backoff::default();
         while let Err(bug) = guard(Work::Pod, || name.clone(), self.reconcile(&cancel)).await {
             self.warn(None, "FailedSync", bug.to_string());
             if cancel.run_until_cancelled(Box::pin(self.recover(&mut backoff))).await.is_none() {
@@ -76,7 +77,9 @@ impl Worker {
             // Its spec may cause the panic, and the remains can be removed without it.
             pod = Arc::new(Pod { metadata: pod.metadata.clone(), ..Pod::default() });
         }
-        let (ctx, inbox, gone) = (self.ctx.clone(), self.inbox.clone(), self.inbox.is_gone());
+        let ctx = self.ctx.clone();
+        let inbox = self.inbox.clone();
+        let gone = self.inbox.is_gone();
         let old = std::mem::replace(self, Self::new(ctx, inbox, pod, gone, found, None));
         // The node tells these only once.
         self.observed.refused = old.observed.refused;

@@ -143,8 +143,10 @@ impl Worker {
             .and_then(|container| container.lifecycle.as_ref()?.post_start.clone());
         let Some(hook) = hook else { return };
         self.observed.health.entry(id.clone()).or_default().hook_pending = true;
-        let (ctx, pod, ips, name) =
-            (self.ctx.clone(), self.pod.clone(), self.observed.ips.clone(), name.to_owned());
+        let ctx = self.ctx.clone();
+        let pod = self.pod.clone();
+        let ips = self.observed.ips.clone();
+        let name = name.to_owned();
         self.spawn_job(async move {
             let result = apply::run_hook(&ctx, &pod, &name, &id, &hook, &ips).await;
             JobResult::Hook(name, id, result.map_err(StepError::from))

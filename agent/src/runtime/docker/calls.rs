@@ -326,7 +326,8 @@ impl Runtime for Docker {
 
     async fn resize(&self, terminal: &Terminal, size: TerminalSize) -> Result<()> {
         let client = self.client().await?;
-        let (width, height) = (i32::from(size.width), i32::from(size.height));
+        let width = i32::from(size.width);
+        let height = i32::from(size.height);
         match terminal {
             Terminal::Exec(session) => {
                 let options = query::ResizeExecOptionsBuilder::new().w(width).h(height).build();

@@ -441,7 +441,8 @@ mod tests {
             (Propagation::Bidirectional, Some(RSHARED)),
         ];
         for (propagation, expected) in cases {
-            let (source, target) = ("/".to_owned(), "/host".to_owned());
+            let source = "/".to_owned();
+            let target = "/host".to_owned();
             let made = mount(&Mount { source, target, read_only: false, propagation });
             assert_eq!(made.bind_options.unwrap().propagation, expected, "{propagation:?}");
         }

@@ -49,7 +49,8 @@ impl Docker {
         summary: ContainerSummary,
     ) -> Option<Result<Container>> {
         let is_new = summary.state.is_some_and(|state| state.as_ref() == "created");
-        let (id, limit) = (summary.id?, if is_new { STARTING_TIMEOUT } else { Duration::MAX });
+        let id = summary.id?;
+        let limit = if is_new { STARTING_TIMEOUT } else { Duration::MAX };
         let inspected = timeout(limit, self.inspect(&id)).await.ok()?;
         readable(&id, inspected)
     }

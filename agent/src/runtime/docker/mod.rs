@@ -77,7 +77,8 @@ impl Docker {
             return Ok(known);
         }
         let socket = self.socket.to_string_lossy();
-        let (seconds, unsent) = (CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION);
+        let seconds = CALL_TIMEOUT.as_secs();
+        let unsent = bollard::API_DEFAULT_VERSION;
         let client =
             bollard::Docker::connect_with_unix(&socket, seconds, unsent).map_err(from_docker)?;
         let engine = client.version().await.map_err(from_docker)?;

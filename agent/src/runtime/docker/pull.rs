@@ -57,7 +57,8 @@ async fn follow(
     on_progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<()> {
     let mut messages = pin!(messages);
-    let (mut layers, mut last) = (Layers::default(), HashMap::new());
+    let mut layers = Layers::default();
+    let mut last = HashMap::new();
     let mut moved = Instant::now();
     while let Ok(update) =
         timeout(SILENCE.saturating_sub(moved.elapsed()), messages.try_next()).await
@@ -83,7 +84,8 @@ struct Layers(HashMap<String, (u64, u64)>);
 impl Layers {
     /// Applies a progress message. Returns the total over all layers if it changed.
     fn take(&mut self, update: CreateImageInfo) -> Option<Progress> {
-        let (id, detail) = (update.id?, update.progress_detail.unwrap_or_default());
+        let id = update.id?;
+        let detail = update.progress_detail.unwrap_or_default();
         let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
         let known = self.0.get(&id).copied();
         let now = match update.status.as_deref()? {
@@ -105,7 +107,9 @@ mod tests {
 
     #[test]
     fn credentials_use_the_url_alphabet() {
-        let (username, password, registry) = ("u".into(), "???~~~".into(), "*.example".into());
+        let username = "u".into();
+        let password = "???~~~".into();
+        let registry = "*.example".into();
         let auth = registry_auth("r.example/a:1", &Credentials { username, password, registry });
         let read: serde_json::Value =
             serde_json::from_slice(&URL_SAFE.decode(auth).unwrap()).unwrap();

@@ -105,7 +105,8 @@ pub(super) async fn exec_pid(client: &bollard::Docker, session: &str) -> Result<
 /// will end the stream; otherwise it ends here.
 pub(super) async fn attach(docker: &Docker, id: &str, options: &AttachOptions) -> Result<Session> {
     let Session { id, output, input } = open_attachment(docker, id, options).await?;
-    let (client, container) = (docker.client().await?, id.clone());
+    let client = docker.client().await?;
+    let container = id.clone();
     let came_late = async move {
         let found = client.inspect_container(&container, None).await.map_err(from_docker);
         match found.map(|found| convert::container(found).state) {

@@ -64,7 +64,8 @@ pub(super) async fn serve(
 ) {
     let (frames_tx, mut frames_rx) = mpsc::channel(QUEUE);
     let mut opening = Vec::from_iter(half_close.then(|| framing.message(CLOSE, &[])));
-    let (mut connections, mut inward) = (Vec::new(), Vec::new());
+    let mut connections = Vec::new();
+    let mut inward = Vec::new();
     for (data, port) in (0..).step_by(2).zip(ports) {
         opening.extend([data, data + 1].map(|it| framing.message(it, &port.to_le_bytes())));
         let (bytes_tx, bytes_rx) = byte_queue::channel(PORT_BYTES);

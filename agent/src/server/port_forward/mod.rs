@@ -73,7 +73,8 @@ pub(super) async fn serve(
         Err(refusal) => return *refusal,
     };
     let target = Arc::new(Target { namespace, pod });
-    let (web_node, web_target) = (Arc::clone(&node), Arc::clone(&target));
+    let web_node = Arc::clone(&node);
+    let web_target = Arc::clone(&target);
     // Only numbered channels need the ports in advance.
     let ports = match &asked {
         upgrade::Asked::WebSocket(_, protocol) if *protocol != TUNNEL => {

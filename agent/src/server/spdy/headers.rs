@@ -164,7 +164,8 @@ impl Decoder {
                 return Err(SpdyError::Protocol("headers too large"));
             }
             out.reserve(1024);
-            let (read, written) = (self.0.total_in(), self.0.total_out());
+            let read = self.0.total_in();
+            let written = self.0.total_out();
             match self.0.decompress_vec(&block[done..], &mut out, FlushDecompress::Sync) {
                 Ok(Status::StreamEnd) => return Err(malformed()),
                 Ok(_) => {}
@@ -217,7 +218,8 @@ mod tests {
         assert_eq!(dictionary.len(), 1423);
         // Adler-32 of the dictionary, which every compressed stream has in its first
         // bytes.
-        let (mut a, mut b) = (1_u32, 0_u32);
+        let mut a = 1_u32;
+        let mut b = 0_u32;
         for byte in dictionary {
             a = (a + u32::from(byte)) % 65521;
             b = (b + a) % 65521;
@@ -227,7 +229,8 @@ mod tests {
 
     #[test]
     fn blocks_share_one_compression_stream() {
-        let (mut encoder, mut decoder) = (Encoder::new().unwrap(), Decoder::default());
+        let mut encoder = Encoder::new().unwrap();
+        let mut decoder = Decoder::default();
         let long = "x".repeat(5000);
         for pairs in [&[("streamtype", "stdin")][..], &[], &[("streamtype", &long), ("port", "80")]]
         {

@@ -45,7 +45,8 @@ impl Member {
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        let (mut records, mut map) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut map = Vec::new();
         let mut add = |key: &[u8], value: &[u8]| add_record(&mut records, key, value);
         add(b"mtime", time_text(self.modified).as_bytes());
         add(b"atime", time_text(self.accessed).as_bytes());
@@ -149,7 +150,8 @@ impl Member {
         } else {
             (0, Vec::new())
         };
-        let (path, link) = (header.path_bytes(), header.link_name_bytes().unwrap_or_default());
+        let path = header.path_bytes();
+        let link = header.link_name_bytes().unwrap_or_default();
         Ok(Self {
             kind,
             path: get("GNU.sparse.name").or(get("path")).unwrap_or(&path).to_vec(),
@@ -230,7 +232,8 @@ fn parse_records(mut data: &[u8]) -> Option<Pairs> {
 
 /// Reads the extents of a POSIX sparse file: their count, offsets and lengths, one on a line.
 fn read_map(input: &mut dyn BufRead) -> io::Result<Vec<(u64, u64)>> {
-    let (mut read, mut extents) = (0, Vec::new());
+    let mut read = 0;
+    let mut extents = Vec::new();
     let mut next = || {
         let mut line = Vec::new();
         read += Read::take(&mut *input, 32).read_until(b'\n', &mut line)? as u64;
@@ -249,7 +252,8 @@ fn read_gnu_map(header: &Header, input: &mut dyn BufRead) -> io::Result<Vec<(u64
         parts.map(|part| Ok((part.offset()?, part.length()?))).collect()
     };
     let gnu = header.as_gnu().ok_or_else(damaged)?;
-    let (mut extents, mut has_more) = (parse(&gnu.sparse)?, gnu.is_extended());
+    let mut extents = parse(&gnu.sparse)?;
+    let mut has_more = gnu.is_extended();
     while has_more {
         let mut block = GnuExtSparseHeader::new();
         input.read_exact(block.as_mut_bytes())?;

@@ -55,7 +55,8 @@ pub(crate) struct Packer<'a> {
 
 impl<'a> Packer<'a> {
     pub(crate) fn new(send: &'a mut dyn FnMut(Bytes) -> io::Result<()>) -> Self {
-        let (piece, changes) = (BytesMut::zeroed(PIECE), Changes::from_now());
+        let piece = BytesMut::zeroed(PIECE);
+        let changes = Changes::from_now();
         Self { send, piece, filled: 0, sent: VecDeque::new(), linked: HashMap::new(), changes }
     }
 
@@ -72,7 +73,8 @@ impl<'a> Packer<'a> {
                 }
                 Err(error) => return Err(at(&path, &error)),
             };
-            let (dir, before) = (opened.as_fd(), opened.metadata()?);
+            let dir = opened.as_fd();
+            let before = opened.metadata()?;
             self.add(dir, c".", &path).map_err(|error| at(&path, &error))?;
             for entry in Dir::read_from(dir)? {
                 let entry = entry?;
@@ -220,7 +222,8 @@ fn attributes(path: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     if matches!(fs::listxattr(path, &mut [0_u8; 1]), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(found);
     }
-    let (mut names, mut value) = (vec![0_u8; ATTRIBUTE_BYTES], vec![0_u8; ATTRIBUTE_BYTES]);
+    let mut names = vec![0_u8; ATTRIBUTE_BYTES];
+    let mut value = vec![0_u8; ATTRIBUTE_BYTES];
     let length = fs::listxattr(path, &mut names[..])?;
     for name in names[..length].split(|byte| *byte == 0).filter(|name| is_kept_attribute(name)) {
         match fs::getxattr(path, name, &mut value[..]) {
@@ -241,7 +244,8 @@ fn extents(file: &File, meta: &Metadata) -> io::Result<Vec<(u64, u64)>> {
         Err(Errno::NXIO) => Ok(size),
         found => found.map(|offset| offset.min(size)),
     };
-    let (mut found, mut start) = (Vec::new(), seek(SeekFrom::Data(0))?);
+    let mut found = Vec::new();
+    let mut start = seek(SeekFrom::Data(0))?;
     while start < size {
         let end = seek(SeekFrom::Hole(start))?;
         found.push((start, end - start));

@@ -42,10 +42,13 @@ fn unpacked(mut archive: &[u8]) -> io::Result<TempDir> {
 fn a_tree_survives() {
     // Not `/tmp`, which may be a tmpfs without extended attributes.
     let new_dir = || tempfile::tempdir_in("/var/tmp").unwrap();
-    let (tree, by_tar, scratch) = (new_dir(), new_dir(), new_dir());
+    let tree = new_dir();
+    let by_tar = new_dir();
+    let scratch = new_dir();
     shell(tree.path(), TREE);
     setxattr(tree.path().join("d"), ATTRIBUTE.0, ATTRIBUTE.1, XattrFlags::empty()).unwrap();
-    let (ours, file) = (packed(tree.path()), scratch.path().join("tar"));
+    let ours = packed(tree.path());
+    let file = scratch.path().join("tar");
     std::fs::write(&file, &ours).unwrap();
     shell(by_tar.path(), &format!("tar --xattrs -xpf {}", file.display()));
     let by_us = |archive: Vec<u8>| {
@@ -145,8 +148,10 @@ fn nothing_outside_changes() {
     let list = "find . -printf '%p %m %n %s %C@\\n'";
     let before = shell(outside.path(), &format!("echo kept > file; {list}"));
     let dir = outside.path().to_str().unwrap();
-    let (file, up) = (format!("{dir}/file"), format!("../../../..{dir}/file"));
-    let (file, up) = (file.as_str(), up.as_str());
+    let file = format!("{dir}/file");
+    let up = format!("../../../..{dir}/file");
+    let file = file.as_str();
+    let up = up.as_str();
     let block = |&(kind, path, link): &(EntryType, &str, &str)| {
         let mut header = tar::Header::new_gnu();
         header.set_metadata(&std::fs::metadata(dir).unwrap());

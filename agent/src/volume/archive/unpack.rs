@@ -85,7 +85,8 @@ pub(super) fn unpack_tar(input: &mut dyn BufRead, root: &File, judge: Judge) -> 
     judge(fchown(root, Some(nix::unistd::geteuid().as_raw()), None))?;
     judge(fs::fchmod(root, Mode::RWXU).map_err(Into::into))?;
     let mut directories = Directories::new(root);
-    let (mut unfinished, mut has_members) = (Vec::new(), false);
+    let mut unfinished = Vec::new();
+    let mut has_members = false;
     while let Some(member) = Member::decode(input)? {
         has_members = true;
         let failed = |error: io::Error| at(&member.path, &error);
@@ -119,7 +120,8 @@ pub(super) fn unpack_tar(input: &mut dyn BufRead, root: &File, judge: Judge) -> 
 
 /// The directory of a path, with a final slash, and its last name.
 fn split(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
-    let (mut parent, mut last) = (Vec::new(), b".".as_slice());
+    let mut parent = Vec::new();
+    let mut last = b".".as_slice();
     for name in names(path) {
         if name == b".." {
             return Err(io::Error::new(ErrorKind::InvalidData, "a path may not contain `..`"));
@@ -188,7 +190,8 @@ fn write_data(member: &Member, file: &File, input: &mut dyn BufRead) -> io::Resu
 /// Sets the owner first, because that clears set-user-ID bits and capabilities.
 fn set_metadata(member: &Member, dir: BorrowedFd<'_>, name: &[u8], judge: Judge) -> io::Result<()> {
     let judged = |result: rustix::io::Result<()>| judge(result.map_err(Into::into));
-    let (user, group) = (Uid::from_raw(member.owner.0), Gid::from_raw(member.owner.1));
+    let user = Uid::from_raw(member.owner.0);
+    let group = Gid::from_raw(member.owner.1);
     judged(fs::chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW))?;
     for (key, value) in member.attributes.iter().filter(|(key, _)| is_kept_attribute(key)) {
         let path = [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat();

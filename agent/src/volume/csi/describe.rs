@@ -90,7 +90,8 @@ impl Description {
     /// Refuses a mode that the CSIDriver does not list. Any pod can write an inline volume's
     /// attributes, so a driver must opt in.
     pub(super) fn check_mode(&self, driver: &CSIDriverSpec) -> Result<()> {
-        let (mode, name) = (self.lifecycle_mode(), &self.csi.driver);
+        let mode = self.lifecycle_mode();
+        let name = &self.csi.driver;
         let listed = driver.volume_lifecycle_modes.as_deref().unwrap_or_default();
         anyhow::ensure!(
             listed.iter().any(|one| one == mode) || (listed.is_empty() && !self.is_inline),
@@ -308,7 +309,8 @@ mod tests {
         ] {
             let driver =
                 CSIDriverSpec { fs_group_policy: policy.map(str::to_owned), ..Default::default() };
-            let (volume, client) = (volume(mode, fs_type), client(feature));
+            let volume = volume(mode, fs_type);
+            let client = client(feature);
             let sent = volume.capability(&client, Some(7)).mount.unwrap().volume_mount_group;
             assert_eq!(
                 (volume.takes_fs_group(&client, &driver), &*sent),

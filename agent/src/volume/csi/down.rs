@@ -27,7 +27,8 @@ pub(crate) fn pods(data_dir: &Path) -> BTreeSet<String> {
 /// logged: the removal of the directories unmounts the rest.
 pub(crate) async fn unmount(data_dir: &Path, pods: &BTreeSet<String>) {
     let layout = Layout::of(data_dir);
-    let (mut targets, mut stagings) = (BTreeSet::new(), BTreeSet::new());
+    let mut targets = BTreeSet::new();
+    let mut stagings = BTreeSet::new();
     for place in places(&layout) {
         if pods.contains(&place.pod_uid)
             && let Ok(Some(record)) = Record::read(&place)

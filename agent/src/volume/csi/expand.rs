@@ -183,7 +183,8 @@ fn plan(
     volume: &PersistentVolume,
     bytes_here: Option<i64>,
 ) -> Option<Step> {
-    let (status, reported) = (claim.status.as_ref()?, capacity(claim)?);
+    let status = claim.status.as_ref()?;
+    let reported = capacity(claim)?;
     let spec = volume.spec.as_ref()?;
     let disk = spec.capacity.as_ref()?.get(STORAGE)?;
     let allocated = status.allocated_resources.as_ref().and_then(|all| all.get(STORAGE));

@@ -72,8 +72,9 @@ impl Point {
 
     /// Creates `dir`, and writes the record durably.
     pub(super) async fn record(&self, record: &Record, dir: Option<&Path>) -> Result<()> {
-        let (file, dir, text) =
-            (self.record.clone(), dir.map(Path::to_owned), serde_json::to_vec(record)?);
+        let file = self.record.clone();
+        let dir = dir.map(Path::to_owned);
+        let text = serde_json::to_vec(record)?;
         let write = move || {
             for dir in file.parent().into_iter().chain(dir.as_deref()) {
                 create_dir(dir)?;
@@ -166,7 +167,8 @@ impl Volume {
 /// that is removed without the driver.
 pub(crate) async fn keep_stray_data(layout: &Layout, pod_uid: &str) -> Result<()> {
     for place in places(layout) {
-        let (target, record) = (Point::in_pod(&place), Record::read(&place));
+        let target = Point::in_pod(&place);
+        let record = Record::read(&place);
         if place.pod_uid == pod_uid
             && !matches!(record, Ok(Some(record)) if record.volume_lifecycle_mode == "Ephemeral")
             && target.is_plain_directory().await?

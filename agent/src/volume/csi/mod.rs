@@ -168,7 +168,8 @@ impl Csi {
         // Stage, publish, and expand before the containers start.
         let expander = self.expander(request, &client, &volume, description);
         let mut progress = self.report_if_slow(request, &record, lock.lock_owned()).await;
-        let (csi, own) = (self.clone(), place.clone());
+        let csi = self.clone();
+        let own = place.clone();
         let operation = self.spawn(place, async move {
             operations::set_up(&client, &volume, &mut progress, requests).await?;
             if let Some(expander) = expander {
@@ -207,7 +208,8 @@ impl Csi {
         };
         let mut progress = lock.lock_owned().await;
         self.update(place, |user| (user.is_waiting, user.expanding) = (true, None));
-        let (csi, own) = (self.clone(), place.clone());
+        let csi = self.clone();
+        let own = place.clone();
         let operation = self.spawn(place, async move {
             if let Some(record) = Record::read(&own)? {
                 let client = csi.connect(&record.driver_name).await?;
@@ -280,7 +282,9 @@ impl Csi {
         let claim = request.source.spec()?.claim_ref.as_ref()?;
         let claim = Key::new(claim.namespace.as_deref()?, claim.name.as_deref()?);
         let is_running = self.state.borrow().users.get(&request.place.dir)?.expanding.is_some();
-        let (csi, volume, pod) = (self.clone(), volume.clone(), About::pod(request.pod, None));
+        let csi = self.clone();
+        let volume = volume.clone();
+        let pod = About::pod(request.pod, None);
         (client.has(Feature::Expand) && !is_running).then_some(Expander {
             csi,
             volume,
@@ -305,8 +309,8 @@ impl Csi {
         place: &Place,
         work: impl Future<Output = Result<()>> + Send + 'static,
     ) -> JoinHandle<Result<()>> {
-        let (name, work) =
-            (place.name.clone(), self.cancel.clone().run_until_cancelled_owned(Box::pin(work)));
+        let name = place.name.clone();
+        let work = self.cancel.clone().run_until_cancelled_owned(Box::pin(work));
         let work = async { work.await.context("the agent stops")? };
         tokio::spawn(subtask(Work::Pod, move || format!("CSI volume {name}"), work).boxed())
     }

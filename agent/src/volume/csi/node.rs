@@ -157,7 +157,8 @@ impl Csi {
 
     /// Writes the drivers to the Node, and then to the CSINode, whose readers expect the labels.
     async fn report_drivers(&self) -> Result<()> {
-        let (api, params) = (Api::<CSINode>::all(self.api.clone()), PostParams::default());
+        let api = Api::<CSINode>::all(self.api.clone());
+        let params = PostParams::default();
         let node = self.read_node().await?;
         let observed = in_time(api.get_opt(&self.node)).await?;
         let mut object = observed.clone().unwrap_or_default();
@@ -215,7 +216,8 @@ fn plan_drivers(
     entries.retain(|old| !state.is_settled && !state.drivers.contains_key(&old.name));
     let mut labels = Strings::new();
     for (plugin, info) in state.drivers.values().filter_map(|instances| instances.last()) {
-        let (topology, limit) = (topology(info), info.max_volumes_per_node);
+        let topology = topology(info);
+        let limit = info.max_volumes_per_node;
         let count = Some(i32::try_from(limit).unwrap_or(i32::MAX));
         entries.push(CSINodeDriver {
             name: plugin.name.clone(),

@@ -186,7 +186,8 @@ mod tests {
     impl Node {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let (socket, script) = (dir.path().join("csi.sock"), Arc::<Mutex<Script>>::default());
+            let socket = dir.path().join("csi.sock");
+            let script = Arc::<Mutex<Script>>::default();
             let shared = script.clone();
             tokio::spawn(grpc::serve(grpc::listen(&socket).unwrap(), move |request| {
                 let mut script = shared.lock().unwrap();
@@ -275,7 +276,8 @@ mod tests {
     #[tokio::test]
     async fn a_call_that_hangs_in_the_mount_does_not_block_the_teardown() {
         let mut node = Node::new();
-        let (path, (_go_tx, go_rx)) = (node.volume("a").target.path, mpsc::channel::<()>());
+        let path = node.volume("a").target.path;
+        let (_go_tx, go_rx) = mpsc::channel::<()>();
         may_hang(&path, Duration::ZERO, move |_| Ok(go_rx.recv().is_ok())).await.unwrap_err();
         node.down("a", true).await.unwrap();
     }

@@ -58,7 +58,8 @@ impl Csi {
     /// Marks a pod's volume as waiting. A known one keeps its record.
     pub(super) fn add_user(&self, place: &Place, record: Record) -> (Volume, Lock) {
         let name = record.unique_name();
-        let (mut volume, mut lock) = (Volume::new(&self.layout, place, record), Lock::default());
+        let mut volume = Volume::new(&self.layout, place, record);
+        let mut lock = Lock::default();
         self.state.send_modify(|State { users, .. }| {
             if let Some(other) = users.values().find(|one| one.volume.record.unique_name() == name)
             {

@@ -139,7 +139,8 @@ impl LoopFile {
     fn fill_unmounted(&self) -> io::Result<()> {
         // The tools refuse a device that is mounted in any namespace, but not its file.
         let device = self.device()?;
-        let (target, size) = (device.as_ref().unwrap_or(&self.file), self.size()?);
+        let target = device.as_ref().unwrap_or(&self.file);
+        let size = self.size()?;
         // Without `-f`, `resize2fs` demands a forced check, which fails without a free inode.
         let grown = self.check(target).and_then(|()| self.run("resize2fs -f", &[target]));
         grown.map_err(|error| if device.is_some() { busy(error.to_string()) } else { error })?;
@@ -180,9 +181,11 @@ impl LoopFile {
     /// Reserves the first `bytes` of the file, or leaves its length as it is.
     fn allocate(&self, bytes: u64) -> io::Result<()> {
         let file = File::options().write(true).open(&self.file)?;
-        let (length, disk) = (file.metadata()?.len(), fstatvfs(&file)?);
+        let length = file.metadata()?.len();
+        let disk = fstatvfs(&file)?;
         let reserved = length.min(file.metadata()?.blocks() * 512);
-        let (needed, free) = (bytes.saturating_sub(reserved), disk.f_bavail * disk.f_frsize);
+        let needed = bytes.saturating_sub(reserved);
+        let free = disk.f_bavail * disk.f_frsize;
         // Checked first, because the attempt would fill the disk for a moment.
         if needed > free {
             let message = format!(

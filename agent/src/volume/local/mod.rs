@@ -197,7 +197,8 @@ impl Stored {
             skiff_files::data_dir::remove_if_empty(&self.path)?;
             missing = self.disk().file;
         }
-        let (name, missing) = (self.name(), missing.display());
+        let name = self.name();
+        let missing = missing.display();
         let forget = format!("`skiffctl annotate pv {name} {CREATED}-`");
         if let Some(node) = self.moved_to()? {
             return Err(io::Error::other(format!(

@@ -149,7 +149,8 @@ fn a_lost_volume_is_neither_created_again_nor_empty() {
 fn a_volume_without_free_inodes_grows() {
     for is_marked_faulty in [false, true] {
         let Some(node) = Node::new() else { return };
-        let (path, disk) = (node.volume.open(Some(16 * MIB)).unwrap(), node.volume.disk());
+        let path = node.volume.open(Some(16 * MIB)).unwrap();
+        let disk = node.volume.disk();
         assert!((0..9000).any(|count| File::create(path.join(count.to_string())).is_err()));
         if is_marked_faulty {
             disk.unmount().unwrap();
@@ -164,7 +165,8 @@ fn a_volume_without_free_inodes_grows() {
 #[test]
 fn a_mount_reserves_trimmed_space_again() {
     let Some(node) = Node::new() else { return };
-    let (path, disk) = (node.volume.open(Some(16 * MIB)).unwrap(), node.volume.disk());
+    let path = node.volume.open(Some(16 * MIB)).unwrap();
+    let disk = node.volume.disk();
     assert!(Command::new("/sbin/fstrim").arg(&path).status().unwrap().success());
     disk.unmount().unwrap();
     disk.mount().unwrap();
@@ -174,7 +176,8 @@ fn a_mount_reserves_trimmed_space_again() {
 #[test]
 fn new_content_of_a_linked_volume_stays_on_its_disk() {
     let [data, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (volume, target) = (Stored::named("v", data.path()).unwrap(), disk.path().join("photos"));
+    let volume = Stored::named("v", data.path()).unwrap();
+    let target = disk.path().join("photos");
     fs::create_dir_all(target.join("old")).unwrap();
     std::os::unix::fs::symlink(&target, volume.path()).unwrap();
     let staged = volume.stage(None).unwrap();

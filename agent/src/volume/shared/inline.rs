@@ -162,7 +162,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_level_closes_only_the_volumes_of_nodes() {
-        let (api, dir) = (FakeApi::new(), tempfile::tempdir().unwrap());
+        let api = FakeApi::new();
+        let dir = tempfile::tempdir().unwrap();
         let dirs = json!({LOCAL_VOLUMES_DIR: "/skiff/volumes", EXPORTED_DIR: "/disk/volumes"});
         let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
         api.put("/api/v1/nodes/n", json!({"metadata": {"annotations": dirs}, "status": status}));
@@ -182,8 +183,8 @@ mod tests {
                 json!({"spec": {"clusterIPs": [ip]}}),
             );
         }
-        let (client, pod): (_, Pod) =
-            (api.client(), typed(json!({"metadata": {"namespace": "a"}})));
+        let client = api.client();
+        let pod: Pod = typed(json!({"metadata": {"namespace": "a"}}));
         let read = || Closed::read(&client, &pod, dir.path());
         assert!(read().await.is_err(), "the level is unknown");
         api.put("/api/v1/namespaces/a", json!({}));

@@ -100,7 +100,8 @@ impl Keeper {
     async fn apply(&mut self, desired: &Assignment) -> anyhow::Result<Report> {
         let mut next = self.state.plan(desired);
         drop_unused_addresses(&mut next).await?;
-        let (mut paths, mut failures) = (BTreeMap::new(), BTreeMap::new());
+        let mut paths = BTreeMap::new();
+        let mut failures = BTreeMap::new();
         for (name, held) in &desired.held {
             let export = match open_volume(&self.data_dir, held).await {
                 Ok(export) => export,
@@ -139,7 +140,8 @@ impl Keeper {
         path: Option<&String>,
         failure: Option<&String>,
     ) -> BTreeMap<String, Access> {
-        let (home, export) = (&self.node, self.state.exports.get(name));
+        let home = &self.node;
+        let export = self.state.exports.get(name);
         let access = |node: &String, client: Client| {
             if let Some(owner) = self.state.owners.get(name).filter(|owner| *owner != node) {
                 return Some(Access::Refused(format!(
@@ -174,7 +176,8 @@ impl Keeper {
         }
         self.granted.retain(|name, export| next.exports.get(name) == Some(&*export));
         end_exports(&self.state, &next).await?;
-        let (dir, json) = (self.data_dir.join(DIR), serde_json::to_vec(&next)?);
+        let dir = self.data_dir.join(DIR);
+        let json = serde_json::to_vec(&next)?;
         let write = move || {
             ensure_dir(&dir, 0o700)?;
             skiff_files::replace(&dir.join(STATE_FILE), &json, skiff_files::Access::Private)
@@ -186,7 +189,8 @@ impl Keeper {
 
     /// Makes the server run with the state's exports. Returns the failures by volume.
     async fn ensure_exports(&mut self) -> BTreeMap<String, String> {
-        let (exports, mut failures) = (&self.state.exports, BTreeMap::new());
+        let exports = &self.state.exports;
+        let mut failures = BTreeMap::new();
         if exports.is_empty() {
             return failures;
         }

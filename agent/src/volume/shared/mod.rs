@@ -89,7 +89,8 @@ impl Driver for Shared {
 
     async fn set_up(&self, request: &Request<'_>) -> Result<Mounted, StepError> {
         let Source::Persistent(volume) = request.source else { return Err("no claim".into()) };
-        let (name, target) = (&request.place.name, &request.place.dir);
+        let name = &request.place.name;
+        let target = &request.place.dir;
         let mounted = Mounted { path: target.clone(), ..Mounted::default() };
         if mounts::is_mounted(target).await? {
             return Ok(mounted);
@@ -97,8 +98,10 @@ impl Driver for Shared {
         let home = home(volume).unwrap_or_default();
         match self.access(name, home).await {
             Some(Access::Directory(path)) => {
-                let (data_dir, source) = (request.data_dir.to_owned(), PathBuf::from(&path));
-                let (node, name) = (home.to_owned(), name.clone());
+                let data_dir = request.data_dir.to_owned();
+                let source = PathBuf::from(&path);
+                let node = home.to_owned();
+                let name = name.clone();
                 let is_limited = size_limit(volume).is_some();
                 let bind = move |target: &Path| {
                     answer::check_directory(&data_dir, &node, &name, &source)?;

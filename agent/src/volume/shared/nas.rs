@@ -31,7 +31,8 @@ pub(crate) async fn ensure(data_dir: &Path, desired: &NasDirectory) -> Result<()
     let options = options.flat_map(|list| list.split(',')).filter(|option| *option != "ro");
     let options: Vec<String> = options.map(str::to_owned).collect();
     nfs::mount(server, parent, &options, &point).await?;
-    let (dir, exists) = (point.join(name), desired.exists);
+    let dir = point.join(name);
+    let exists = desired.exists;
     let work = move |point: &Path| {
         if !is_mount_point(point)? {
             return Err(io::Error::other("an earlier request has just ended"));

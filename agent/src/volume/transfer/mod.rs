@@ -136,7 +136,8 @@ impl Transfers {
         }
         let opened = stored.clone();
         let root = blocking(move || open(&opened)).await?;
-        let (this, before) = (self.clone(), identity(root.as_ref())?);
+        let this = self.clone();
+        let before = identity(root.as_ref())?;
         // Files that vanish with their whole volume must not pass for files that a pod deleted.
         let confirm = move || {
             let now = Handle::current().block_on(this.own_volume(&volume.name_any()))?;
@@ -229,7 +230,8 @@ impl Transfers {
         if !overwrite && self.has_files(name).await? {
             return Ok(Report::Kept);
         }
-        let (is_restore, here) = (permit.transfer == Transfer::Restore, &self.node);
+        let is_restore = permit.transfer == Transfer::Restore;
+        let here = &self.node;
         if is_restore && permit.volume.annotations().get(RESTORE_ON) != Some(here) {
             let stored = self.stored(name)?;
             if let Some(node) = blocking(move || stored.moved_to()).await? {
@@ -245,8 +247,10 @@ impl Transfers {
 
     /// Deletes the copy that a move has left here.
     pub(crate) async fn remove_copy(&self, name: &str) -> anyhow::Result<()> {
-        let (stored, lock) = (self.stored(name)?, self.lock(name).await);
-        let (volume, node) = (self.volume(name).await?, self.node_named(&self.node).await?);
+        let stored = self.stored(name)?;
+        let lock = self.lock(name).await;
+        let volume = self.volume(name).await?;
+        let node = self.node_named(&self.node).await?;
         ensure!(is_left_over(&volume, &node), "the data of volume {name} here is no spare copy");
         let remove = move || {
             let _lock = lock;
@@ -268,7 +272,8 @@ impl Transfers {
         pieces: Pieces,
         progress: &Progress,
     ) -> anyhow::Result<Report> {
-        let (this, stored) = (self.clone(), Stored::of(&volume, &self.volumes_dir)?);
+        let this = self.clone();
+        let stored = Stored::of(&volume, &self.volumes_dir)?;
         // Content that was written under a limit has to fit. The master repeats a restore.
         let is_backup =
             matches!(&transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
@@ -286,7 +291,8 @@ impl Transfers {
         let fill = move |archive: &mut dyn BufRead| -> anyhow::Result<()> {
             let _lock = lock;
             check_unused(&stored)?;
-            let (name, limit) = (volume.name_any(), size_limit(&volume));
+            let name = volume.name_any();
+            let limit = size_limit(&volume);
             let roomy = limit.filter(|_| must_fit).map(|limit| this.room.size(&name, limit));
             let allocating = this.allocating.lock();
             budget.room.check(roomy.or(limit).unwrap_or(0)).map_err(|_| no_room(budget.bytes))?;
@@ -376,7 +382,8 @@ impl Transfers {
     }
 
     async fn own_volume(&self, name: &str) -> anyhow::Result<PersistentVolume> {
-        let (volume, node) = (self.volume(name).await?, self.node_named(&self.node).await?);
+        let volume = self.volume(name).await?;
+        let node = self.node_named(&self.node).await?;
         ensure!(is_home(&volume, &node), "volume {name} is not on node {}", self.node);
         Ok(volume)
     }

@@ -82,7 +82,8 @@ impl Space {
 
     /// Refuses content that did not fit before. Small changes of the room are noise.
     pub(super) fn check_retry(&self, volume: &PersistentVolume, bytes: u64) -> io::Result<()> {
-        let (name, mut too_small) = (volume.name_any(), self.too_small.lock());
+        let name = volume.name_any();
+        let mut too_small = self.too_small.lock();
         if let Some((revision, tried, since)) = too_small.get(&name)
             && since.elapsed() < RETRY
             && *revision == volume.metadata.resource_version

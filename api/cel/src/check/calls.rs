@@ -59,7 +59,9 @@ impl Checker<'_> {
         method: bool,
         args: impl Iterator<Item = &'x Expr<'s>>,
     ) -> Checked {
-        let (mut nodes, mut operands, mut places) = (Vec::new(), Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut operands = Vec::new();
+        let mut places = Vec::new();
         let mixed_around = self.mixes_types;
         self.mixes_types |= name == "format";
         for arg in args {
@@ -175,8 +177,11 @@ impl Checker<'_> {
         yes: &Expr<'_>,
         no: &Expr<'_>,
     ) -> Checked {
-        let (condition, yes, no) = (self.check(condition), self.check(yes), self.check(no));
-        let (a, b) = (&yes.operand.ty, &no.operand.ty);
+        let condition = self.check(condition);
+        let yes = self.check(yes);
+        let no = self.check(no);
+        let a = &yes.operand.ty;
+        let b = &no.operand.ty;
         if !Type::Bool.accepts(&condition.operand.ty) || !a.accepts(b) {
             let operands = [condition.operand, yes.operand, no.operand];
             return self.no_overload(at, "_?_:_", false, true, &operands);
@@ -197,7 +202,8 @@ impl Checker<'_> {
     }
 
     fn index(&mut self, at: usize, operand: &Expr<'_>, key: &Expr<'_>, optional: bool) -> Checked {
-        let (operand, key) = (self.check(operand), self.check(key));
+        let operand = self.check(operand);
+        let key = self.check(key);
         let (ty, through_optional) = match &operand.operand.ty {
             Type::Optional(inner) => (&**inner, true),
             ty => (ty, false),
@@ -226,7 +232,8 @@ impl Checker<'_> {
         other: &Expr<'_>,
         unwrap: bool,
     ) -> Checked {
-        let (target, other) = (self.check(target), self.check(other));
+        let target = self.check(target);
+        let other = self.check(other);
         let inner = match &target.operand.ty {
             Type::Optional(inner) => (**inner).clone(),
             Type::Dyn => Type::Dyn,

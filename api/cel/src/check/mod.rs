@@ -207,7 +207,8 @@ impl<'e> Checker<'e> {
 
     fn list(&mut self, expr: &Expr<'_>) -> Checked {
         let Kind::List(elements) = &expr.kind else { return self.fail(expr.at, "not a list") };
-        let (mut ty, mut cost) = (None, Range::of(LIST));
+        let mut ty = None;
+        let mut cost = Range::of(LIST);
         let mut items = Vec::with_capacity(elements.len());
         for element in elements {
             let item = self.check(&element.value);
@@ -234,7 +235,9 @@ impl<'e> Checker<'e> {
     }
 
     fn map(&mut self, entries: &[Entry<'_>]) -> Checked {
-        let (mut key_ty, mut value_ty, mut cost) = (None, None, Range::of(MAP));
+        let mut key_ty = None;
+        let mut value_ty = None;
+        let mut cost = Range::of(MAP);
         let mut nodes = Vec::with_capacity(entries.len());
         for entry in entries {
             let key = self.check(&entry.key);

@@ -87,7 +87,8 @@ impl<'a> Evaluator<'a, '_> {
     ) -> Evaluated<'a> {
         let outer = self.locals.len();
         let condition = if decisive { 3 } else { 2 };
-        let (mut fault, mut decided) = (None, false);
+        let mut fault = None;
+        let mut decided = false;
         for element in elements {
             self.run.charge(condition)?;
             if decided {

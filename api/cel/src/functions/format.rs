@@ -17,7 +17,9 @@ pub(super) fn format<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>,
     };
     run.read(template, 1.0)?;
     run.allocate(template.len())?;
-    let (mut out, mut rest, mut next) = (String::with_capacity(template.len()), &**template, 0);
+    let mut out = String::with_capacity(template.len());
+    let mut rest = &**template;
+    let mut next = 0;
     while let Some((plain, after)) = rest.split_once('%') {
         out.push_str(plain);
         if let Some(after) = after.strip_prefix('%') {

@@ -203,7 +203,8 @@ fn substring<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> 
         offset(text, index(position, text.len())?)
             .ok_or_else(|| Fault::new(format!("index out of range: {position}")))
     };
-    let (from, to) = (at(start)?, end.map_or(Ok(text.len()), at)?);
+    let from = at(start)?;
+    let to = end.map_or(Ok(text.len()), at)?;
     match text {
         Shared::Borrowed(text) => Ok(Value::text(&text[from..to])),
         Shared::Owned(text) => Value::new_text(run, &text[from..to]),
@@ -272,7 +273,8 @@ fn join_texts<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault>
         _ => return Err(Fault::NoSuchOverload),
     };
     run.work(list.len() * 10)?;
-    let (mut bytes, mut characters) = (0, 0);
+    let mut bytes = 0;
+    let mut characters = 0;
     let separator_characters = run.characters(separator)?;
     for (index, item) in list.iter().enumerate() {
         let Value::Text(text) = &item else { return Err(Fault::NoSuchOverload) };

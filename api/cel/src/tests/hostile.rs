@@ -109,7 +109,8 @@ fn macros_cannot_nest_a_value_without_end() {
 #[test]
 fn decoded_bytes_count_as_memory() {
     let list = ListDecl { items: decl(DeclKind::Bytes, 0, 2), order: ListOrder::Atomic };
-    let (root, object) = (decl(DeclKind::List(list), 0, 2), json!(["A".repeat(1 << 20)]));
+    let root = decl(DeclKind::List(list), 0, 2);
+    let object = json!(["A".repeat(1 << 20)]);
     let env = Env::new().with_variable("self", root.ty());
     for copy in ["self[0]", "self.first()", "self + self", "self.map(b, b)"] {
         let program = env.compile(&format!("lists.range(100).map(n, {copy})")).unwrap();
@@ -122,7 +123,8 @@ fn decoded_bytes_count_as_memory() {
 #[test]
 fn decoding_counts_as_work() {
     let list = ListDecl { items: decl(DeclKind::Duration, 0, 2), order: ListOrder::Atomic };
-    let (root, object) = (decl(DeclKind::List(list), 0, 2), json!(["?".repeat(1 << 20)]));
+    let root = decl(DeclKind::List(list), 0, 2);
+    let object = json!(["?".repeat(1 << 20)]);
     let env = Env::new().with_variable("self", root.ty());
     for (times, fault) in [(200, Some(Fault::CostLimit)), (2, None)] {
         let source = format!("lists.range({times}).all(n, self.all(d, true))");

@@ -173,7 +173,8 @@ impl<'a> Map<'a> {
     pub(crate) fn entries(&self) -> Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a> {
         match self {
             Map::Json(map, decl) => {
-                let (map, decl) = (*map, *decl);
+                let map = *map;
+                let decl = *decl;
                 Box::new(map.iter().map(move |(key, value)| {
                     (Value::text(key), Value::json(value, decl.of_json_key(key)))
                 }))

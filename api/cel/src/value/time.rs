@@ -11,7 +11,8 @@ pub(crate) fn parse_duration(text: &str) -> Option<i64> {
 
 /// Writes nanoseconds as seconds: `3723.004s`.
 pub(crate) fn format_duration(nanoseconds: i64) -> String {
-    let (seconds, fraction) = (nanoseconds / 1_000_000_000, nanoseconds % 1_000_000_000);
+    let seconds = nanoseconds / 1_000_000_000;
+    let fraction = nanoseconds % 1_000_000_000;
     let sign = if nanoseconds < 0 { "-" } else { "" };
     let digits = format!("{:09}", fraction.unsigned_abs());
     let digits = digits.trim_end_matches('0');

@@ -165,7 +165,8 @@ impl LoadBalancer {
         let cut = CancellationToken::new();
         self.state.lock().connections.insert(own, Connection { master, cut: cut.clone() });
         let _ = client.set_nodelay(true);
-        let (asked, unanswered) = (Notify::new(), AtomicBool::new(false));
+        let asked = Notify::new();
+        let unanswered = AtomicBool::new(false);
         let client = InspectReader::new(client, |sent: &[u8]| {
             if !sent.is_empty() {
                 unanswered.store(true, Ordering::Relaxed);
@@ -355,13 +356,15 @@ mod tests {
 
     /// Runs the load balancer until the token is cancelled.
     async fn serve(masters: &LoadBalancer) -> (SocketAddr, CancellationToken, impl Future) {
-        let (frontend, cancel) = (masters.listen().await.unwrap(), CancellationToken::new());
+        let frontend = masters.listen().await.unwrap();
+        let cancel = CancellationToken::new();
         (frontend.address, cancel.clone(), tokio::spawn(frontend.serve(cancel)))
     }
 
     #[tokio::test]
     async fn connections_go_to_a_running_master() {
-        let ((one, first), (two, second)) = (master(1).await, master(2).await);
+        let (one, first) = master(1).await;
+        let (two, second) = master(2).await;
         let masters = LoadBalancer::new(vec![one]);
         masters.follow(&[one, two]);
         let (port, cancel, serving) = serve(&masters).await;
@@ -399,7 +402,8 @@ mod tests {
 
     #[tokio::test]
     async fn unhealthy_masters_are_left() {
-        let (one, two) = (patient_master(1).await, patient_master(2).await);
+        let one = patient_master(1).await;
+        let two = patient_master(2).await;
         let ready = Arc::new(Mutex::new(vec![one, two]));
         let said = Arc::clone(&ready);
         let masters = LoadBalancer::with_health_check(vec![one, two], move |master| {
@@ -412,7 +416,8 @@ mod tests {
             assert_eq!(stream.read_u8().await.unwrap(), name);
             stream
         };
-        let (mut asking, mut silent) = (open(1).await, open(1).await);
+        let mut asking = open(1).await;
+        let mut silent = open(1).await;
         let all_asked = async |asking: &mut TcpStream| {
             // The server sends nothing more, so a read only detects the end.
             let asks = async {
@@ -443,7 +448,8 @@ mod tests {
 
     #[tokio::test]
     async fn connections_to_masters_without_quorum_and_to_removed_ones_are_closed() {
-        let (one, two) = (patient_master(1).await, patient_master(2).await);
+        let one = patient_master(1).await;
+        let two = patient_master(2).await;
         let masters = LoadBalancer::new(vec![]);
         masters.follow(&[one, two]);
         let (port, cancel, serving) = serve(&masters).await;
@@ -453,7 +459,8 @@ mod tests {
             stream
         };
         let broken = async |mut stream: TcpStream| stream.read_u8().await.unwrap_err();
-        let (asked, watching) = (open(1).await, open(1).await);
+        let asked = open(1).await;
+        let watching = open(1).await;
         masters.lost_quorum(port);
         masters.lost_quorum(asked.local_addr().unwrap());
         broken(asked).await;
@@ -472,7 +479,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_waits_for_no_checks_after_all_have_failed() {
-        let (one, two) = (patient_master(1).await, patient_master(2).await);
+        let one = patient_master(1).await;
+        let two = patient_master(2).await;
         let masters = LoadBalancer::with_health_check(vec![one, two], |_| async { false }.boxed());
         let masters = LoadBalancer { gets_reports: true, ..masters };
         for checks in [2, 0] {
@@ -485,7 +493,8 @@ mod tests {
     async fn the_checks_of_slow_masters_run_at_once() {
         let all = vec![patient_master(1).await, patient_master(2).await, patient_master(3).await];
         // No check ends before all have begun.
-        let (first, begun) = (all[0], Arc::new(tokio::sync::Barrier::new(all.len())));
+        let first = all[0];
+        let begun = Arc::new(tokio::sync::Barrier::new(all.len()));
         let masters = LoadBalancer::with_health_check(all, move |_| {
             let begun = Arc::clone(&begun);
             async move { begun.wait().map(|_| false).await }.boxed()
@@ -496,7 +505,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_unanswered_request_makes_a_node_leave_a_master_that_hangs() {
-        let (one, two) = (patient_master(1).await, patient_master(2).await);
+        let one = patient_master(1).await;
+        let two = patient_master(2).await;
         let hangs = AtomicBool::new(false);
         let masters = LoadBalancer::with_health_check(vec![one, two], move |master| {
             Box::pin(std::future::ready(master == two || !hangs.swap(true, Ordering::Relaxed)))

@@ -5,7 +5,9 @@ use super::schema::Schema;
 /// The path as it is appended to that of the value: `.spec['a.b']` is `.spec.a.b` for a
 /// declared field, and `.spec[a.b]` for a key of a map. `None` unless the schema has it.
 pub(super) fn normalize(path: &str, schema: Schema<'_>) -> Option<String> {
-    let (mut rest, mut schema, mut out) = (path, schema, String::new());
+    let mut rest = path;
+    let mut schema = schema;
+    let mut out = String::new();
     while !rest.is_empty() {
         let name = if let Some(after) = rest.strip_prefix('.') {
             let end = after.find(['.', '[', ']']).unwrap_or(after.len());

@@ -114,11 +114,13 @@ impl Rules {
             })
             .collect();
         let mut below = |name: &str| {
-            let (schema, node) = (schema.inner(name)?, node.inner(name)?);
+            let schema = schema.inner(name)?;
+            let node = node.inner(name)?;
             let decl = decl.element().filter(|_| schema.has_rules())?;
             Rules::of(schema, node, decl, unnamed).map(Box::new)
         };
-        let (additional, items) = (below("additionalProperties"), below("items"));
+        let additional = below("additionalProperties");
+        let items = below("items");
         let branches = schema.list("allOf").iter().map(Schema).enumerate();
         let all_of: Vec<(usize, Rules)> = branches
             .filter_map(|(index, branch)| Some((index, Rules::of(branch, node, decl, unnamed)?)))

@@ -142,8 +142,8 @@ fn ownership(schema: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) 
     let keys: Vec<&str> = (schema.get("x-kubernetes-list-map-keys").and_then(Value::as_array))
         .map(|keys| keys.iter().filter_map(Value::as_str).collect())
         .unwrap_or_default();
-    let (type_path, keys_path) =
-        (path.child("x-kubernetes-list-type"), path.child("x-kubernetes-list-map-keys"));
+    let type_path = path.child("x-kubernetes-list-type");
+    let keys_path = path.child("x-kubernetes-list-map-keys");
     if !keys.is_empty() && list_type != Some("map") {
         let why = "must be map if x-kubernetes-list-map-keys is non-empty";
         match list_type {

@@ -73,7 +73,8 @@ pub(crate) fn check(schema: &Value, path: &Path<'_>, has_status: bool) -> Vec<Fi
     let mut found = errors.into_vec();
     if is_structural && found.is_empty() {
         let compiled = Schema::read(schema);
-        let (mut defaulter, mut work) = (Defaulter::default(), super::validate::WORK);
+        let mut defaulter = Defaulter::default();
+        let mut work = super::validate::WORK;
         defaults(&compiled, &mut defaulter, &mut work, &mut path.to_string(), &mut found);
     }
     if found.is_empty() {
@@ -139,11 +140,9 @@ enum Level {
 /// Checks that every value has one type, and that `x-kubernetes-` fields agree.
 fn structure(schema: &Map<String, Value>, level: Level, path: &Path<'_>, errors: &mut Errors) {
     let kind = text(schema, "type");
-    let (embedded, preserves, int_or_string) = (
-        flag(schema, "x-kubernetes-embedded-resource"),
-        flag(schema, "x-kubernetes-preserve-unknown-fields"),
-        flag(schema, "x-kubernetes-int-or-string"),
-    );
+    let embedded = flag(schema, "x-kubernetes-embedded-resource");
+    let preserves = flag(schema, "x-kubernetes-preserve-unknown-fields");
+    let int_or_string = flag(schema, "x-kubernetes-int-or-string");
     let type_path = path.child("type");
     match object(schema, "items") {
         None if kind == "array" => errors.required(&path.child("items"), "must be specified"),
@@ -331,7 +330,8 @@ fn complete(
         let outer = object(outer, "items");
         complete(items, outer, &path.child("items"), &outer_path.child("items"), errors);
     }
-    let (fields, outer_fields) = (path.child("properties"), outer_path.child("properties"));
+    let fields = path.child("properties");
+    let outer_fields = outer_path.child("properties");
     for (name, schema) in properties(schema) {
         let outer = object(outer, "properties").and_then(|all| object(all, name));
         complete(schema, outer, &fields.key(name), &outer_fields.key(name), errors);

@@ -59,7 +59,8 @@ pub(super) fn match_resources(errors: &mut Errors, resources: &MatchResources, p
 
 /// Checks a rule. Those of webhooks are rules without names.
 pub(super) fn rule(errors: &mut Errors, rule: &NamedRuleWithOperations, path: &Path<'_>) {
-    let (objects, at) = (list(&rule.resource_names), path.child("resourceNames"));
+    let objects = list(&rule.resource_names);
+    let at = path.child("resourceNames");
     each(errors, objects, &at, |errors, name, path| {
         errors.format(path, name, names::path_segment);
     });

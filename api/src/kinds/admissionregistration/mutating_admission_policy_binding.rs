@@ -38,7 +38,8 @@ impl Validate for MutatingAdmissionPolicyBinding {
 
     fn validate(errors: &mut Errors, binding: &Self) {
         let spec = or_default(&binding.spec);
-        let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
+        let name = text(&spec.policy_name);
+        let path = SPEC.child("policyName");
         errors.required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
             param_ref(errors, &as_v1(parameters), &SPEC.child("paramRef"));

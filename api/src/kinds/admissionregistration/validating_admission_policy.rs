@@ -73,7 +73,8 @@ impl Validate for ValidatingAdmissionPolicy {
         variables(errors, list(&spec.variables), &mut options);
         let env = admission::env(&options);
         let messages = admission::env(&Options { authorizer: false, ..options });
-        let (validations, annotations) = (list(&spec.validations), list(&spec.audit_annotations));
+        let validations = list(&spec.validations);
+        let annotations = list(&spec.audit_annotations);
         if validations.is_empty() && annotations.is_empty() {
             let detail = "validations or auditAnnotations must contain at least one item";
             errors.required(&SPEC.child("validations"), detail);
@@ -123,8 +124,8 @@ impl Validate for ValidatingAdmissionPolicy {
         }
         let status = or_default(&new.status);
         condition::conditions(errors, list(&status.conditions), &STATUS.child("conditions"));
-        let (checked, path) =
-            (or_default(&status.type_checking), STATUS.child("typeChecking.expressionWarnings"));
+        let checked = or_default(&status.type_checking);
+        let path = STATUS.child("typeChecking.expressionWarnings");
         each(errors, list(&checked.expression_warnings), &path, |errors, it, path| {
             errors.non_empty(&it.warning, &path.child("warning"));
             errors.non_empty(it.field_ref.trim(), &path.child("fieldRef"));
@@ -146,7 +147,8 @@ fn audit_annotations(
     distinct(errors, annotations.iter().map(|it| &it.key), &path, Some("key"));
     each(errors, annotations, &path, |errors, annotation, path| {
         label_key(errors, &format!("{policy}/{}", annotation.key), &path.child("key"));
-        let (source, path) = (annotation.value_expression.trim(), path.child("valueExpression"));
+        let source = annotation.value_expression.trim();
+        let path = path.child("valueExpression");
         if source.is_empty() {
             errors.required(&path, "valueExpression is not specified");
         } else if source.len() > MAX_BYTES {

@@ -39,7 +39,8 @@ impl Validate for ValidatingAdmissionPolicyBinding {
 
     fn validate(errors: &mut Errors, binding: &Self) {
         let spec = or_default(&binding.spec);
-        let (name, path) = (text(&spec.policy_name), SPEC.child("policyName"));
+        let name = text(&spec.policy_name);
+        let path = SPEC.child("policyName");
         errors.required_format(&path, name, names::dns1123_subdomain);
         if let Some(parameters) = &spec.param_ref {
             param_ref(errors, parameters, &SPEC.child("paramRef"));
@@ -47,7 +48,8 @@ impl Validate for ValidatingAdmissionPolicyBinding {
         if let Some(resources) = &spec.match_resources {
             match_resources(errors, resources, &SPEC.child("matchResources"));
         }
-        let (actions, path) = (list(&spec.validation_actions), SPEC.child("validationActions"));
+        let actions = list(&spec.validation_actions);
+        let path = SPEC.child("validationActions");
         if actions.is_empty() {
             errors.required(&path, "");
         }

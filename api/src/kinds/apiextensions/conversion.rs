@@ -10,7 +10,8 @@ use crate::validation::webhook::{client_config, review_versions};
 
 /// Checks `spec.conversion`. The API server reads the `caBundle`.
 pub(super) fn validate(errors: &mut Errors, spec: &Value) {
-    let (conversion, path) = (&spec["conversion"], SPEC.child("conversion"));
+    let conversion = &spec["conversion"];
+    let path = SPEC.child("conversion");
     if !conversion.is_object() {
         return;
     }
@@ -18,8 +19,8 @@ pub(super) fn validate(errors: &mut Errors, spec: &Value) {
     errors.required_one_of(&path.child("strategy"), Some(strategy), &["None", "Webhook"]);
     let versions: Vec<String> =
         decode(&conversion["webhook"]["conversionReviewVersions"]).unwrap_or_default();
-    let (client_path, versions_path) =
-        (path.child("webhookClientConfig"), path.child("conversionReviewVersions"));
+    let client_path = path.child("webhookClientConfig");
+    let versions_path = path.child("conversionReviewVersions");
     if strategy != "Webhook" {
         for (path, is_set) in
             [(client_path, client(spec).is_some()), (versions_path, !versions.is_empty())]

@@ -30,7 +30,8 @@ pub(super) fn create(object: &Value) -> Vec<FieldError> {
         Err(_) => Vec::new(),
     };
     let mut own = Errors::new();
-    let (spec, name) = (&object["spec"], meta::name(object));
+    let spec = &object["spec"];
+    let name = meta::name(object);
     if name != format!("{}.{}", text(&spec["names"]["plural"]), text(&spec["group"])) {
         let why = r#"must be spec.names.plural+"."+spec.group"#;
         own.invalid(&Path::root("metadata.name"), name, why);
@@ -59,7 +60,8 @@ pub(super) fn update(object: &Value, old: &Value, part: Part) -> Vec<FieldError>
         ("/spec/group", "group", false),
         ("/spec/names/plural", "names.plural", false),
     ] {
-        let (new, old) = (object.pointer(pointer), old.pointer(pointer));
+        let new = object.pointer(pointer);
+        let old = old.pointer(pointer);
         if new != old && (established || !only_established) {
             own.invalid(&SPEC.child(path), new.cloned().unwrap_or_default(), IMMUTABLE);
         }
@@ -267,7 +269,8 @@ fn scale(scale: &Value, path: &Path<'_>, errors: &mut Errors) {
         ),
     ] {
         let path = path.child("scale");
-        let (path, value) = (path.child(name), text(&scale[name]));
+        let path = path.child(name);
+        let value = text(&scale[name]);
         if value.is_empty() {
             if name != "labelSelectorPath" {
                 errors.required(&path, "");
@@ -285,7 +288,8 @@ fn printer_column(column: &Value, path: &Path<'_>, errors: &mut Errors) {
     const FORMATS: [&str; 8] =
         ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
     errors.non_empty(text(&column["name"]), &path.child("name"));
-    let (kind, types) = (text(&column["type"]), format!("must be one of {}", TYPES.join(",")));
+    let kind = text(&column["type"]);
+    let types = format!("must be one of {}", TYPES.join(","));
     if kind.is_empty() {
         errors.required(&path.child("type"), types);
     } else if !TYPES.contains(&kind) {
@@ -296,7 +300,8 @@ fn printer_column(column: &Value, path: &Path<'_>, errors: &mut Errors) {
         let why = format!("must be one of {}", FORMATS.join(","));
         errors.invalid(&path.child("format"), format, why);
     }
-    let (json_path, path) = (text(&column["jsonPath"]), path.child("JSONPath"));
+    let json_path = text(&column["jsonPath"]);
+    let path = path.child("JSONPath");
     if json_path.is_empty() {
         errors.required(&path, "");
     } else {
@@ -313,7 +318,8 @@ fn selectable(version: &Value, path: &Path<'_>, errors: &mut Errors) {
     let mut seen = HashSet::new();
     for (at, field) in fields.iter().enumerate() {
         let path = path.index(at);
-        let (path, value) = (path.child("jsonPath"), text(&field["jsonPath"]));
+        let path = path.child("jsonPath");
+        let value = text(&field["jsonPath"]);
         if value.is_empty() {
             errors.required(&path, "");
             continue;

@@ -68,7 +68,8 @@ impl Validate for APIService {
 
     fn validate(errors: &mut Errors, service: &Self) {
         let spec = or_default(&service.spec);
-        let (group, version) = (text(&spec.group), text(&spec.version));
+        let group = text(&spec.group);
+        let version = text(&spec.version);
         let name = text(&service.metadata.name);
         let wanted = format!("{version}.{group}");
         if name != wanted {
@@ -222,7 +223,8 @@ mod tests {
     /// server serves itself.
     #[test]
     fn a_local_group_version_may_name_a_service() {
-        let (local, elsewhere) = (with(json!({"service": null})), with(json!({})));
+        let local = with(json!({"service": null}));
+        let elsewhere = with(json!({}));
         for (new, old) in [(&elsewhere, &local), (&local, &elsewhere)] {
             assert_eq!(new.update_errors(old, Part::Main), []);
         }

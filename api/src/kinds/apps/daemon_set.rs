@@ -85,7 +85,8 @@ impl Validate for DaemonSet {
             let before = or_default(&old.status).collision_count;
             return progress(errors, status.observed_generation, status.collision_count, before);
         }
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         spec_rules(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
     }
@@ -114,7 +115,8 @@ fn rolling_update(errors: &mut Errors, rolling: &RollingUpdateDaemonSet, path: &
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);
-    let (unavailable_path, surge_path) = (path.child("maxUnavailable"), path.child("maxSurge"));
+    let unavailable_path = path.child("maxUnavailable");
+    let surge_path = path.child("maxSurge");
     for (value, path) in [(unavailable, &unavailable_path), (surge, &surge_path)] {
         count_or_percent(errors, value, path);
         at_most_100_percent(errors, value, path);

@@ -40,7 +40,8 @@ fn selected_template(
     selector: &LabelSelector,
     kind: &str,
 ) {
-    let (path, before) = (SPEC.child("selector"), errors.len());
+    let path = SPEC.child("selector");
+    let before = errors.len();
     label_selector(errors, Some(selector), &path);
     if errors.len() > before && kind != "DaemonSet" {
         errors.invalid(&path, json(selector), "invalid label selector");

@@ -53,7 +53,8 @@ impl Validate for ReplicaSet {
             errors.counts(&STATUS, &[("terminatingReplicas", of.terminating_replicas)]);
             return;
         }
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         replica_set_spec(errors, &new);
         errors.immutable(&SPEC.child("selector"), &new.selector, &old.selector);
     }

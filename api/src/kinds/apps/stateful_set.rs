@@ -96,7 +96,8 @@ impl Validate for StatefulSet {
             let before = or_default(&old.status).collision_count;
             return progress(errors, status.observed_generation, status.collision_count, before);
         }
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         spec_rules(errors, &new);
         only_mutable_fields(errors, &new, &old);
     }

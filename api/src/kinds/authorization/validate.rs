@@ -74,7 +74,8 @@ fn access(metadata: &ObjectMeta, spec: &Value) -> Errors {
 }
 
 fn selector(errors: &mut Errors, selector: &Value, of_labels: bool, path: &Path<'_>) {
-    let (requirements, all) = (items(&selector["requirements"]), path.child("requirements"));
+    let requirements = items(&selector["requirements"]);
+    let all = path.child("requirements");
     match (untyped::text(&selector["rawSelector"]), requirements) {
         ("", []) => errors.required(&all, "requirements or rawSelector is required"),
         ("", _) | (_, []) => {}
@@ -85,7 +86,8 @@ fn selector(errors: &mut Errors, selector: &Value, of_labels: bool, path: &Path<
     }
     for (index, requirement) in requirements.iter().enumerate() {
         let path = all.index(index);
-        let (key, values) = (untyped::text(&requirement["key"]), items(&requirement["values"]));
+        let key = untyped::text(&requirement["key"]);
+        let values = items(&requirement["values"]);
         let of_values = path.child("values");
         // Newer clients may send operators that are unknown here.
         match (untyped::text(&requirement["operator"]), values) {

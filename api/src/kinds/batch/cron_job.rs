@@ -138,7 +138,8 @@ static PRINTER: Printer = Printer {
         Column::text("Last Schedule", "Time since a job was started."),
     ],
     row: |object, now| {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let last = match &status["lastScheduleTime"] {
             Value::Null => NONE.to_owned(),
             time => table::since(time, now),

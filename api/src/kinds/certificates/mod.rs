@@ -69,8 +69,10 @@ impl Validate for CertificateSigningRequest {
         if new.spec != old.spec {
             errors.invalid(&SPEC, json(&new.spec), IMMUTABLE);
         }
-        let (new, old) = (or_default(&new.status), or_default(&old.status));
-        let (now, before) = (list(&new.conditions), list(&old.conditions));
+        let new = or_default(&new.status);
+        let old = or_default(&old.status);
+        let now = list(&new.conditions);
+        let before = list(&old.conditions);
         approval_is_final(errors, now, before, part);
         conditions(errors, now);
         if certificate(&old).is_some() && certificate(&new) != certificate(&old) {

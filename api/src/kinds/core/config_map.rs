@@ -23,7 +23,8 @@ pub(super) const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
 impl Validate for ConfigMap {
     fn validate(errors: &mut Errors, map: &Self) {
-        let (data, binary) = (Path::root("data"), Path::root("binaryData"));
+        let data = Path::root("data");
+        let binary = Path::root("binaryData");
         let mut bytes = 0;
         for (key, value) in map.data.iter().flatten() {
             errors.format(&data.key(key), key, names::config_key);
@@ -48,7 +49,8 @@ impl Validate for ConfigMap {
             if new.data.iter().flatten().ne(old.data.iter().flatten()) {
                 errors.forbidden(&Path::root("data"), IMMUTABLE);
             }
-            let (new, old) = (new.binary_data.iter().flatten(), old.binary_data.iter().flatten());
+            let new = new.binary_data.iter().flatten();
+            let old = old.binary_data.iter().flatten();
             if new.ne(old) {
                 errors.forbidden(&Path::root("binaryData"), IMMUTABLE);
             }

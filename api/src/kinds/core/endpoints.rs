@@ -45,7 +45,8 @@ fn subsets(errors: &mut Errors, subsets: &[EndpointSubset]) {
     let path = Path::root("subsets");
     for (index, subset) in subsets.iter().enumerate() {
         let path = path.index(index);
-        let (ready, waiting) = (list(&subset.addresses), list(&subset.not_ready_addresses));
+        let ready = list(&subset.addresses);
+        let waiting = list(&subset.not_ready_addresses);
         if ready.is_empty() && waiting.is_empty() {
             errors.required(&path, "must specify `addresses` or `notReadyAddresses`");
         }

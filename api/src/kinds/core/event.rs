@@ -44,8 +44,8 @@ impl Validate for Event {
     /// Checks an Event. One with an `eventTime` is of the newer style, which asks for more.
     fn validate(errors: &mut Errors, event: &Self) {
         let is_newer = event.event_time.is_some();
-        let (namespace, about) =
-            (text(&event.metadata.namespace), text(&event.involved_object.namespace));
+        let namespace = text(&event.metadata.namespace);
+        let about = text(&event.involved_object.namespace);
         let is_at_home = match about {
             "" => namespace == "default" || (is_newer && namespace == "kube-system"),
             _ => is_newer || about == namespace,

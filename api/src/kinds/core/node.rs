@@ -113,9 +113,11 @@ impl Validate for Node {
     /// family may be added, so that a running cluster can become dual-stack.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         let path = Path::root("spec");
-        let (assigned, wanted) = (list(&old.pod_cidrs), list(&new.pod_cidrs));
+        let assigned = list(&old.pod_cidrs);
+        let wanted = list(&new.pod_cidrs);
         if !wanted.starts_with(assigned) {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             errors.forbidden(&path.child("podCIDRs"), detail);

@@ -92,7 +92,8 @@ impl Validate for PersistentVolume {
         }
         Self::validate(errors, new);
         let may_move = Transfer::of(old).is_some() && is_in_data_dir(old) && is_in_data_dir(new);
-        let (new, mut old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let mut old = or_default(&old.spec);
         if may_move {
             old.to_mut().local.clone_from(&new.local);
             old.to_mut().node_affinity = None;
@@ -141,7 +142,8 @@ fn same_nodes(new: &VolumeNodeAffinity, old: &VolumeNodeAffinity) -> bool {
         ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
         ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
     ];
-    let (new, mut old) = (or_default(&new.required), or_default(&old.required).into_owned());
+    let new = or_default(&new.required);
+    let mut old = or_default(&old.required).into_owned();
     for (new, old) in new.node_selector_terms.iter().zip(&mut old.node_selector_terms) {
         for (new, old) in
             list(&new.match_expressions).iter().zip(old.match_expressions.iter_mut().flatten())
@@ -292,7 +294,8 @@ static PRINTER: Printer = Printer {
         Column::wide("VolumeMode", "File system or block device."),
     ],
     row: |object, now| {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let claim = match &spec["claimRef"] {
             Value::Null => String::new(),
             claim => table::pair(claim, "namespace", "name"),

@@ -81,7 +81,8 @@ impl Validate for ResourceQuota {
             return;
         }
         Self::validate(errors, new);
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         if BTreeSet::from_iter(list(&new.scopes)) != BTreeSet::from_iter(list(&old.scopes)) {
             errors.invalid(&SPEC.child("scopes"), json(&new.scopes), IMMUTABLE);
         }
@@ -199,7 +200,8 @@ static PRINTER: Printer = Printer {
         AGE,
     ],
     row: |object, now| {
-        let (mut requests, mut limits) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut limits = Vec::new();
         for (resource, hard) in object["status"]["hard"].as_object().into_iter().flatten() {
             let used = table::text_or(&object["status"]["used"][resource], "0");
             let cell = format!("{resource}: {used}/{}", table::text_or(hard, "0"));

@@ -79,7 +79,8 @@ impl Validate for Event {
         if new.series != old.series {
             series(errors, new);
         }
-        let (mut new, mut old) = (json(new), json(old));
+        let mut new = json(new);
+        let mut old = json(old);
         events::to_core(&mut new);
         events::to_core(&mut old);
         let fields =

@@ -74,7 +74,8 @@ fn policy_rules(errors: &mut Errors, rule: &PolicyRulesWithSubjects, path: &Path
         errors.required(&path.child("subjects"), "subjects must contain at least one value");
     }
     each(errors, &rule.subjects, &path.child("subjects"), subject);
-    let (resources, others) = (list(&rule.resource_rules), list(&rule.non_resource_rules));
+    let resources = list(&rule.resource_rules);
+    let others = list(&rule.non_resource_rules);
     if resources.is_empty() && others.is_empty() {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         errors.required(path, detail);
@@ -153,7 +154,8 @@ fn resource_rule(errors: &mut Errors, rule: &ResourcePolicyRule, path: &Path<'_>
             "resource rules that are not cluster scoped must supply at least one namespace";
         errors.required(&path.child("namespaces"), detail);
     }
-    let (namespaces, path) = (list(&rule.namespaces), path.child("namespaces"));
+    let namespaces = list(&rule.namespaces);
+    let path = path.child("namespaces");
     if !lone_wildcard(errors, namespaces, &path, "namespaces") {
         each(errors, namespaces, &path, |errors, name, path| {
             errors.format(path, name, names::dns1123_label);

@@ -20,7 +20,8 @@ pub(crate) const ENTRIES: &[Resource] = &[flow_schema::ENTRY, priority_level_con
 
 /// Checks the types of the conditions in a status.
 fn condition_types<'a>(errors: &mut Errors, types: impl Iterator<Item = &'a str>) {
-    let (types, path) = (Vec::from_iter(types), STATUS.child("conditions"));
+    let types = Vec::from_iter(types);
+    let path = STATUS.child("conditions");
     distinct(errors, &types, &path, Some("type"));
     each(errors, &types, &path, |errors, name, path| errors.non_empty(name, &path.child("type")));
 }

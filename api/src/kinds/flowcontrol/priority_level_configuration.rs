@@ -63,7 +63,8 @@ impl Validate for PriorityLevelConfiguration {
                 errors.forbidden(&SPEC.child("limited"), detail);
             }
             ("Exempt", None) => {
-                let (exempt, path) = (or_default(&spec.exempt), SPEC.child("exempt"));
+                let exempt = or_default(&spec.exempt);
+                let path = SPEC.child("exempt");
                 errors.counts(
                     &path,
                     &[("nominalConcurrencyShares", exempt.nominal_concurrency_shares)],
@@ -142,8 +143,8 @@ fn queues(errors: &mut Errors, queuing: &QueuingConfiguration, path: &Path<'_>) 
             errors.invalid(&path.child(field), value, "must be positive");
         }
     }
-    let (hand, queues) =
-        (queuing.hand_size.unwrap_or_default(), queuing.queues.unwrap_or_default());
+    let hand = queuing.hand_size.unwrap_or_default();
+    let queues = queuing.queues.unwrap_or_default();
     if hand > queues {
         let detail = format!("should not be greater than queues ({queues})");
         errors.invalid(&path.child("handSize"), hand, detail);

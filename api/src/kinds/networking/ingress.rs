@@ -47,7 +47,8 @@ impl Validate for Ingress {
         let balancer = or_default(&status.load_balancer);
         let path = STATUS.child("loadBalancer.ingress");
         each(errors, list(&balancer.ingress), &path, |errors, address, path| {
-            let (ip, host) = (text(&address.ip), text(&address.hostname));
+            let ip = text(&address.ip);
+            let host = text(&address.hostname);
             errors.optional_format(&path.child("ip"), ip, names::ip);
             let path = path.child("hostname");
             if names::ip(host).is_empty() {
@@ -170,7 +171,8 @@ fn ingress_backend(errors: &mut Errors, backend: &IngressBackend, path: &Path<'_
                 names::dns1035_label,
             );
             let port = or_default(&service.port);
-            let (name, number) = (text(&port.name), port.number.unwrap_or_default());
+            let name = text(&port.name);
+            let number = port.number.unwrap_or_default();
 
             if !name.is_empty() && number != 0 {
                 errors.invalid(path, "", "cannot set both port name & port number");

@@ -66,7 +66,8 @@ impl Validate for IngressClass {
     /// Checks an update of an IngressClass: the controller is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         errors.immutable(&SPEC.child("controller"), &new.controller, &old.controller);
     }
 }

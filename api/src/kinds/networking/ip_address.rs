@@ -31,7 +31,8 @@ impl Validate for IPAddress {
         let path = SPEC.child("parentRef");
         let spec = or_default(&address.spec);
         let parent = &spec.parent_ref;
-        let (group, namespace) = (text(&parent.group), text(&parent.namespace));
+        let group = text(&parent.group);
+        let namespace = text(&parent.namespace);
         errors.optional_format(&path.child("group"), group, names::dns1123_subdomain);
         errors.required_format(&path.child("resource"), &parent.resource, names::path_segment);
         errors.required_format(&path.child("name"), &parent.name, names::path_segment);
@@ -41,7 +42,8 @@ impl Validate for IPAddress {
     /// Checks an update of an IPAddress: the owner is immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         errors.immutable(&SPEC.child("parentRef"), &new.parent_ref, &old.parent_ref);
     }
 }

@@ -61,7 +61,8 @@ impl Validate for ServiceCIDR {
         if part != Part::Main {
             return;
         }
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
         service_ranges(errors, &new);
         let grown = list(&old.cidrs).len() == 1 && list(&new.cidrs).starts_with(list(&old.cidrs));
         if !grown {
@@ -71,7 +72,8 @@ impl Validate for ServiceCIDR {
 }
 
 fn service_ranges(errors: &mut Errors, spec: &ServiceCIDRSpec) {
-    let (cidrs, path) = (list(&spec.cidrs), SPEC.child("cidrs"));
+    let cidrs = list(&spec.cidrs);
+    let path = SPEC.child("cidrs");
     if cidrs.is_empty() {
         errors.required(&path, "at least one CIDR required");
     }

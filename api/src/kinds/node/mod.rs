@@ -38,7 +38,8 @@ impl Validate for RuntimeClass {
         if let Some(rules) = &class.scheduling {
             let path = Path::root("scheduling");
             labels(errors, rules.node_selector.as_ref(), &path.child("nodeSelector"));
-            let (tolerations, path) = (list(&rules.tolerations), path.child("tolerations"));
+            let tolerations = list(&rules.tolerations);
+            let path = path.child("tolerations");
             scheduling::tolerations(errors, tolerations, &path);
             let keys = tolerations.iter().map(|it| [&it.key, &it.operator, &it.value, &it.effect]);
             distinct(errors, keys, &path, None);

@@ -21,8 +21,10 @@ const MAX_CONSUMERS: usize = 256;
 
 /// Checks an update of the status. An allocation can come and go, but not change.
 pub(super) fn validate_update(errors: &mut Errors, claim: &ResourceClaim, old: &ResourceClaim) {
-    let (status, before) = (or_default(&claim.status), or_default(&old.status));
-    let (consumers, path) = (list(&status.reserved_for), STATUS.child("reservedFor"));
+    let status = or_default(&claim.status);
+    let before = or_default(&old.status);
+    let consumers = list(&status.reserved_for);
+    let path = STATUS.child("reservedFor");
     at_most(errors, MAX_CONSUMERS, consumers, &path, |errors, it, path| {
         for (field, value) in [("resource", &it.resource), ("name", &it.name), ("uid", &it.uid)] {
             errors.non_empty(value, &path.child(field));
@@ -42,7 +44,8 @@ pub(super) fn validate_update(errors: &mut Errors, claim: &ResourceClaim, old: &
         (Some(new), None) => allocation(errors, new, &or_default(&claim.spec.devices), &path),
         (None, _) => {}
     }
-    let (devices, path) = (list(&status.devices), STATUS.child("devices"));
+    let devices = list(&status.devices);
+    let path = STATUS.child("devices");
     distinct(errors, devices.iter().map(id), &path, None);
     let allocated = allocated(&status);
     each(errors, devices, &path, |errors, device, path| {
@@ -56,9 +59,11 @@ pub(super) fn validate_update(errors: &mut Errors, claim: &ResourceClaim, old: &
 /// Removes the state of devices that an update releases.
 pub(crate) fn drop_released(new: &mut Value, old: &Value) {
     let read = |claim: &Value| decode::<ResourceClaimStatus>(&claim["status"]).unwrap_or_default();
-    let (mut status, old) = (read(new), read(old));
+    let mut status = read(new);
+    let old = read(old);
     let Some(mut devices) = status.devices.take() else { return };
-    let (now, before) = (allocated(&status), allocated(&old));
+    let now = allocated(&status);
+    let before = allocated(&old);
     devices.retain(|device| now.contains(&id(device)) || !before.contains(&id(device)));
     status.devices = Some(devices).filter(|devices| !devices.is_empty());
     new.put(&["status"], json(&status));
@@ -80,7 +85,8 @@ fn allocation(
     claim: &DeviceClaim,
     path: &Path<'_>,
 ) {
-    let (devices, at) = (or_default(&result.devices), path.child("devices.results"));
+    let devices = or_default(&result.devices);
+    let at = path.child("devices.results");
     at_most(errors, MAX_ITEMS, list(&devices.results), &at, |errors, result, path| {
         request_name(errors, &result.request, claim, &path.child("request"));
         csi_driver(errors, &result.driver, &path.child("driver"));
@@ -103,13 +109,15 @@ fn allocation(
 }
 
 fn device_status(errors: &mut Errors, device: &AllocatedDeviceStatus, path: &Path<'_>) {
-    let (conditions, at) = (list(&device.conditions), path.child("conditions"));
+    let conditions = list(&device.conditions);
+    let at = path.child("conditions");
     errors.max_items(&at, conditions.len(), 8);
     condition::conditions(errors, conditions, &at);
     if let Some(data) = &device.data {
         driver_data(errors, &data.0, &path.child("data"));
     }
-    let (network, path) = (or_default(&device.network_data), path.child("networkData"));
+    let network = or_default(&device.network_data);
+    let path = path.child("networkData");
     for (field, value, max) in [
         ("interfaceName", &network.interface_name, 256),
         ("hardwareAddress", &network.hardware_address, 128),

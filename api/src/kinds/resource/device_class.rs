@@ -23,7 +23,8 @@ impl Validate for DeviceClass {
 
     fn validate(errors: &mut Errors, class: &Self) {
         selectors(errors, list(&class.spec.selectors), &SPEC);
-        let (config, path) = (list(&class.spec.config), SPEC.child("config"));
+        let config = list(&class.spec.config);
+        let path = SPEC.child("config");
         at_most(errors, MAX_ITEMS, config, &path, |errors, config, path| {
             opaque(errors, config.opaque.as_ref(), path);
         });

@@ -91,7 +91,8 @@ fn driver_data(errors: &mut Errors, data: &Value, path: &Path<'_>) {
 fn selectors(errors: &mut Errors, selectors: &[DeviceSelector], path: &Path<'_>) {
     at_most(errors, MAX_ITEMS, selectors, &path.child("selectors"), |errors, selector, path| {
         let Some(cel) = &selector.cel else { return errors.required(&path.child("cel"), "") };
-        let (source, path) = (cel.expression.as_str(), path.child("cel.expression"));
+        let source = cel.expression.as_str();
+        let path = path.child("cel.expression");
         if source.len() > MAX_BYTES {
             errors.too_long(&path, MAX_BYTES);
         } else if let Err(err) =

@@ -69,10 +69,12 @@ impl Validate for ResourceClaim {
 }
 
 pub(super) fn device_claim(errors: &mut Errors, claim: &DeviceClaim, path: &Path<'_>) {
-    let (requests, at) = (list(&claim.requests), path.child("requests"));
+    let requests = list(&claim.requests);
+    let at = path.child("requests");
     at_most(errors, MAX_ITEMS, requests, &at, request);
     distinct(errors, requests.iter().map(|request| &request.name), &at, None);
-    let (constraints, at) = (list(&claim.constraints), path.child("constraints"));
+    let constraints = list(&claim.constraints);
+    let at = path.child("constraints");
     at_most(errors, MAX_ITEMS, constraints, &at, |errors, constraint, path| {
         request_names(errors, list(&constraint.requests), claim, path);
         let path = path.child("matchAttribute");

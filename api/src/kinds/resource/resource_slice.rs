@@ -38,12 +38,14 @@ impl Validate for ResourceSlice {
         let pool = SPEC.child("pool");
         pool_name(errors, &spec.pool.name, &pool.child("name"));
         if spec.pool.resource_slice_count <= 0 {
-            let (path, given) = (pool.child("resourceSliceCount"), spec.pool.resource_slice_count);
+            let path = pool.child("resourceSliceCount");
+            let given = spec.pool.resource_slice_count;
             errors.invalid(&path, given, "must be greater than zero");
         }
         errors.non_negative(&pool.child("generation"), spec.pool.generation);
         nodes(errors, spec);
-        let (devices, path) = (list(&spec.devices), SPEC.child("devices"));
+        let devices = list(&spec.devices);
+        let path = SPEC.child("devices");
         at_most(errors, MAX_DEVICES, devices, &path, device);
         distinct(errors, devices.iter().map(|device| &device.name), &path, None);
     }
@@ -51,7 +53,8 @@ impl Validate for ResourceSlice {
     /// Checks an update of a ResourceSlice: driver, node and pool are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        let (new, old) = (&new.spec, &old.spec);
+        let new = &new.spec;
+        let old = &old.spec;
         errors.immutable(&SPEC.child("driver"), &new.driver, &old.driver);
         errors.immutable(&SPEC.child("nodeName"), &new.node_name, &old.node_name);
         errors.immutable(&SPEC.child("pool.name"), &new.pool.name, &old.pool.name);
@@ -64,7 +67,8 @@ fn nodes(errors: &mut Errors, spec: &ResourceSliceSpec) {
         errors.format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);
     }
     if let Some(selector) = &spec.node_selector {
-        let (terms, path) = (&selector.node_selector_terms, SPEC.child("nodeSelector"));
+        let terms = &selector.node_selector_terms;
+        let path = SPEC.child("nodeSelector");
         scheduling::node_selector(errors, selector, &path);
         if terms.len() != 1 {
             let detail = "must have exactly one node selector term";
@@ -91,7 +95,8 @@ fn nodes(errors: &mut Errors, spec: &ResourceSliceSpec) {
 
 fn device(errors: &mut Errors, device: &Device, path: &Path<'_>) {
     label(errors, &device.name, &path.child("name"));
-    let (attributes, capacity) = (or_default(&device.attributes), or_default(&device.capacity));
+    let attributes = or_default(&device.attributes);
+    let capacity = or_default(&device.capacity);
     let total = attributes.len() + capacity.len();
     if total > MAX_ITEMS {
         let detail =

@@ -64,7 +64,8 @@ impl Validate for PriorityClass {
         if new.value != old.value {
             errors.forbidden(&Path::root("value"), "may not be changed in an update.");
         }
-        let (new, old) = (&new.preemption_policy, &old.preemption_policy);
+        let new = &new.preemption_policy;
+        let old = &old.preemption_policy;
         errors.immutable(&Path::root("preemptionPolicy"), new, old);
     }
 }

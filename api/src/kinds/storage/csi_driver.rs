@@ -66,7 +66,8 @@ impl Validate for CSIDriver {
     /// Checks an update of a CSIDriver: properties of attached volumes are immutable.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
-        let (new, old) = (&new.spec, &old.spec);
+        let new = &new.spec;
+        let old = &old.spec;
         errors.immutable(&SPEC.child("attachRequired"), &new.attach_required, &old.attach_required);
         let path = SPEC.child("volumeLifecycleModes");
         errors.immutable(&path, &new.volume_lifecycle_modes, &old.volume_lifecycle_modes);
@@ -74,7 +75,8 @@ impl Validate for CSIDriver {
 }
 
 fn token_requests(errors: &mut Errors, spec: &CSIDriverSpec) {
-    let (requests, path) = (list(&spec.token_requests), SPEC.child("tokenRequests"));
+    let requests = list(&spec.token_requests);
+    let path = SPEC.child("tokenRequests");
     distinct(errors, requests.iter().map(|it| &it.audience), &path, Some("audience"));
     each(errors, requests, &path, |errors, request, path| {
         token_expiration(errors, request.expiration_seconds, path);

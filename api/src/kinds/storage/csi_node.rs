@@ -41,7 +41,8 @@ impl Validate for CSINode {
             let path = path.index(index);
             if let Some(before) = known.get(driver.name.as_str()) {
                 errors.immutable(&path.child("nodeID"), &driver.node_id, &before.node_id);
-                let (new, old) = (&driver.topology_keys, &before.topology_keys);
+                let new = &driver.topology_keys;
+                let old = &before.topology_keys;
                 errors.immutable(&path.child("topologyKeys"), new, old);
             }
         }
@@ -58,7 +59,8 @@ fn node_drivers(errors: &mut Errors, node: &CSINode) {
         if !seen.insert(&driver.name) {
             errors.duplicate(&path.child("name"), driver.name.as_str());
         }
-        let (id, at) = (driver.node_id.as_str(), path.child("nodeID"));
+        let id = driver.node_id.as_str();
+        let at = path.child("nodeID");
         if id.is_empty() {
             errors.required(&at, "");
         } else if id.len() > MAX_NODE_ID {

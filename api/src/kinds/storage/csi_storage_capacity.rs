@@ -24,7 +24,8 @@ pub(crate) const ENTRY: Resource = Resource {
 
 impl Validate for CSIStorageCapacity {
     fn validate(errors: &mut Errors, capacity: &Self) {
-        let (class, path) = (capacity.storage_class_name.as_str(), Path::root("storageClassName"));
+        let class = capacity.storage_class_name.as_str();
+        let path = Path::root("storageClassName");
         errors.format(&path, class, names::dns1123_subdomain);
         label_selector(errors, capacity.node_topology.as_ref(), &Path::root("nodeTopology"));
         if let Some(size) = &capacity.capacity {
@@ -36,7 +37,8 @@ impl Validate for CSIStorageCapacity {
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, _: Part) {
         Self::validate(errors, new);
         errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);
-        let (new, old) = (&new.storage_class_name, &old.storage_class_name);
+        let new = &new.storage_class_name;
+        let old = &old.storage_class_name;
         errors.immutable(&Path::root("storageClassName"), new, old);
     }
 }

@@ -60,7 +60,8 @@ impl Validate for StorageClass {
         unchanged(errors, "parameters", &new.parameters, &old.parameters);
         unchanged(errors, "provisioner", &new.provisioner, &old.provisioner);
         unchanged(errors, "reclaimPolicy", &new.reclaim_policy, &old.reclaim_policy);
-        let (new, old) = (&new.volume_binding_mode, &old.volume_binding_mode);
+        let new = &new.volume_binding_mode;
+        let old = &old.volume_binding_mode;
         errors.immutable(&Path::root("volumeBindingMode"), new, old);
     }
 }
@@ -68,8 +69,8 @@ impl Validate for StorageClass {
 fn topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
     let mut seen = HashSet::new();
     each(errors, terms, &Path::root("allowedTopologies"), |errors, term, path| {
-        let (labels, path) =
-            (list(&term.match_label_expressions), path.child("matchLabelExpressions"));
+        let labels = list(&term.match_label_expressions);
+        let path = path.child("matchLabelExpressions");
         each(errors, labels, &path, |errors, label, path| {
             if label.values.is_empty() {
                 errors.required(&path.child("values"), "");

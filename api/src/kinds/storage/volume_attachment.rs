@@ -73,7 +73,8 @@ impl Validate for VolumeAttachment {
         for (field, error) in
             [("attachError", &status.attach_error), ("detachError", &status.detach_error)]
         {
-            let (error, path) = (or_default(error), STATUS.child(field));
+            let error = or_default(error);
+            let path = STATUS.child(field);
             errors.max_bytes(&path.child("message"), text(&error.message).len(), 1024);
             errors.counts(&path, &[("errorCode", error.error_code)]);
         }

@@ -147,7 +147,8 @@ pub(super) fn probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
     if !version.since(34) {
         return None;
     }
-    let (mut names, mut hosts) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut hosts = BTreeSet::new();
     for container in containers(pod) {
         let probes = ["livenessProbe", "readinessProbe", "startupProbe"].map(|key| &container[key]);
         let hooks = ["postStart", "preStop"].map(|key| &container["lifecycle"][key]);
@@ -163,7 +164,8 @@ pub(super) fn probe_hosts(version: Version, pod: &Value) -> Option<Violation> {
     if names.is_empty() {
         return None;
     }
-    let (names, count) = (names.into_iter().collect::<Vec<_>>(), hosts.len());
+    let names = names.into_iter().collect::<Vec<_>>();
+    let count = hosts.len();
     let detail = format!(
         "{} {} {} {}",
         named(&names),
@@ -185,14 +187,16 @@ pub(super) fn proc_mount(version: Version, pod: &Value) -> Option<Violation> {
 }
 
 pub(super) fn se_linux(version: Version, pod: &Value) -> Option<Violation> {
-    let (mut kinds, mut user, mut role) = (BTreeSet::new(), false, false);
+    let mut kinds = BTreeSet::new();
+    let mut user = false;
+    let mut role = false;
     let mut bad = |context: &Value| {
         let options = &context["seLinuxOptions"];
         let kind = text(&options["type"]);
         let known = matches!(kind, "" | "container_t" | "container_init_t" | "container_kvm_t")
             || kind == "container_engine_t" && version.since(31);
-        let (sets_user, sets_role) =
-            (!text(&options["user"]).is_empty(), !text(&options["role"]).is_empty());
+        let sets_user = !text(&options["user"]).is_empty();
+        let sets_role = !text(&options["role"]).is_empty();
         if !known {
             kinds.insert(kind.to_owned());
         }

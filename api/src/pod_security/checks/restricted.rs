@@ -72,7 +72,8 @@ pub(super) fn volumes(_: Version, pod: &Value) -> Option<Violation> {
         "projected",
         "secret",
     ];
-    let (mut names, mut kinds) = (Vec::new(), BTreeSet::new());
+    let mut names = Vec::new();
+    let mut kinds = BTreeSet::new();
     for volume in items(&pod["spec"]["volumes"]) {
         let sources = volume.as_object().into_iter().flatten();
         let mut sources =
@@ -85,7 +86,8 @@ pub(super) fn volumes(_: Version, pod: &Value) -> Option<Violation> {
     if names.is_empty() {
         return None;
     }
-    let (count, many) = (names.len(), kinds.len());
+    let count = names.len();
+    let many = kinds.len();
     let detail = format!(
         "{} {} {} {} {}",
         plural("volume", "volumes", count),

@@ -129,7 +129,8 @@ mod tests {
         let schedule = Schedule::parse(schedule).unwrap();
         let (time, zone) = after.trim_end_matches(']').split_once('[').unwrap();
         let after = time_zone(zone).unwrap().to_zoned(time.parse().unwrap()).unwrap();
-        let (zone, since) = (after.time_zone(), after.timestamp());
+        let zone = after.time_zone();
+        let since = after.timestamp();
         let times = Times { schedule: &schedule, zone, since };
         let times: Vec<Timestamp> = times.after(since).take(count).collect();
         let shown = |at: &Timestamp| at.to_zoned(zone.clone()).strftime("%d %H:%M%:z").to_string();
@@ -178,8 +179,8 @@ mod tests {
 
     #[test]
     fn clocks_that_change_neither_skip_nor_repeat_a_run() {
-        let (spring, autumn) =
-            ("2026-03-29T00:40[Europe/Berlin]", "2026-10-25T00:40[Europe/Berlin]");
+        let spring = "2026-03-29T00:40[Europe/Berlin]";
+        let autumn = "2026-10-25T00:40[Europe/Berlin]";
         let cases = [
             // From 02:00 to 03:00 there is no time in spring.
             (

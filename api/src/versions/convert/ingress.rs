@@ -52,7 +52,8 @@ fn for_each_path(spec: &mut Map<String, Value>, mut change: impl FnMut(&mut Map<
 }
 
 fn backend_to_v1(backend: &mut Map<String, Value>) {
-    let (name, port) = (backend.remove("serviceName"), backend.remove("servicePort"));
+    let name = backend.remove("serviceName");
+    let port = backend.remove("servicePort");
     let mut service = Map::new();
     if let Some(name) = name {
         service.insert("name".into(), name);

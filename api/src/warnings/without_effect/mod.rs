@@ -97,7 +97,8 @@ pub(super) fn find(
         return found(value, path);
     }
     let (name, key, rest) = split_step(field);
-    let (value, path) = (&value[name], path.map_or(Path::root(name), |path| path.child(name)));
+    let value = &value[name];
+    let path = path.map_or(Path::root(name), |path| path.child(name));
     match key {
         None => find(value, rest, Some(&path), found),
         Some("") => {

@@ -20,7 +20,8 @@ pub(super) struct OneTimeKey {
 /// Encrypts `key` for the owner of the public key `recipient`.
 pub(super) fn wrap(key: &[u8; 32], recipient: &[u8]) -> Option<Vec<u8>> {
     let sender = OneTimeKey::generate()?;
-    let (public, mut body) = (sender.public.clone(), key.to_vec());
+    let public = sender.public.clone();
+    let mut body = key.to_vec();
     let parties = Aad::from([&public, recipient].concat());
     sender.agree(recipient)?.seal_in_place_append_tag(nonce(), parties, &mut body).ok()?;
     Some([public, body].concat())
@@ -35,7 +36,8 @@ impl OneTimeKey {
     /// Decrypts the result of [`wrap`].
     pub(super) fn open(self, wrapped: &[u8]) -> Option<[u8; 32]> {
         let (sender, body) = wrapped.split_at_checked(self.public.len())?;
-        let (parties, mut body) = (Aad::from([sender, &self.public].concat()), body.to_vec());
+        let parties = Aad::from([sender, &self.public].concat());
+        let mut body = body.to_vec();
         self.agree(sender)?.open_in_place(nonce(), parties, &mut body).ok()?.try_into().ok()
     }
 

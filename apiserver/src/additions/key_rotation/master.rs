@@ -54,7 +54,8 @@ impl Master {
 
     /// Follows the record until the store closes.
     pub(crate) async fn run(mut self) {
-        let (mut members, mut pause) = (self.store.members_changed(), FIRST_PAUSE);
+        let mut members = self.store.members_changed();
+        let mut pause = FIRST_PAUSE;
         loop {
             let revision = self.store.revision();
             let is_rotating = self.store.snapshot().get(record::KEY).is_some();
@@ -158,7 +159,8 @@ mod tests {
     #[tokio::test]
     async fn no_master_of_several_goes_on_without_the_new_key() {
         let data = tempfile::tempdir().unwrap();
-        let (old, new) = (pki::encryption_key(data.path()).unwrap(), [2_u8; 32]);
+        let old = pki::encryption_key(data.path()).unwrap();
+        let new = [2_u8; 32];
         let store = Store::open(StoreConfig::new(data.path().join("store"), old)).await.unwrap();
         let mut master = Master::new(store.clone(), data.path(), "127.0.0.1:1".parse().unwrap());
         for (name, saved, decided, masters, goes_on, current) in [

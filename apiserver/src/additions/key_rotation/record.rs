@@ -50,7 +50,8 @@ impl Rotation {
     pub(super) fn missing(&self, step: Step, members: &Members) -> Option<String> {
         let has_taken = |id: &String| self.masters.get(id).is_some_and(|part| part.step >= step);
         if members.is_empty() {
-            let (taken, all) = (self.masters.keys().filter(|id| has_taken(id)).count(), self.count);
+            let taken = self.masters.keys().filter(|id| has_taken(id)).count();
+            let all = self.count;
             return (taken < all).then(|| format!("{} of {all} masters", all - taken));
         }
         let missing = members.iter().filter(|(id, _)| !has_taken(id));

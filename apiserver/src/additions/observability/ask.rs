@@ -120,7 +120,8 @@ impl<'a> Asker<'a> {
         namespace: &str,
         pods: &[PodQuestion],
     ) -> BTreeMap<String, Explanation> {
-        let (state, mut answers) = (self.state, BTreeMap::new());
+        let state = self.state;
+        let mut answers = BTreeMap::new();
         let ask = async {
             for pod in pods {
                 let answer =
@@ -214,8 +215,8 @@ impl<'a> Asker<'a> {
         let request = request.header("user-agent", "skiff-trace").body(Vec::new().into()).ok()?;
         let response =
             self.client?.send(request).await.ok().filter(|it| it.status().is_success())?;
-        let (mut body, mut tail) =
-            (Limited::new(response.into_body(), MAX_ANSWER), logs::Tail::default());
+        let mut body = Limited::new(response.into_body(), MAX_ANSWER);
+        let mut tail = logs::Tail::default();
         loop {
             let Some(frame) = body.frame().await else { return Some(tail.text()) };
             tail.push(&frame.ok()?.into_data().unwrap_or_default());
@@ -240,8 +241,8 @@ impl<'a> Asker<'a> {
     }
 
     fn homes(self, kind: Kind, name: &str) -> Vec<String> {
-        let (snapshot, all) =
-            (self.state.registry.store.snapshot(), object_keys::range("", "namespaces", ""));
+        let snapshot = self.state.registry.store.snapshot();
+        let all = object_keys::range("", "namespaces", "");
         let homes = snapshot.range(&all).take(MAX_SEARCHED).filter_map(|entry| {
             let (.., namespace) = object_keys::split(&entry.key)?;
             let key = object_keys::object(kind.group(), kind.plural(), namespace, name);

@@ -72,9 +72,11 @@ impl Schedule {
         revision: &dyn Fn(&str) -> Option<u64>,
         known: &Tails,
     ) -> Vec<Log> {
-        let (mut earlier, mut chosen) = (std::mem::take(&mut self.0), Vec::new());
+        let mut earlier = std::mem::take(&mut self.0);
+        let mut chosen = Vec::new();
         for log @ (pod, container, previous) in wanted {
-            let (name, revision) = ((pod.clone(), container.clone()), revision(pod));
+            let name = (pod.clone(), container.clone());
+            let revision = revision(pod);
             let is_final = *previous && known.contains_key(&name);
             let now =
                 |pause| LastRead { revision, time: Instant::now(), pause, is_in_this_round: true };
@@ -125,7 +127,8 @@ mod tests {
     async fn only_a_log_that_may_grow_is_read_again_and_ever_more_rarely() {
         for (previous, expected) in [(true, vec![0]), (false, vec![0, 3, 9, 21, 45, 93])] {
             let (wanted, known) = logs(&["a"], previous);
-            let (mut schedule, mut reads) = (Schedule::default(), Vec::new());
+            let mut schedule = Schedule::default();
+            let mut reads = Vec::new();
             for second in (0..100).step_by(3) {
                 if !schedule.begin(&wanted, &|_| Some(1), &known).is_empty() {
                     reads.push(second);
@@ -138,7 +141,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_change_of_one_pod_leaves_the_logs_of_the_others() {
-        let ((wanted, known), mut schedule) = (logs(&["a", "b", "c"], false), Schedule::default());
+        let (wanted, known) = logs(&["a", "b", "c"], false);
+        let mut schedule = Schedule::default();
         assert_eq!(schedule.begin(&wanted, &|_| Some(1), &Tails::new()), wanted);
         let revision = |pod: &str| Some(if pod == "a" { 2 } else { 1 });
         assert_eq!(schedule.begin(&wanted[..2], &revision, &known), wanted[..1]);

@@ -64,7 +64,8 @@ pub(super) async fn stats(call: Call<'_>) -> Result<Response<Body>, ApiError> {
         async { (question.series(&node, pod).await, node) }.map(move |it| (it, is_ending))
     };
     let mut answers = stream::iter(processes(call.state)?).map(ask).buffer_unordered(NODES_AT_ONCE);
-    let (mut all, mut warnings) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut warnings = Vec::new();
     while let Some(((answer, node), is_ending)) = answers.next().await {
         match answer {
             Ok(series) => all.extend(series),
@@ -79,7 +80,8 @@ pub(super) async fn stats(call: Call<'_>) -> Result<Response<Body>, ApiError> {
 pub(super) async fn tap(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     call.state.authorize(call.user, "get", Kind::Pod, "tap", &call.parameter("namespace")).await?;
     processes(call.state)?;
-    let (place, question) = (call.place(true, 1).await?, Question::new(call, "/tap?")?);
+    let place = call.place(true, 1).await?;
+    let question = Question::new(call, "/tap?")?;
     Ok(call.stream(|lines_tx| question.tap_all(lines_tx).inspect(|_| drop(place)).boxed()))
 }
 
@@ -123,8 +125,10 @@ impl Question {
     }
 
     async fn tap_all(self, lines_tx: mpsc::Sender<String>) -> Option<()> {
-        let (mut taps, mut rescan) = (FuturesUnordered::new(), tokio::time::interval(RESCAN));
-        let (mut tapped, mut failing) = (BTreeSet::new(), BTreeSet::new());
+        let mut taps = FuturesUnordered::new();
+        let mut rescan = tokio::time::interval(RESCAN);
+        let mut tapped = BTreeSet::new();
+        let mut failing = BTreeSet::new();
         loop {
             tokio::select! {
                 _ = rescan.tick() => for (node, Process { pod, is_ending }) in processes(&self.state).ok()? {

@@ -150,7 +150,8 @@ impl Call<'_> {
     ) -> Response<Body> {
         // A slow client makes the producer wait, and then gets the newest state.
         let (lines_tx, mut lines_rx) = mpsc::channel(1);
-        let (work, closing) = (produce(lines_tx.clone()), self.state.registry.closing.clone());
+        let work = produce(lines_tx.clone());
+        let closing = self.state.registry.closing.clone();
         let name = || "a stream of observations".to_owned();
         tokio::spawn(guard(Work::Request, name, async move {
             tokio::select! {

@@ -40,7 +40,8 @@ pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     if !kinds.contains(&Kind::EndpointSlice) {
         kinds.retain(|kind| *kind != Kind::Service);
     }
-    let (selection, state) = (Selection { kinds, namespace }, Arc::clone(call.state));
+    let selection = Selection { kinds, namespace };
+    let state = Arc::clone(call.state);
     let place = call.place(true, selection.weight(&state.registry)).await?;
     let mirror = Mirror::open(&state.registry, selection, 0, place).await?;
     Ok(call.stream(|lines_tx| follow(state, call.user.clone(), mirror, lines_tx).boxed()))
@@ -55,7 +56,8 @@ async fn follow(
     mirror.changed.retain(|key| key.kind.is_drawn());
     lines_tx.send(changes(&mut mirror)?).await.ok()?;
     let asker = Asker::of_stream(&state, &user);
-    let (mut asking, mut due) = (Fuse::terminated(), Instant::now());
+    let mut asking = Fuse::terminated();
+    let mut due = Instant::now();
     let mut verdicts = Verdicts::default();
     loop {
         let is_idle = asking.is_terminated();

@@ -41,8 +41,10 @@ impl Places {
 
     /// Takes a place, or fails with a 429 that says whose limit is reached.
     pub(super) fn take(&self, user: &UserInfo, weight: usize) -> Result<Place, ApiError> {
-        let (mut own, mut common) = (self.by_user.permit(user), self.all.permit(user));
-        let (noun, name) = (self.noun, &user.name);
+        let mut own = self.by_user.permit(user);
+        let mut common = self.all.permit(user);
+        let noun = self.noun;
+        let name = &user.name;
         let message = if !own.take(weight.max(SHARE / MAX_PER_USER)) {
             format!("user {name:?} has too many {noun} on this master; end one of them")
         } else if !common.take(weight) {

@@ -45,7 +45,8 @@ type Answer<A> = Arc<Result<A, AskError>>;
 
 impl SharedQuestions {
     pub(super) fn new() -> Self {
-        let (reports, facts) = (Batches(Arc::default()), Batches(Arc::default()));
+        let reports = Batches(Arc::default());
+        let facts = Batches(Arc::default());
         Self { start: Instant::now(), reports, facts }
     }
 
@@ -83,7 +84,8 @@ impl<Q: Send + 'static, A: Send + Sync + 'static> Batches<Q, A> {
             batch.len() == 1
         };
         if is_first {
-            let (batches, node) = (Arc::clone(&self.0), node.to_owned());
+            let batches = Arc::clone(&self.0);
+            let node = node.to_owned();
             let name = || "a question to a node".to_owned();
             tokio::spawn(guard(Work::Request, name, async move {
                 tokio::time::sleep(GATHERING).await;
@@ -120,7 +122,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn streams_that_ask_within_one_period_send_one_question_to_each_node() {
-        let (shared, batches) = (SharedQuestions::new(), Batches(Arc::default()));
+        let shared = SharedQuestions::new();
+        let batches = Batches(Arc::default());
         let ask = async |node: &str, changed_at_millis: u64| {
             sleep(Duration::from_millis(changed_at_millis)).await;
             sleep_until(shared.next_after_change()).await;

@@ -28,7 +28,8 @@ pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     let asker = Asker::of_call(call);
     let pod = asker.object(Kind::Pod, &namespace, &name);
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", &name))?;
-    let (node, uid) = (text(&pod["spec"]["nodeName"]), meta::uid(&pod));
+    let node = text(&pod["spec"]["nodeName"]);
+    let uid = meta::uid(&pod);
     let facts = asker.facts(&Wanted::from([(node.into(), [(uid.into(), 0)].into())])).await;
     json(&Listening::new(facts.sockets_of(node, uid), &protocol, address))
 }

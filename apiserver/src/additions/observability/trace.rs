@@ -51,7 +51,8 @@ pub(super) async fn serve(call: Call<'_>, client: Client) -> Result<Response<Bod
     };
     let mirror = Mirror::open(&call.state.registry, selection, REPLAYED, place).await?;
     if watch {
-        let (state, user) = (Arc::clone(call.state), call.user.clone());
+        let state = Arc::clone(call.state);
+        let user = call.user.clone();
         return Ok(
             call.stream(|lines_tx| subject.follow(state, user, client, mirror, lines_tx).boxed())
         );
@@ -113,13 +114,19 @@ impl Subject {
         mut mirror: Mirror,
         lines_tx: mpsc::Sender<String>,
     ) -> Option<()> {
-        let (asker, namespace) = (Asker::of_stream(&state, &user), &self.key.namespace);
+        let asker = Asker::of_stream(&state, &user);
+        let namespace = &self.key.namespace;
         let asker = asker.with_logs(&client);
-        let (mut asked, mut answered) = (Questions::default(), Questions::default());
-        let (mut answers, mut explained) = (Answers::default(), Vec::new());
-        let (mut asking, mut due, mut sent) = (Fuse::terminated(), Instant::now(), String::new());
+        let mut asked = Questions::default();
+        let mut answered = Questions::default();
+        let mut answers = Answers::default();
+        let mut explained = Vec::new();
+        let mut asking = Fuse::terminated();
+        let mut due = Instant::now();
+        let mut sent = String::new();
         let mut schedule = Schedule::default();
-        let (mut reading, mut read) = (LogSources::new(), LogSources::new());
+        let mut reading = LogSources::new();
+        let mut read = LogSources::new();
         loop {
             // Find out what the objects leave open.
             mirror.changed.clear();

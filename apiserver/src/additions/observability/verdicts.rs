@@ -33,7 +33,8 @@ impl Verdicts {
         if self.waiting.is_empty() {
             self.waiting = verdicts::subjects(cluster);
         }
-        let (began, mut all) = (Instant::now(), Questions::default());
+        let began = Instant::now();
+        let mut all = Questions::default();
         all.nodes.extend(cluster.agents().take(MAX_NODES).map(str::to_owned));
         while let Some(key) = self.waiting.pop() {
             let scope = Scope::of(cluster, &key, DEFAULT_PODS);

@@ -98,7 +98,8 @@ impl SlowMotion {
         write: &Write<'_>,
         run: impl Future<Output = Response<Body>>,
     ) -> Result<(Response<Body>, Outcome), ApiError> {
-        let (store, info) = (&self.registry.store, write.info);
+        let store = &self.registry.store;
+        let info = write.info;
         let mut history = store.watch(write.range(), store.snapshot_latest().await?.revision())?;
         let (answer, result) = read(run.await).await?;
         let mut outcome = Outcome::default();

@@ -92,7 +92,8 @@ impl SlowMotion {
         let parts = if parts.is_empty() { &PARTS } else { parts };
         let data =
             Value::from_iter(parts.iter().map(|part| (*part, is_paused.then_some("paused"))));
-        let (empty, patch) = (json!({"metadata": {"name": NAME}}), json!({"data": data}));
+        let empty = json!({"metadata": {"name": NAME}});
+        let patch = json!({"data": data});
         let maps = format!("/api/v1/namespaces/{NAMESPACE}/configmaps");
         let made = in_process::send(client, Method::POST, &maps, Some(&empty)).await;
         let written = match made {

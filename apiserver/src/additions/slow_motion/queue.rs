@@ -61,7 +61,8 @@ impl Drop for Place<'_> {
 impl Queue {
     /// Waits until a step releases this action. Cancel-safe.
     pub(super) async fn turn(&self, step: Step) -> Ticket {
-        let (ticket, released) = (rand::random(), Arc::new(Notify::new()));
+        let ticket = rand::random();
+        let released = Arc::new(Notify::new());
         let _place = Place(self, ticket);
         self.change(|state| state.waiting.push_back((ticket, step.clone(), released.clone())));
         released.notified().await;

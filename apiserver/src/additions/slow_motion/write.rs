@@ -62,7 +62,8 @@ impl<'a> Write<'a> {
         if saw.is_empty() && self.info.verb != "deletecollection" {
             saw.push(format!("there is no {}", self.new_name(result)));
         }
-        let (part, action) = (self.part.into(), self.action(target.as_ref(), result));
+        let part = self.part.into();
+        let action = self.action(target.as_ref(), result);
         Step { part, actor, action, saw, ..sources::decided_by(name, &self.words()) }
     }
 

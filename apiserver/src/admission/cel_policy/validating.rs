@@ -214,7 +214,8 @@ impl Subjects {
             return Ok(&self.0[at].1);
         }
         let converted = conversions.request(request, version, object).await?;
-        let (request, object) = (&converted.request(request), converted.object.as_ref().or(object));
+        let request = &converted.request(request);
+        let object = converted.object.as_ref().or(object);
         let shown = object.map(|object| review::shown(request, version, object)).transpose()?;
         self.0.push((version, Subject::new(request, version, shown)?));
         Ok(&self.0[self.0.len() - 1].1)
@@ -237,7 +238,8 @@ impl Report {
         binding: &Binding,
         outcome: Outcome,
     ) {
-        let (name, bound) = (&policy.name, &binding.name);
+        let name = &policy.name;
+        let bound = &binding.name;
         for Failed { index, message, reason } in outcome.failed {
             for action in &binding.actions {
                 match action.as_str() {

@@ -19,8 +19,8 @@ impl Plugin for DeviceAdminAccess {
             return Ok(());
         }
         let mut errors = Errors::new();
-        let (new, old) =
-            (first_admin(request, object)?, first_admin(request, request.old_or_null())?);
+        let new = first_admin(request, object)?;
+        let old = first_admin(request, request.old_or_null())?;
         for (shown, new, old) in [
             ("spec.devices.requests", new.request, old.request),
             ("status.allocation.devices.results", new.result, old.result),

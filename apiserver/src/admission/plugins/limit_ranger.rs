@@ -139,7 +139,8 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
     };
     let mut broken = Vec::new();
     for (resource, min) in amounts(&limit["min"]) {
-        let (request, cap) = (amount("requests", &resource), amount("limits", &resource));
+        let request = amount("requests", &resource);
+        let cap = amount("limits", &resource);
         let bound = format!("minimum {resource} {USAGE_PER} {kind} is {min}");
         match (request, cap) {
             (None, _) => broken.push(format!("{bound}.  No request is specified")),
@@ -153,7 +154,8 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
         }
     }
     for (resource, max) in amounts(&limit["max"]) {
-        let (request, cap) = (amount("requests", &resource), amount("limits", &resource));
+        let request = amount("requests", &resource);
+        let cap = amount("limits", &resource);
         let bound = format!("maximum {resource} {USAGE_PER} {kind} is {max}");
         match (request, cap) {
             (None, _) if claim => broken.push(format!("{bound}.  No request is specified")),

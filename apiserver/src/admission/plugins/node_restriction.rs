@@ -106,7 +106,8 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
     match (request.operation, request.info.subresource.as_str()) {
         (Operation::Create, "") => check_mirror_pod(request, object, node),
         (Operation::Create, "eviction") => {
-            let (namespace, name) = (&request.info.namespace, &request.info.name);
+            let namespace = &request.info.namespace;
+            let name = &request.info.name;
             let stored = request.objects.get("", "pods", namespace, name);
             request.ensure(stored.as_ref().is_some_and(own_pod), || {
                 format!("node {node:?} can only evict pods with spec.nodeName set to itself")
@@ -181,7 +182,8 @@ fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<()
     let name = &request.info.name;
     request
         .ensure(name == node, || format!("node {node:?} is not allowed to modify node {name:?}"))?;
-    let (old, new) = (request.metadata(request.old_or_null())?, request.metadata(object)?);
+    let old = request.metadata(request.old_or_null())?;
+    let new = request.metadata(object)?;
     match request.operation {
         Operation::Create => {}
         Operation::Update => {
@@ -296,7 +298,8 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
     request.ensure(is_bound, || {
         format!("node {node:?} can only request tokens bound to a pod, by its uid")
     })?;
-    let (namespace, account) = (&request.info.namespace, &request.info.name);
+    let namespace = &request.info.namespace;
+    let account = &request.info.name;
     let name = bound.name.unwrap_or_default();
     let pod: Pod = request.stored("", "pods", namespace, &name)?.unwrap_or_default();
     let spec = pod.spec.unwrap_or_default();

@@ -72,7 +72,8 @@ mod tests {
     fn certificate_and_key_have_to_match() {
         let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
         let leaf = CertificateParams::default().self_signed(&key).unwrap().pem();
-        let (key, other) = (key.serialize_pem(), other.serialize_pem());
+        let key = key.serialize_pem();
+        let other = other.serialize_pem();
         let cases: [(&str, &str, &str); 4] = [
             (&leaf, &key, ""),
             (&leaf, &other, "tls: private key does not match public key"),

@@ -28,7 +28,8 @@ impl Plugin for UniquePodCidrs {
         if !request.is_write() || !request.is("", "nodes") {
             return Ok(());
         }
-        let (name, before) = (&request.info.name, request.old.map(cidrs).unwrap_or_default());
+        let name = &request.info.name;
+        let before = request.old.map(cidrs).unwrap_or_default();
         for new in cidrs(node).into_iter().filter(|cidr| !before.contains(cidr)) {
             let objects = request.objects;
             let fault = match objects.node_ranges.overlapping(objects.store(), new, name)? {

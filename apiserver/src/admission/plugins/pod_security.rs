@@ -90,7 +90,8 @@ fn check_namespace(request: &Attributes<'_>, namespace: &Value) -> Result<(), Ap
     if old_errors != errors {
         refuse(request, errors)?;
     }
-    let (new, old) = (new.enforce, old.enforce);
+    let new = new.enforce;
+    let old = old.enforce;
     let looser = new.version == old.version && new.level < old.level;
     if new == old || looser || new.level == Level::Privileged {
         return Ok(());

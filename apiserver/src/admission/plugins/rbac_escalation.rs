@@ -23,7 +23,8 @@ impl Plugin for RbacEscalation {
         if without_bookkeeping(old) == without_bookkeeping(object) {
             return Ok(());
         }
-        let (user, info) = (request.user, request.info);
+        let user = request.user;
+        let info = request.info;
         let resource = info.resource.as_str();
         match resource {
             "roles" | "clusterroles" => {

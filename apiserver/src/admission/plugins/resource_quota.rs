@@ -73,7 +73,8 @@ pub(crate) fn plan(
         return Ok(plan);
     }
     let info = request.info;
-    let (group, resource) = (info.api_group.as_str(), info.resource.as_str());
+    let group = info.api_group.as_str();
+    let resource = info.resource.as_str();
     let now = Timestamp::now();
     for entry in entries(snapshot, request) {
         let mut quota = object::decode_entry(&entry)?;

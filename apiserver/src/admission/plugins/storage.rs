@@ -50,7 +50,8 @@ fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool 
         let class = request.objects.get(GROUP, "storageclasses", "", class);
         class.is_some_and(|class| class["provisioner"] == provisioner)
     };
-    let (objects, spec) = (request.objects, &claim["spec"]);
+    let objects = request.objects;
+    let spec = &claim["spec"];
     let size = |list: &Value| list["storage"].as_str()?.parse::<Quantity>().ok();
     let is_prepared = |volume: &Value| {
         let owner = &volume["spec"]["claimRef"];

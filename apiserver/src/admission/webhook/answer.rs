@@ -62,7 +62,8 @@ impl Verdict {
             if got != uid {
                 return Err(InvalidAnswer::Uid { expected: uid.into(), got });
             }
-            let (kind, got) = (review.kind.unwrap_or_default(), review.api_version);
+            let kind = review.kind.unwrap_or_default();
+            let got = review.api_version;
             let got = got.filter(|version| !version.is_empty()).unwrap_or_else(|| "/".to_owned());
             if (kind.as_str(), got.as_str()) != ("AdmissionReview", version.api_version()) {
                 return Err(Rule(format!(

@@ -134,7 +134,8 @@ impl Webhooks {
         };
         let broken = |why: String| Failure::Refusal(ApiError::internal(why).by_webhook());
         apply_json(&mut shown, &patch).map_err(|error| broken(error.to_string()))?;
-        let (shown, mut new) = (self.conversions.back(request, shown).await?, object.clone());
+        let shown = self.conversions.back(request, shown).await?;
+        let mut new = object.clone();
         review::read_back_new(request, version, shown, &mut new)
             .map_err(|error| Failure::Refusal(error.by_webhook()))?;
         let changed = new != *object;

@@ -38,7 +38,8 @@ pub(crate) async fn ensure_for(client: &Client, mode: Mode) -> Result<(), kube::
         }
     }
 
-    let (mut missing, mut changed) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
+    let mut changed = Vec::new();
     for desired in desired {
         let path = format!("{}/{}", collection(&desired), meta::name(&desired));
         match observed.get(&path) {
@@ -110,12 +111,14 @@ fn plan_role(desired: &Value, observed: &Value) -> Option<Value> {
     if desired["aggregationRule"].is_object() {
         let mut repaired = observed.clone();
         let of = |role: &Value| items(&role["aggregationRule"]["clusterRoleSelectors"]).to_vec();
-        let (held, mut lost) = (of(observed), of(desired));
+        let held = of(observed);
+        let mut lost = of(desired);
         lost.retain(|selector| !held.contains(selector));
         repaired.put(&["aggregationRule", "clusterRoleSelectors"], json!([held, lost].concat()));
         return (repaired != *observed).then_some(repaired);
     }
-    let (wanted, before) = (read_rules(desired), read_rules(observed));
+    let wanted = read_rules(desired);
+    let before = read_rules(observed);
     let retired = retired::rules(meta::name(desired));
     let mut held = before.clone();
     held.retain(|rule| wanted.contains(rule) || !retired.contains(rule));

@@ -9,7 +9,8 @@ use crate::request::pod_identity;
 pub(super) const ROLE: &str = "skiff:gateway";
 
 pub(super) fn cluster_role() -> RoleSpec {
-    let (read, write) = ("get list watch", "create delete get list patch watch");
+    let read = "get list watch";
+    let write = "create delete get list patch watch";
     let groups = format!("{GROUP} {POLICY_GROUP}");
     let rules = vec![
         events(),

@@ -117,7 +117,8 @@ impl Remote {
     fn parse(service: &Value) -> Option<Self> {
         let spec = &service["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let (group, version) = (text(&spec["group"]), text(&spec["version"]));
+        let group = text(&spec["group"]);
+        let version = text(&spec["version"]);
         if !spec["service"].is_object() || is_served_here(&group, &version) {
             return None;
         }

@@ -113,7 +113,8 @@ async fn report(kinds: &Kinds, client: &Client, key: &Key, error: &CleanUpError)
     let Some(stored) = kinds.store.snapshot().get(key).and_then(|entry| decode(&entry)) else {
         return;
     };
-    let (mut status, now) = (stored["status"].clone(), timestamp(Timestamp::now()));
+    let mut status = stored["status"].clone();
+    let now = timestamp(Timestamp::now());
     let message = format!("could not issue all deletes: {error}");
     conditions::set(&mut status, TERMINATING, "True", "InstanceDeletionFailed", &message, &now);
     if status != stored["status"] {
@@ -162,7 +163,8 @@ async fn delete_objects(
     client: &Client,
     definition: &Definition,
 ) -> Result<(), CleanUpError> {
-    let (group, plural) = (definition.group.as_str(), definition.names.plural.as_str());
+    let group = definition.group.as_str();
+    let plural = definition.names.plural.as_str();
     let range = object_keys::range(group, plural, "");
     // The stored version needs no conversion webhook, which may be gone already.
     let served = definition.versions.iter().filter(|version| version.served);

@@ -209,7 +209,8 @@ impl Client {
                 Err(error) if error.lost => self.send(request()?, &path).await?,
                 response => response?,
             };
-            let (status, location) = (response.status(), response.headers().get(header::LOCATION));
+            let status = response.status();
+            let location = response.headers().get(header::LOCATION);
             if status.is_redirection() {
                 let to = location.and_then(|to| to.to_str().ok()).unwrap_or("nowhere");
                 return Err(fail(format!("{status} to {to}: redirects are not followed")));
@@ -255,7 +256,8 @@ pub(crate) fn target(config: &Value) -> Result<(Server, String), ServiceError> {
             let service = &config["service"];
             let text = |field: &str| service[field].as_str().unwrap_or_default().to_owned();
             let port = service["port"].as_u64().and_then(|port| u16::try_from(port).ok());
-            let (namespace, name) = (text("namespace"), text("name"));
+            let namespace = text("namespace");
+            let name = text("name");
             if name.is_empty() {
                 return Err(ServiceError::NoServer);
             }

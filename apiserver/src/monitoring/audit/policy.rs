@@ -195,7 +195,8 @@ impl Resources {
             return true;
         }
         let named = self.resource_names.is_empty() || self.resource_names.contains(&info.name);
-        let (resource, subresource) = (info.resource.as_str(), info.subresource.as_str());
+        let resource = info.resource.as_str();
+        let subresource = info.subresource.as_str();
         named
             && self.resources.iter().any(|spec| match spec.split_once('/') {
                 None => spec == "*" || spec == resource && subresource.is_empty(),
@@ -240,7 +241,8 @@ rules:
     #[test]
     fn the_first_matching_rule_decides() {
         let policy = Policy::parse(POLICY).unwrap();
-        let (dev, proxy) = (UserInfo::new("jane", ["dev"]), UserInfo::new("system:kube-proxy", []));
+        let dev = UserInfo::new("jane", ["dev"]);
+        let proxy = UserInfo::new("system:kube-proxy", []);
         let cases = [
             (&proxy, "/api/v1/services?watch=1", Level::None),
             (&proxy, "/api/v1/services", Level::None),

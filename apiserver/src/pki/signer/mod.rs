@@ -64,7 +64,8 @@ pub(crate) async fn sign(
     masters: impl Fn() -> Vec<IpAddr> + Send + Sync,
     client: Client,
 ) {
-    let (api, nodes) = (Api::all(client.clone()), Api::all(client));
+    let api = Api::all(client.clone());
+    let nodes = Api::all(client);
     let mut signer = Signer { pki, masters, api, nodes, waiting: Waiting::default() };
     let mut requests =
         Reflector::new(signer.api.clone(), watcher::Config::default()).logging(warnings!());

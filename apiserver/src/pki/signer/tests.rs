@@ -182,7 +182,8 @@ fn the_addresses_of_every_master_are_reserved() {
 #[test]
 fn the_host_name_is_only_for_a_node_on_the_master() {
     let dir = tempfile::tempdir().unwrap();
-    let (pki, host) = (pki_in(&dir), crate::pki::host_name().unwrap());
+    let pki = pki_in(&dir);
+    let host = crate::pki::host_name().unwrap();
     let own = std::fs::read_to_string(BOOT_ID_FILE).unwrap();
     for (boot, refused) in [(None, true), (Some("other"), true), (Some(own.trim()), false)] {
         let mut request = CertificateSigningRequest::default();
@@ -229,7 +230,9 @@ async fn failed_writes_are_retried() {
     let (wrote_tx, mut wrote_rx) = mpsc::unbounded_channel();
     let writes = Arc::new(AtomicU32::new(0));
     let service = tower::service_fn(move |asked: http::Request<Body>| {
-        let (wanted, wrote_tx, writes) = (wanted.clone(), wrote_tx.clone(), Arc::clone(&writes));
+        let wanted = wanted.clone();
+        let wrote_tx = wrote_tx.clone();
+        let writes = Arc::clone(&writes);
         async move {
             let path = asked.uri().path().to_owned();
             let watches = asked.uri().query().is_some_and(|query| query.contains("watch"));

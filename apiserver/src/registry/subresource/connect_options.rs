@@ -39,7 +39,9 @@ pub(crate) fn query(options: &Value) -> String {
 
 /// Reads a query, in which the kubelet's names for the fields count too.
 fn read(query: &str) -> Value {
-    let (mut options, mut command, mut ports) = (json!({}), Vec::new(), Vec::new());
+    let mut options = json!({});
+    let mut command = Vec::new();
+    let mut ports = Vec::new();
     let port = |text: &str| text.parse::<u16>().map_or_else(|_| json!(text), Value::from);
     for (key, value) in form_urlencoded::parse(query.as_bytes()) {
         match (&*key, truthy(&value)) {

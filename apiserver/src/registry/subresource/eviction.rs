@@ -140,7 +140,8 @@ fn permission(pod: &Value, budgets: &[Value]) -> Result<Permission, ApiError> {
         ));
     }
     let count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
-    let (healthy, desired) = (count("currentHealthy"), count("desiredHealthy"));
+    let healthy = count("currentHealthy");
+    let desired = count("desiredHealthy");
     let always = budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
     if !is_ready(pod) && (always || healthy >= desired && desired > 0) {
         return Ok(Permission::FreeUnlessChanged);
@@ -185,7 +186,8 @@ fn plan_disruption(budget: &Value, pod: &str, at: &str) -> Result<Value, ApiErro
         return Err(too_many(why, None));
     }
     if allowed == 0 {
-        let (desired, healthy) = (count("desiredHealthy"), count("currentHealthy"));
+        let desired = count("desiredHealthy");
+        let healthy = count("currentHealthy");
         let why = format!(
             "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
         );

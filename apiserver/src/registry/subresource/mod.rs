@@ -97,7 +97,8 @@ impl Registry {
     async fn token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
         let mut request = decode::TOKEN_REQUEST.parse(call, &bytes)?;
-        let (name, given) = (call.info.name.as_str(), object::meta(&request, "name"));
+        let name = call.info.name.as_str();
+        let given = object::meta(&request, "name");
         if !given.is_empty() && given != name {
             let why = "must match the service account name if specified";
             let errors = vec![invalid_field("metadata.name", given.into(), why)];

@@ -43,7 +43,8 @@ impl Registry {
         body: Body,
     ) -> Result<Value, ApiError> {
         let bytes = body::read(body).await?;
-        let (name, part) = (call.info.name.as_str(), Part::Other("scale"));
+        let name = call.info.name.as_str();
+        let part = Part::Other("scale");
         let mut warnings = Vec::new();
         let written = if managed::is_apply(call) {
             let config = Configuration::of_scale(call, paths, &bytes, &mut warnings)?;

@@ -41,7 +41,8 @@ impl Registry {
         // Read the configuration: the fields that this writer has an opinion on.
         let sent = read(call, bytes, &mut warnings)?;
         let config = Configuration::new(call, sent)?;
-        let (name, part) = (call.info.name.as_str(), part_of(call));
+        let name = call.info.name.as_str();
+        let part = part_of(call);
         let key = call.key(name);
         for _ in 0..ATTEMPTS {
             // Create the object if it is missing.
@@ -231,7 +232,9 @@ fn expect_type(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), ApiError> {
 
 /// A 500 as upstream, although the client caused it.
 fn ill_typed(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiError {
-    let (namespace, name, kind) = (&call.info.namespace, &call.info.name, show(kind));
+    let namespace = &call.info.namespace;
+    let name = &call.info.name;
+    let kind = show(kind);
     let message =
         format!("failed to create typed patch object ({namespace}/{name}; {kind}): {why}");
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", message)

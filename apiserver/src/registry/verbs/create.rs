@@ -58,11 +58,13 @@ impl Registry {
         mut object: Value,
         applied: Option<Managers>,
     ) -> Result<Bytes, ApiError> {
-        let (behaviour, kind) = (call.stored.behaviour, custom_kind(call)?);
+        let behaviour = call.stored.behaviour;
+        let kind = custom_kind(call)?;
         let seen = self.store.revision();
 
         // Default: fill in what the client left out, and note the fields that it manages.
-        let (given, unversioned) = (managed::take(&mut object), check_unversioned(call, &object));
+        let given = managed::take(&mut object);
+        let unversioned = check_unversioned(call, &object);
         let mut name_base = set_metadata(call, &mut object)?;
         match &kind {
             Some(kind) if applied.is_some() => kind.default_applied(&mut object),

@@ -34,7 +34,8 @@ impl Registry {
         name_base: Option<String>,
     ) -> Result<Bytes, ApiError> {
         let _lock = self.admission.quota_locks.lock(&self.store.snapshot(), attributes).await;
-        let (mut names, mut allocations) = (1, 1);
+        let mut names = 1;
+        let mut allocations = 1;
         loop {
             let obstacle = match self.try_create(call, attributes, &object, kind.as_ref()).await? {
                 Attempt::Created(bytes) => return Ok(bytes),
@@ -186,7 +187,8 @@ impl Registry {
         self.kinds.refresh(&self.latest().await?);
         // The entry stays when its definition goes.
         self.resolve(&call.info).await?;
-        let (behaviour, kind) = (call.stored.behaviour, custom_kind(call)?);
+        let behaviour = call.stored.behaviour;
+        let kind = custom_kind(call)?;
         behaviour.normalize(object).map_err(ApiError::bad_request)?;
         behaviour.default(object);
         call.refuse_invalid(object, behaviour.validate_create(object))?;
@@ -196,7 +198,8 @@ impl Registry {
     /// A 409 error. For an object that is being deleted it has upstream's prefix, by
     /// which clients decide to retry.
     fn already_exists(&self, call: &Call, name: &str) -> ApiError {
-        let (group, plural) = (call.resource.group, call.resource.plural);
+        let group = call.resource.group;
+        let plural = call.resource.plural;
         let mut error = ApiError::already_exists(group, plural, name);
         let entry = self.store.snapshot().get(&call.key(name));
         let found = entry.and_then(|entry| object::decode_entry(&entry).ok());

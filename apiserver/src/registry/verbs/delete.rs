@@ -84,7 +84,8 @@ impl Registry {
         let Page { entries, mut meta } = self.page(call).await?;
         let results: Vec<Option<Bytes>> = futures::stream::iter(entries)
             .map(|entry| {
-                let (call, options) = (&call, &options);
+                let call = &call;
+                let options = &options;
                 async move {
                     let name = entry.key.rsplit('/').next().unwrap_or_default();
                     let own = call.with_name(name);

@@ -102,7 +102,8 @@ impl Registry {
         make: &mut Make<'_>,
     ) -> Result<Bytes, ApiError> {
         let key: Key = Arc::from(call.key(name));
-        let (mut attempts, mut version) = (0, None);
+        let mut attempts = 0;
+        let mut version = None;
         while attempts < ATTEMPTS {
             // The first attempt uses this member's own state. If that is old, the commit
             // fails on its condition. All other results must come from the newest state.
@@ -339,7 +340,8 @@ fn make_new(
     }
     check_uid(call, name, object::meta(&new, "uid"), object::meta(old, "uid"))?;
     if part == Part::Main && object::is_deleting(&new) && !object::is_deleting(old) {
-        let (mut errors, path) = (Errors::new(), Path::root("metadata.deletionTimestamp"));
+        let mut errors = Errors::new();
+        let path = Path::root("metadata.deletionTimestamp");
         errors.invalid(&path, object::meta(&new, "deletionTimestamp"), "field is immutable");
         call.refuse_invalid(&new, errors.into_vec())?;
     }
@@ -428,7 +430,8 @@ fn is_unchanged(new: &Value, old: &Value) -> bool {
     if !rest_same {
         return false;
     }
-    let (mut new, mut old) = (metadata(new), metadata(old));
+    let mut new = metadata(new);
+    let mut old = metadata(old);
     for metadata in [&mut new, &mut old] {
         if let Value::Object(map) = metadata {
             map.remove("resourceVersion");

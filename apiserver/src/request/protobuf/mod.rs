@@ -50,7 +50,9 @@ use DecodeError::Malformed;
 /// Decodes a body to the same object as an equal body in JSON.
 pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     let envelope = body.strip_prefix(MAGIC).ok_or(Malformed("it does not begin with k8s"))?;
-    let (mut version, mut kind, mut raw) = (String::new(), String::new(), &[][..]);
+    let mut version = String::new();
+    let mut kind = String::new();
+    let mut raw = &[][..];
     let mut reader = Reader::new(envelope);
     while let Some((number, value)) = reader.next()? {
         match (number, value) {
@@ -161,7 +163,8 @@ fn add(
         Shape::Map(element) => {
             let map = object.entry(field.name).or_insert_with(|| json!({}));
             let map = map.as_object_mut().ok_or(Malformed("a field is both a map and none"))?;
-            let (mut key, mut item) = (String::new(), None);
+            let mut key = String::new();
+            let mut item = None;
             let mut reader = Reader::new(wire.bytes()?);
             while let Some((number, wire)) = reader.next()? {
                 match number {

@@ -39,7 +39,8 @@ fn definitions_have_schemas() {
 
 #[test]
 fn a_promoted_version_has_the_fields_of_the_stored_one() {
-    let (version, kind) = ("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding");
+    let version = "admissionregistration.k8s.io/v1";
+    let kind = "MutatingAdmissionPolicyBinding";
     let read = decode(&envelope(version, kind, &bytes(2, &bytes(1, b"p")))).unwrap();
     assert_eq!((&read["apiVersion"], &read["spec"]["policyName"]), (&json!(version), &json!("p")));
 }

@@ -69,7 +69,8 @@ impl State {
             if let Some(original) = original.filter(|original| original.available) {
                 return self.forward(&original, &user, parts, body).await;
             }
-            let (registry, query) = (&self.registry, parts.uri.query().unwrap_or_default());
+            let registry = &self.registry;
+            let query = parts.uri.query().unwrap_or_default();
             let objects = &registry.admission.objects;
             return Box::pin(resource_metrics::answer(&registry.streams, objects, &info, query))
                 .await;
@@ -79,7 +80,8 @@ impl State {
         }
         if mesh_certificates::serves(&info) {
             mesh_certificates::authorize(&self.authorizer, &user, &info).await?;
-            let (pki, objects) = (&self.authenticator.pki, &self.registry.admission.objects);
+            let pki = &self.authenticator.pki;
+            let objects = &self.registry.admission.objects;
             return json(&mesh_certificates::answer(pki, objects, &info, body).await?);
         }
         if gateway::is_narrowed(&info) {
@@ -171,7 +173,8 @@ impl State {
         match path {
             "/metrics" => {
                 let quota = self.registry.store_quota.bytes();
-                let (aggregated, backups) = (self.aggregation.metric(), self.reports.metrics());
+                let aggregated = self.aggregation.metric();
+                let backups = self.reports.metrics();
                 return Ok(self.metrics.page(store, quota, aggregated, backups));
             }
             backup::PATH => return backup::answer(&self.registry.store).await,

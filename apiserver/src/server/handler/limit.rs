@@ -44,7 +44,8 @@ impl State {
     ) -> Result<(Body, Permits), ApiError> {
         let reads = matches!(info.verb, "get" | "list" | "head");
         let limits = self.in_flight.of(user, &info.path);
-        let (mut size, mut permits) = (0, Permits::default());
+        let mut size = 0;
+        let mut permits = Permits::default();
         if !reads {
             permits.body = limits.map(|limits| limits.bodies.permit(user));
             let reserve = |more| {
@@ -87,7 +88,8 @@ impl State {
         if permits.large.is_none() {
             return work().await;
         }
-        let (state, runtime) = (Arc::clone(self), tokio::runtime::Handle::current());
+        let state = Arc::clone(self);
+        let runtime = tokio::runtime::Handle::current();
         let work = Box::pin(work()).in_current_span();
         let done = spawn_blocking(Work::Request, "a large body", move || {
             let answer = runtime.block_on(state.with_timeout(work));

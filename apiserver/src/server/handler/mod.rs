@@ -153,7 +153,8 @@ impl State {
         request: Request<Body>,
     ) -> Response<Body> {
         let mut audit = self.audit.as_ref().map(|log| AuditContext::begin(log, &info, &request));
-        let (recorder, name) = (Arc::new(Recorder::default()), describe(&request));
+        let recorder = Arc::new(Recorder::default());
+        let name = describe(&request);
         let steps = async {
             let (mut parts, body) = request.into_parts();
 
@@ -294,7 +295,8 @@ impl Delivery {
 
 /// Names a request in the log of its panic.
 fn describe(request: &Request<Body>) -> impl Fn() -> String + use<> {
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let method = request.method().clone();
+    let uri = request.uri().clone();
     move || format!("{method} {}", uri.path())
 }
 

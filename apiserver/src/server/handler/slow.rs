@@ -126,7 +126,8 @@ impl State {
 
 /// The same request as a dry run that answers with the whole object.
 fn dry_run(mut parts: Parts) -> Result<Parts, ApiError> {
-    let (path, query) = (parts.uri.path(), parts.uri.query().unwrap_or_default());
+    let path = parts.uri.path();
+    let query = parts.uri.query().unwrap_or_default();
     parts.uri = format!("{path}?dryRun=All&{query}").parse().map_err(unreadable)?;
     parts.headers.remove(header::ACCEPT);
     Ok(parts)

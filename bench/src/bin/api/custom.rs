@@ -19,7 +19,8 @@ const RULES: [&str; 10] = [
 ];
 
 pub(crate) fn definition() -> String {
-    let (number, text) = (json!({"type": "integer"}), json!({"type": "string", "maxLength": 63}));
+    let number = json!({"type": "integer"});
+    let text = json!({"type": "string", "maxLength": 63});
     let spec = json!({
         "type": "object",
         "x-kubernetes-validations": RULES.map(|rule| json!({"rule": rule})),

@@ -39,7 +39,8 @@ pub(crate) async fn measure(
     let running = Arc::new(Semaphore::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..watches {
-        let (target, running) = (target.clone(), Arc::clone(&running));
+        let target = target.clone();
+        let running = Arc::clone(&running);
         tasks.spawn(async move { watch(&target, changes, epoch, &running).await });
     }
     let all = u32::try_from(watches).context("too many watches")?;
@@ -85,7 +86,9 @@ async fn watch(
             .header("host", "bench")
             .body(Empty::<Bytes>::new())?;
     let mut body = sender.send_request(request).await?.into_body();
-    let (mut delays, mut text, mut begun) = (Vec::with_capacity(changes), Vec::new(), false);
+    let mut delays = Vec::with_capacity(changes);
+    let mut text = Vec::new();
+    let mut begun = false;
     while delays.len() < changes {
         let frame = body.frame().await.context("the watch ended")??;
         text.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));

@@ -34,7 +34,9 @@ pub(crate) async fn run(args: &Args, proxies: &[Proxy<'_>]) -> anyhow::Result<()
     for (name, mode) in Mode::ALL {
         let mut all = Vec::new();
         for Proxy { process, target, .. } in proxies {
-            let (clients, cpu_micros, p99_millis) = (target.clients(mode).await?, vec![], vec![]);
+            let clients = target.clients(mode).await?;
+            let cpu_micros = vec![];
+            let p99_millis = vec![];
             all.push(Series { process, target, clients, cpu_micros, p99_millis });
         }
         rows.push((name, all));
@@ -67,7 +69,8 @@ pub(crate) async fn run(args: &Args, proxies: &[Proxy<'_>]) -> anyhow::Result<()
 
 impl Series<'_> {
     async fn take_turn(&mut self, args: &Args) -> anyhow::Result<()> {
-        let (before, stop) = (self.process.cpu_micros()?, CancellationToken::new());
+        let before = self.process.cpu_micros()?;
+        let stop = CancellationToken::new();
         let (outcome, ()) = tokio::join!(
             load::run(&mut self.clients, self.target.routes, args.rate, stop.clone()),
             async {
@@ -79,7 +82,8 @@ impl Series<'_> {
             // Skiff and Envoy write their logs in batches, after 100 ms.
             tokio::time::sleep(Duration::from_millis(120)).await;
         }
-        let (failed, ports) = (outcome.failed, self.target.ports);
+        let failed = outcome.failed;
+        let ports = self.target.ports;
         ensure!(failed == 0, "{failed} requests failed on ports {ports:?}");
         self.cpu_micros.push((self.process.cpu_micros()? - before) / outcome.millis.len() as f64);
         self.p99_millis.push(outcome.millis[outcome.millis.len() * 99 / 100]);

@@ -56,15 +56,17 @@ pub(crate) async fn run(
     rate: u32,
     stop: CancellationToken,
 ) -> Outcome {
-    let (start, gap, stop) = (Instant::now(), Duration::from_secs(1) / rate, &stop);
+    let start = Instant::now();
+    let gap = Duration::from_secs(1) / rate;
+    let stop = &stop;
     // A short run must not always ask for the same few routes.
     let first = SERIAL.fetch_add(211, Ordering::Relaxed);
     let drive = async |number: u32, client: &mut Client| {
-        let (mut ticks, mut results) =
-            (tokio::time::interval_at(start + gap * number, gap * CONNECTIONS), Vec::new());
+        let mut ticks = tokio::time::interval_at(start + gap * number, gap * CONNECTIONS);
+        let mut results = Vec::new();
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            let (sent, serial) =
-                (Instant::now(), first + results.len() * CONNECTIONS as usize + number as usize);
+            let sent = Instant::now();
+            let serial = first + results.len() * CONNECTIONS as usize + number as usize;
             results.push(
                 client
                     .get(serial * 7919 % routes)

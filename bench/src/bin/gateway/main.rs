@@ -80,7 +80,8 @@ fn main() -> anyhow::Result<()> {
 async fn run(args: Args) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let made = rcgen::generate_simple_self_signed(["*.bench.test".to_owned()])?;
-    let (certificate, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+    let certificate = made.cert.pem();
+    let key = made.signing_key.serialize_pem();
     std::fs::write(dir.path().join("tls.pem"), format!("{certificate}{key}"))?;
     let backend = Backend::start().await?;
     let cluster = Cluster::start(&args, dir.path(), &certificate, &key).await?;
@@ -118,8 +119,11 @@ async fn churn(
     skiff: &Target,
     mut backend: Backend,
 ) -> anyhow::Result<()> {
-    let (stop, mut delays) = (CancellationToken::new(), Vec::new());
-    let (mut clients, routes, rate) = (skiff.clients(Mode::Plain).await?, skiff.routes, args.rate);
+    let stop = CancellationToken::new();
+    let mut delays = Vec::new();
+    let mut clients = skiff.clients(Mode::Plain).await?;
+    let routes = skiff.routes;
+    let rate = args.rate;
     let stopped = stop.clone();
     let load = tokio::spawn(async move { load::run(&mut clients, routes, rate, stopped).await });
     for route in skiff.routes..skiff.routes + 100 {
@@ -136,7 +140,8 @@ async fn churn(
         }
     }
     stop.cancel();
-    let (outcome, (_, median, slowest)) = (load.await?, report::spread(&mut delays));
+    let outcome = load.await?;
+    let (_, median, slowest) = report::spread(&mut delays);
     report::head();
     let delay = format!("median {median:.1} ms, at most {slowest:.1} ms");
     report::row(&format!("write → a new route answers, among {}", skiff.routes), &delay, "10 ms");

@@ -54,7 +54,8 @@ struct Way<'a> {
 }
 
 fn main() -> Result<()> {
-    let (args, dir) = (Args::parse(), tempfile::tempdir()?);
+    let args = Args::parse();
+    let dir = tempfile::tempdir()?;
     let lab = Lab::up(2);
     cluster::require_mutual_tls(&lab);
     let (members, service) = cluster::pair(&lab, "skiff", "enabled")?;
@@ -119,7 +120,8 @@ impl<'a> Way<'a> {
     /// Sends paced requests for one second, on each connection in turn.
     fn turn(&mut self, rate: u32) -> Result<()> {
         let cpu = || self.proxies.iter().copied().map(process::cpu_micros).sum::<Result<f64>>();
-        let (before, began) = (cpu()?, Instant::now());
+        let before = cpu()?;
+        let began = Instant::now();
         for number in 0..rate {
             let due = Duration::from_secs(1) * number / rate;
             std::thread::sleep(due.saturating_sub(began.elapsed()));

@@ -41,7 +41,8 @@ impl Client {
     pub(crate) fn get(&mut self) -> Result<f64> {
         let request =
             b"GET /page HTTP/1.1\r\nHost: server\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n";
-        let (mut page, sent) = ([0; PAGE.len()], Instant::now());
+        let mut page = [0; PAGE.len()];
+        let sent = Instant::now();
         self.0.get_mut().write_all(request)?;
         let head = read_head(&mut self.0)?;
         ensure!(head.starts_with("HTTP/1.1 200"), "the answer is {head:?}");
@@ -54,7 +55,8 @@ impl Client {
 /// Receives the stream. Returns megabytes a second.
 pub(crate) fn download(pod: &Sandbox, server: IpAddr) -> Result<f64> {
     let mut stream = connect(pod, server, STREAM_PORT)?;
-    let (mut chunk, began) = (vec![0; CHUNK_BYTES], Instant::now());
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let began = Instant::now();
     (0..STREAM_BYTES / CHUNK_BYTES).try_for_each(|_| stream.read_exact(&mut chunk))?;
     Ok(STREAM_BYTES as f64 / 1e6 / began.elapsed().as_secs_f64())
 }
@@ -67,7 +69,8 @@ fn connect(pod: &Sandbox, server: IpAddr, port: u16) -> io::Result<TcpStream> {
 
 fn send_pages(stream: TcpStream) -> io::Result<()> {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", PAGE.len());
-    let (response, mut stream) = ([head.as_bytes(), &PAGE].concat(), BufReader::new(stream));
+    let response = [head.as_bytes(), &PAGE].concat();
+    let mut stream = BufReader::new(stream);
     loop {
         read_head(&mut stream)?;
         stream.get_mut().write_all(&response)?;

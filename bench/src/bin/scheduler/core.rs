@@ -96,7 +96,8 @@ pub(crate) fn measure(sizes: &[usize], decisions: usize) -> anyhow::Result<()> {
             let mut cluster = cluster(nodes)?;
             let pods = (0..decisions).map(|number| pod(&format!("pod-{number}"), number, load));
             let pods = pods.collect::<anyhow::Result<Vec<_>>>()?;
-            let (mut placer, began) = (Placer::default(), busy()?);
+            let mut placer = Placer::default();
+            let began = busy()?;
             for pod in &pods {
                 if let Ok(placement) = placer.place(pod, None, &cluster) {
                     let node = Some(placement.node);
@@ -132,7 +133,8 @@ fn preemptions(nodes: usize, number: usize) -> anyhow::Result<f64> {
             cluster.upsert_pod(Arc::new(PodInfo { node, ..(*pod).clone() }));
         }
     }
-    let (mut placer, began) = (Placer::default(), busy()?);
+    let mut placer = Placer::default();
+    let began = busy()?;
     for preemptor in 0..number {
         let pod = pod(&format!("high-{preemptor}"), preemptor, &low)?;
         let pod = Arc::new(PodInfo { priority: 1000, ..(*pod).clone() });

@@ -24,7 +24,8 @@ const SLOT: &str = "17Gi";
 /// Prints the rate of pods from the first create to the last binding, alone and
 /// among preemptors and hopeless pods.
 pub(crate) fn measure(nodes: usize, pods: usize) -> anyhow::Result<()> {
-    let (lab, began) = (Lab::planned(), Instant::now());
+    let lab = Lab::planned();
+    let began = Instant::now();
     lab.lab(&["up", "--masters", "1", "--nodes", "0", "--hollow", &nodes.to_string()]).ok();
     head();
     row(&format!("{nodes} hollow nodes ready"), &format!("{:.1?}", began.elapsed()), "10 s");

@@ -256,7 +256,8 @@ fn start(
 ) -> anyhow::Result<Child> {
     let name = |number: usize| format!("bench-{number}");
     let (client, peer) = &addresses[number];
-    let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
+    let client = format!("http://{client}");
+    let peer = format!("http://{peer}");
     let group: Vec<String> = (addresses.iter().enumerate())
         .map(|(number, (_, peer))| format!("{}=http://{peer}", name(number)))
         .collect();

@@ -132,7 +132,8 @@ async fn compare(flags: &Flags) -> anyhow::Result<()> {
     // Kept to the end, since deleting files would slow down the other store.
     let mut dirs = Vec::new();
     for row in flags.rows() {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..flags.rounds {
             let dir = tempfile::tempdir_in(&flags.dir).context("cannot make a data directory")?;
             settle().await;
@@ -141,7 +142,8 @@ async fn compare(flags: &Flags) -> anyhow::Result<()> {
             theirs.push(etcd::measure(&flags.etcd, dir.path(), row).await?);
             dirs.push(dir);
         }
-        let (ours, theirs) = (Measured::median(&ours), Measured::median(&theirs));
+        let ours = Measured::median(&ours);
+        let theirs = Measured::median(&theirs);
         show(row, "skiff", &ours);
         show(row, "etcd", &theirs);
         println!(

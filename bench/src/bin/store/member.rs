@@ -46,11 +46,13 @@ impl Authority {
     /// Reads a CA that another process has created.
     pub(crate) fn open(dir: &Path) -> anyhow::Result<Self> {
         let [authority, member, key] = FILES.map(|name| std::fs::read(dir.join(name)));
-        let (chain, key) = (vec![CertificateDer::from(member?)], key?);
+        let chain = vec![CertificateDer::from(member?)];
+        let key = key?;
         let key = || PrivateKeyDer::try_from(key.clone()).map_err(anyhow::Error::msg);
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from(authority?))?;
-        let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
+        let roots = Arc::new(roots);
+        let provider = Arc::new(ring::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
         let server = ServerConfig::builder_with_provider(provider.clone())
@@ -129,7 +131,8 @@ async fn open(
         let store = store.clone();
         async move {
             while let Ok((tcp, _)) = listener.accept().await {
-                let (acceptor, store) = (acceptor.clone(), store.clone());
+                let acceptor = acceptor.clone();
+                let store = store.clone();
                 tokio::spawn(async move {
                     if tcp.set_nodelay(true).is_ok()
                         && let Ok(stream) = acceptor.accept(tcp).await

@@ -60,7 +60,8 @@ pub(crate) fn join_lists(mut arguments: Vec<OsString>, skiff: &Command) -> Vec<O
             && flag.get_value_names().into_iter().flatten().any(|name| name.ends_with(",…"))
     });
     for flag in lists.filter_map(|flag| Some(format!("--{}=", flag.get_long()?))) {
-        let (mut all, mut is_value) = (String::new(), false);
+        let mut all = String::new();
+        let mut is_value = false;
         for argument in arguments.iter_mut().take_while(|argument| *argument != "--") {
             let text = argument.to_str().unwrap_or("-");
             let prefix = if is_value { "" } else { &flag };

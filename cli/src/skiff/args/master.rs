@@ -59,7 +59,8 @@ impl MasterOptions {
 
 /// The command, its audit policy, and those of its flags that a service can have.
 fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
-    let ((name, given), all) = (skiff.subcommand().unwrap_or(("", skiff)), Cli::command());
+    let (name, given) = skiff.subcommand().unwrap_or(("", skiff));
+    let all = Cli::command();
     let flags = all.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
     let flags = flags.filter(|flag| !NOT_RESTORED.contains(&flag.get_long().unwrap_or_default()));
     let variable = |flag| settings::given(&Command::new("").arg(flag), given).unwrap_or_default();

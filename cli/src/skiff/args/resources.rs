@@ -88,7 +88,8 @@ pub struct ResourceArgs {
 impl ResourceArgs {
     /// Checks combinations of flags. The error explains how to fix them.
     pub fn check(&self) -> Result<(), String> {
-        let (high, low) = (self.image_gc_high_threshold, self.image_gc_low_threshold);
+        let high = self.image_gc_high_threshold;
+        let low = self.image_gc_low_threshold;
         if low >= high {
             return Err(format!(
                 "--image-gc-low-threshold {low} is not below --image-gc-high-threshold {high}; images go from the high one down to the low one"

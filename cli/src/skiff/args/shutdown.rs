@@ -62,8 +62,8 @@ mod tests {
     #[test]
     fn flags_are_converted_to_grace_periods() {
         let seconds = Duration::from_secs;
-        let (all, critical) =
-            ("--shutdown-grace-period=30s", "--shutdown-grace-period-critical-pods=10s");
+        let all = "--shutdown-grace-period=30s";
+        let critical = "--shutdown-grace-period-critical-pods=10s";
         let ranks = "--shutdown-grace-period-by-pod-priority=1000=5s,-1=1m";
         assert!(periods(&[]).unwrap().is_off());
         assert_eq!(

@@ -53,7 +53,8 @@ pub(crate) async fn run(
     if args.common.node_ip.is_none() {
         supervisor.watch_address(known.primary(), rerouted);
     }
-    let (own_cluster, token) = (NodeCluster::load(&data_dir.path)?, args.token.as_deref());
+    let own_cluster = NodeCluster::load(&data_dir.path)?;
+    let token = args.token.as_deref();
     let balancer = node::master_health::balancer(
         servers.clone(),
         token,
@@ -99,8 +100,9 @@ pub(crate) async fn run(
             gained.cancel();
         }
     };
-    let (followed, copy, cancel) =
-        (client.clone(), data_dir.path.clone(), supervisor.cancel.clone());
+    let followed = client.clone();
+    let copy = data_dir.path.clone();
+    let cancel = supervisor.cancel.clone();
     supervisor.spawn("list of masters", async move {
         cluster_settings::follow(followed, &copy, learnt, cancel).await;
         Ok(())

@@ -29,8 +29,10 @@ pub(crate) fn skip_flag() -> Arg {
 }
 
 pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
-    let (dir, file) = (&args.master.data_dir, args.file.display());
-    let (client, mut messages) = (access::client(dir)?, messages());
+    let dir = &args.master.data_dir;
+    let file = args.file.display();
+    let client = access::client(dir)?;
+    let mut messages = messages();
     if is_stdout(&args.file) {
         messages.say = |line| eprintln!("skiff: {line}");
     }
@@ -88,7 +90,8 @@ fn remove_at_signal(parts: Vec<PathBuf>) -> std::io::Result<()> {
         status.lines().find_map(|it| u128::from_str_radix(it.strip_prefix("SigIgn:\t")?, 16).ok());
     let hangup = ignored.filter(|mask| mask & 1 == 0).map(|_| SignalKind::hangup());
     for kind in [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(hangup) {
-        let (mut signals, parts) = (signal(kind)?, parts.clone());
+        let mut signals = signal(kind)?;
+        let parts = parts.clone();
         tokio::spawn(async move {
             if signals.recv().await.is_some() {
                 parts.iter().for_each(|part| drop(std::fs::remove_file(part)));

@@ -164,7 +164,8 @@ async fn retire(data_dir: &Path, is_running: bool) -> anyhow::Result<()> {
 /// Describes the changes in one line.
 fn summary(outcome: Outcome, dir: &Path) -> String {
     let Outcome { stopped, containers, network, data } = outcome;
-    let (dir, mut done) = (dir.display(), Vec::new());
+    let dir = dir.display();
+    let mut done = Vec::new();
     if stopped {
         done.push("stopped Skiff".to_owned());
     }
@@ -262,7 +263,8 @@ fn purge(dir: &Path) -> anyhow::Result<Data> {
     let left = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let left: Vec<_> = left.map(|entry| entry.file_name().display().to_string()).collect();
     if !left.is_empty() {
-        let (dir, left) = (dir.display(), left.join(", "));
+        let dir = dir.display();
+        let left = left.join(", ");
         eprintln!("skiff: {dir} keeps files, links or mounts that Skiff did not make: {left}");
     }
     Ok(if has_data { Data::Erased } else { Data::Absent })

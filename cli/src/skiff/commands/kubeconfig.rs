@@ -55,7 +55,8 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         (None, Some(_)) => access::read(&dir)?.server.parse()?,
         (None, None) => advertised_url(&dir).await?,
     };
-    let (ca, url) = (access::authority(&keys)?, server.to_string());
+    let ca = access::authority(&keys)?;
+    let url = server.to_string();
     let identity = ca.issue(&pki::admin_leaf(), skiff_clock::now())?;
     let entries = Entries {
         server: url.trim_end_matches('/'),
@@ -160,7 +161,8 @@ mod tests {
     #[test]
     fn any_url_verifies_and_a_linked_file_stays_linked() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, own) = (dir.path(), [192, 0, 2, 1]);
+        let dir = dir.path();
+        let own = [192, 0, 2, 1];
         let config = skiff_apiserver::Config::new(dir, (own, 6443).into(), own.into());
         skiff_apiserver::open_pki(&config).unwrap();
         let real = dir.join("real");

@@ -59,7 +59,8 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
     repair::need_master(dir)?;
     let installed = Installed::at(dir)?;
     let flag = |name| installed.and_then(|service| service.flag(name));
-    let (mut changes, mut timeout) = (Vec::new(), START_TIMEOUT);
+    let mut changes = Vec::new();
+    let mut timeout = START_TIMEOUT;
     let has_stopped = match Repair::from_arg_matches(member)? {
         Repair::Rejoin { urls, token, node_ip } => {
             let mut rejoin = Rejoin::default();
@@ -172,7 +173,8 @@ fn with_address(flag: &str, new: IpAddr) -> Option<String> {
 fn parse_address(text: &str) -> anyhow::Result<(u64, IpAddr, Option<u16>)> {
     let parse = || {
         let (id, address) = text.split_once('=')?;
-        let (id, address) = (id.parse().ok()?, address.trim_start_matches("https://"));
+        let id = id.parse().ok()?;
+        let address = address.trim_start_matches("https://");
         Some(match address.parse::<SocketAddr>() {
             Ok(address) => (id, address.ip(), Some(address.port())),
             Err(_) => (id, address.trim_matches(['[', ']']).parse().ok()?, None),

@@ -37,7 +37,8 @@ pub(crate) fn uses_service(given: &ArgMatches) -> bool {
 }
 
 pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Result<()> {
-    let (flags, starts) = (Flags::from_arg_matches(given)?, uses_service(given));
+    let flags = Flags::from_arg_matches(given)?;
+    let starts = uses_service(given);
     let dir = &if starts { repair::data_dir(given)? } else { std::path::absolute(&args.data_dir)? };
     let installed = Installed::at(dir)?;
     let master = installed.filter(|service| service.is_master());

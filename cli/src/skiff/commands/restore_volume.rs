@@ -55,7 +55,8 @@ pub(crate) async fn run(args: RestoreArgs, flags: &ArgMatches) -> anyhow::Result
     // clap drops a requirement that conflicts with another flag.
     let name = flags.get_one::<String>(VOLUME).context("--node and --overwrite need --volume")?;
     let dir = if cluster_dir::is_default(flags) { cluster_dir::find() } else { args.data_dir };
-    let (client, node) = (access::client(&dir)?, flags.get_one::<String>(NODE).map(String::as_str));
+    let client = access::client(&dir)?;
+    let node = flags.get_one::<String>(NODE).map(String::as_str);
     skiff_backup::claim::restore(
         &client,
         &backup,

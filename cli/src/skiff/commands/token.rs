@@ -33,7 +33,8 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                     token
                 }
             };
-            let (id, token) = (token.id.clone(), token.to_string());
+            let id = token.id.clone();
+            let token = token.to_string();
             // Scripts read the token from stdout, people the whole command.
             println!("{token}");
             let role = if master { "masters" } else { "nodes" };

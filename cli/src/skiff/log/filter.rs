@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn moved_and_shared_modules_follow_their_old_and_their_new_names() {
-        let (veth, watches) = ("skiff_pod_network::veth", "skiff_client::reflector");
+        let veth = "skiff_pod_network::veth";
+        let watches = "skiff_client::reflector";
         let otlp = "skiff_apiserver::additions::observability::otlp";
         let runner = "skiff_controllers::framework::runner";
         let cases = [

@@ -52,7 +52,8 @@ impl Problems {
 
 impl<S: Subscriber> Layer<S> for Problems {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         // The program ends with the same error.
         if level == Level::ERROR && target == "skiff_cli::skiff::supervise" {
             return;
@@ -162,7 +163,8 @@ mod tests {
 
     #[test]
     fn routine_lines_appear_only_in_a_slow_start() {
-        let (mut screen, now) = (Screen::default(), Instant::now());
+        let mut screen = Screen::default();
+        let now = Instant::now();
         assert_eq!(screen.admit("retry".into(), true, now), None);
         assert!(screen.admit("problem".into(), false, now).is_some());
         assert_eq!(screen.enter(Phase::Slow), ["retry"]);

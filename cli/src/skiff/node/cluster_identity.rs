@@ -65,9 +65,12 @@ impl NodeCluster {
 
     /// Wraps a client that trusts `ca_pem`, so that other clusters answer it only with 503.
     pub(crate) fn guard(self: &Arc<Self>, client: Client, ca_pem: &str) -> Client {
-        let (cluster, ca) = (Arc::clone(self), skiff_apiserver::pki::pin(ca_pem.as_bytes()));
+        let cluster = Arc::clone(self);
+        let ca = skiff_apiserver::pki::pin(ca_pem.as_bytes());
         let send = move |request: Request<Body>| {
-            let (cluster, client, ca) = (Arc::clone(&cluster), client.clone(), ca.clone());
+            let cluster = Arc::clone(&cluster);
+            let client = client.clone();
+            let ca = ca.clone();
             async move { cluster.send(client, ca, request).await }
         };
         Client::new(tower::service_fn(send), "default")
@@ -163,7 +166,8 @@ impl Record {
     }
 
     fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let (file, text) = (data_dir.join(FILE), serde_json::to_vec(self)?);
+        let file = data_dir.join(FILE);
+        let text = serde_json::to_vec(self)?;
         // The node of `skiff up` has no identity, so nothing else creates this directory.
         let dir = file.parent().unwrap_or(data_dir);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);

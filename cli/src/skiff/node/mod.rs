@@ -100,10 +100,12 @@ pub(super) fn start(
     let watch = super::commands::check::watch_firewall(data_dir.into(), ips, proxy.cluster_cidr);
     supervisor.spawn_cancellable("firewall check", watch);
     let (ready_tx, ready_rx) = watch::channel(false);
-    let (client, cancel) = (cluster.client.clone(), supervisor.cancel.clone());
+    let client = cluster.client.clone();
+    let cancel = supervisor.cancel.clone();
     let agent = skiff_agent::run_with_issuer(lock, agent, options, issuer, client, cancel);
     supervisor.spawn("node agent", agent);
-    let (client, proxied_rx) = (cluster.client.clone(), ready_rx.clone());
+    let client = cluster.client.clone();
+    let proxied_rx = ready_rx.clone();
     supervisor.spawn_restarting("load balancers", move |cancel| {
         skiff_balancer::run(name.clone(), client.clone(), proxied_rx.clone(), cancel)
     });

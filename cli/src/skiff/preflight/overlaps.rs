@@ -108,7 +108,8 @@ mod tests {
     fn only_a_new_node_within_the_pods_range_is_refused() {
         let ranges = Ranges::of_new_cluster(skiff_ip::Family::V4, &[]);
         let network = |net: &str| Used::Network(net.parse().unwrap(), None);
-        let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let new = tempfile::tempdir().unwrap();
+        let old = tempfile::tempdir().unwrap();
         std::fs::create_dir(old.path().join("network")).unwrap();
         // The refusal of a new node, and the number of warnings.
         let cases = [

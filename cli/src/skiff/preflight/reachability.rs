@@ -33,7 +33,8 @@ pub(crate) enum Port {
 impl Port {
     /// The problem and its fix, unless the port is open.
     pub(crate) fn problem(self, master: SocketAddr) -> Option<(String, String)> {
-        let (port, host) = (master.port(), master.ip());
+        let port = master.port();
+        let host = master.ip();
         match self {
             Self::Open => None,
             _ if skiff_agent::address::is_shared(host) => Some((
@@ -138,7 +139,8 @@ mod tests {
         let told = explain(&[closed.address()]).await;
         assert!(told.starts_with(&format!("nothing listens on port {}", closed.number)), "{told}");
 
-        let (open, closed) = ([address], [closed.address()]);
+        let open = [address];
+        let closed = [closed.address()];
         assert!(problem_of_pods(&open, &closed).await.is_some());
         assert!(FIX_FOR_PODS.contains("--node-ip"));
         assert_eq!(problem_of_pods(&open, &open).await, None);

@@ -46,7 +46,8 @@ pub(crate) async fn top(session: &Session, args: &TopRoutesArgs) -> anyhow::Resu
         }
     };
     let mut answers = stream::iter(paths).map(ask).buffer_unordered(16);
-    let (mut routes, mut answered) = (Vec::new(), false);
+    let mut routes = Vec::new();
+    let mut answered = false;
     while let Some(answer) = answers.next().await {
         answered |= answer.is_ok();
         match answer {

@@ -30,7 +30,8 @@ pub(crate) async fn add_hint(
 }
 
 async fn hint(session: &Session, kind: &Kind, name: &str) -> Option<String> {
-    let (here, kinds) = (&session.namespace, session.kinds().await.ok()?);
+    let here = &session.namespace;
+    let kinds = session.kinds().await.ok()?;
     let named = format!("{}?fieldSelector=metadata.name%3D{}", kind.path(None), encode(name));
     if let Some(other) =
         listed(session, &named, "namespace").await.first().filter(|_| kind.namespaced)

@@ -209,8 +209,9 @@ impl Printer {
             _ => format!("+{}s", millis / 1000),
         });
         let sign = sign(step.state);
-        let (time, after, stage) =
-            (time.unwrap_or_default(), after.unwrap_or_default(), format!("{:?}", step.stage));
+        let time = time.unwrap_or_default();
+        let after = after.unwrap_or_default();
+        let stage = format!("{:?}", step.stage);
         self.row([&time, &after, sign, &stage, &step.object, &step.message.replace('\n', " ")])
     }
 

@@ -48,7 +48,8 @@ pub(crate) async fn run(session: &Session, args: DiffArgs) -> anyhow::Result<Exi
 
 async fn compare(session: &Session, args: DiffArgs) -> anyhow::Result<ExitCode> {
     let root = tempfile::tempdir()?;
-    let (live, merged) = (root.path().join("LIVE"), root.path().join("MERGED"));
+    let live = root.path().join("LIVE");
+    let merged = root.path().join("MERGED");
     std::fs::create_dir(&live)?;
     std::fs::create_dir(&merged)?;
     write_both(session, &args, &live, &merged).await?;
@@ -107,7 +108,8 @@ async fn write_both(
 
 /// Hides the values of a secret, and shows which ones change.
 fn mask(before: &mut Value, after: &mut Value) {
-    let (old, new) = (before["data"].clone(), after["data"].clone());
+    let old = before["data"].clone();
+    let new = after["data"].clone();
     for (object, mark) in [(before, "*** (before)"), (after, "*** (after)")] {
         for (key, value) in
             object.pointer_mut("/data").and_then(Value::as_object_mut).into_iter().flatten()

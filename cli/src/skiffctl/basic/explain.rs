@@ -120,7 +120,8 @@ fn list_fields(
     if above.iter().any(|outer| std::ptr::eq(*outer, schema)) {
         return;
     }
-    let (level, path) = (above.len() + 1, [above, &[schema]].concat());
+    let level = above.len() + 1;
+    let path = [above, &[schema]].concat();
     let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
     let mut fields: Vec<_> = schema["properties"].as_object().into_iter().flatten().collect();
     fields.sort_by_key(|(name, _)| *name);

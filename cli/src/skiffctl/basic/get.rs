@@ -217,13 +217,16 @@ fn sort<T>(rows: &mut [T], path: &str, object: impl Fn(&T) -> &Value) -> anyhow:
 
 /// Compares text with the numbers in it: `web-2` comes before `web-10`.
 fn natural(one: &str, other: &str) -> Ordering {
-    let (mut one, mut other) = (one, other);
+    let mut one = one;
+    let mut other = other;
     loop {
         let digits = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (here, there) = (digits(one), digits(other));
+        let here = digits(one);
+        let there = digits(other);
         if here > 0 && there > 0 {
             let number = |text: &str| text.trim_start_matches('0').to_owned();
-            let (first, second) = (number(&one[..here]), number(&other[..there]));
+            let first = number(&one[..here]);
+            let second = number(&other[..there]);
             let order = first.len().cmp(&second.len()).then_with(|| first.cmp(&second));
             if order.is_ne() {
                 return order;
@@ -231,7 +234,8 @@ fn natural(one: &str, other: &str) -> Ordering {
             (one, other) = (&one[here..], &other[there..]);
             continue;
         }
-        let (mut left, mut right) = (one.chars(), other.chars());
+        let mut left = one.chars();
+        let mut right = other.chars();
         match (left.next(), right.next()) {
             (Some(first), Some(second)) if first == second => {}
             (first, second) => return first.cmp(&second),
@@ -264,7 +268,8 @@ async fn tables(
         }
     }
     let with_kind = args.show_kind || groups.len() > 1;
-    let (mut shown, listed) = (0, groups.len());
+    let mut shown = 0;
+    let listed = groups.len();
     for (kind, tables) in &groups {
         let mut rows: Vec<&Value> =
             tables.iter().filter_map(|table| table["rows"].as_array()).flatten().collect();

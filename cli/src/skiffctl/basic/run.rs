@@ -158,10 +158,13 @@ async fn follow(
     limit: Duration,
 ) -> anyhow::Result<ExitCode> {
     // `--overrides` may have changed the name.
-    let (kind, name) = (&pod.kind, pod.name());
+    let kind = &pod.kind;
+    let name = pod.name();
     let pod = started(session, kind, name, limit).await?;
     let container = streams::container(&pod, None, args.quiet)?;
-    let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
+    let stdin = args.stdin;
+    let tty = args.tty;
+    let quiet = args.quiet;
     let backlog = &mut Backlog::new(session, name, &container);
     attach::attach_or_log(session, backlog, &pod, &container, stdin, tty, quiet).await?;
     if args.restart == "Always" || args.leave_stdin_open {

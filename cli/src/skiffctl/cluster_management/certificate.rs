@@ -44,7 +44,8 @@ pub(crate) async fn run(session: &Session, args: CertificateArgs) -> anyhow::Res
     for mut found in
         target::find(session, &words, &SelectArgs::of_files(&args.files), false).await?
     {
-        let (shown, path) = (found.shown(), found.path() + "/approval");
+        let shown = found.shown();
+        let path = found.path() + "/approval";
         ensure!(found.kind.full_plural() == REQUESTS, "{shown} is not a signing request");
         let decided = conditions::of_mut(found.object.place(&["status"]));
         let is = |condition: &str| decided.iter().any(|one| one["type"] == condition);

@@ -180,7 +180,8 @@ fn plan<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Plan<'a>> {
 /// Evicts a pod, and waits until it is gone.
 async fn evict(session: &Session, args: &DrainArgs, pod: &Value) -> anyhow::Result<()> {
     let text = |field: &str| pod["metadata"][field].as_str().unwrap_or_default();
-    let (namespace, name) = (text("namespace"), text("name"));
+    let namespace = text("namespace");
+    let name = text("name");
     let what = if args.disable_eviction { "deleting" } else { "evicting" };
     println!("{what} pod {namespace}/{name}{}", suffix(args.dry_run));
     if args.dry_run == DryRun::Client {

@@ -125,7 +125,8 @@ impl Session {
             return served.of(object).or_else(|_| defined.of(object)).cloned();
         }
         let text = |key: &str| object[key].as_str().unwrap_or_default();
-        let (api_version, kind) = (text("apiVersion"), text("kind"));
+        let api_version = text("apiVersion");
+        let kind = text("kind");
         Kind::built_in(api_version, kind).with_context(|| {
             format!(
                 "no matches for kind {kind:?} in version {api_version:?}; only the server knows it"
@@ -347,7 +348,8 @@ pub(crate) async fn download(url: &str) -> anyhow::Result<Vec<u8>> {
             let request = Request::get(path).body(Body::empty())?;
             let response =
                 client.send(request).await.map_err(|error| anyhow!("{}", root_cause(&error)))?;
-            let (status, headers) = (response.status(), response.headers());
+            let status = response.status();
+            let headers = response.headers();
             let moved = headers.get(http::header::LOCATION).filter(|_| status.is_redirection());
             if let Some(location) = moved {
                 let location = location.to_str()?;

@@ -84,7 +84,8 @@ impl Kind {
         if object["kind"] != "CustomResourceDefinition" {
             return Vec::new();
         }
-        let (spec, names) = (&object["spec"], &object["spec"]["names"]);
+        let spec = &object["spec"];
+        let names = &object["spec"]["names"];
         // `v1beta1` may name its only version in `spec.version`.
         let versions = items(&spec["versions"]).iter().map(|version| &version["name"]);
         let versions = versions.chain([&spec["version"]]).filter_map(Value::as_str);
@@ -197,7 +198,8 @@ impl Kinds {
 
     /// Finds the type of an object by its `apiVersion` and `kind`.
     pub(crate) fn of(&self, object: &Value) -> anyhow::Result<&Kind> {
-        let (api_version, kind) = (text(&object["apiVersion"]), text(&object["kind"]));
+        let api_version = text(&object["apiVersion"]);
+        let kind = text(&object["kind"]);
         let found =
             self.0.iter().find(|known| known.kind == kind && known.api_version() == api_version);
         found.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}"))

@@ -68,7 +68,8 @@ pub(crate) fn message(error: &anyhow::Error) -> String {
 fn shorten_values(message: &str) -> String {
     const START: &str = "Invalid value: ";
     const MAX_BYTES: usize = 300;
-    let (mut short, mut rest) = (String::new(), message);
+    let mut short = String::new();
+    let mut rest = message;
     while let Some((before, after)) = rest.split_once(START) {
         let mut values = serde_json::Deserializer::from_str(after).into_iter::<IgnoredAny>();
         let length = values.next().and_then(Result::ok).map_or(0, |_| values.byte_offset());
@@ -97,7 +98,8 @@ fn of_server(status: &Status, during: Option<&During>) -> String {
     match (status.reason.as_str(), &status.details) {
         ("Invalid", Some(details)) if !causes.is_empty() => {
             let causes = causes.join("; ");
-            let (kind, name) = (&details.kind, &details.name);
+            let kind = &details.kind;
+            let name = &details.name;
             let object =
                 if kind.is_empty() { "request".into() } else { format!("{kind} {name:?}") };
             format!("{during}The {object} is invalid: {causes}")
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn errors_of_the_certificate_name_the_cure() {
-        let (expected, presented) = ("a.test".try_into().unwrap(), Vec::new());
+        let expected = "a.test".try_into().unwrap();
+        let presented = Vec::new();
         let wrong = rustls::CertificateError::NotValidForNameContext { expected, presented };
         assert!(explain(&rustls::Error::from(wrong).into()).contains("--tls-san"));
         let former = rustls::Error::from(rustls::CertificateError::BadSignature);

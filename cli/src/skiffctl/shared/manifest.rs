@@ -350,7 +350,8 @@ mod tests {
     #[test]
     fn other_documents_are_skipped_on_request() {
         let files = FileArgs { skips_other_documents: true, ..FileArgs::default() };
-        let (mut found, text) = (Vec::new(), "Pulled: chart\n---\napiVersion: v1\nkind: A\n");
+        let mut found = Vec::new();
+        let text = "Pulled: chart\n---\napiVersion: v1\nkind: A\n";
         add(&mut found, &files, "f", text).unwrap();
         assert_eq!(found.len(), 1);
         assert!(add(&mut found, &files, "f", "spec: {}").is_ok());

@@ -221,7 +221,8 @@ fn undecodable(
 
 /// The field to correct in an object of an unknown kind, and the advice.
 fn instead_of(object: &Value, served: &[Kind]) -> (&'static str, String) {
-    let (version, name) = (text(&object["apiVersion"]), text(&object["kind"]));
+    let version = text(&object["apiVersion"]);
+    let name = text(&object["kind"]);
     let group = version.split_once('/').map_or("", |(group, _)| group);
     // Kinds of other projects often have the names of built-in ones.
     let is_custom = group.contains('.')
@@ -264,7 +265,8 @@ spec:
 
     #[test]
     fn a_refusal_gets_its_place_and_remedy() {
-        let (port, target) = ("spec.ports[0].port", "spec.ports[0].targetPort");
+        let port = "spec.ports[0].port";
+        let target = "spec.ports[0].targetPort";
         let cases = [
             ("80", "'80'", 400, "", "line 7: spec.ports[0].port must be a number, but is quoted"),
             ("80", "'80'", 422, "patch", "line 7: spec.ports[0].port must be a number"),

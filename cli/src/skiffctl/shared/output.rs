@@ -182,7 +182,8 @@ fn columns_file(text: &str) -> anyhow::Result<Vec<(String, Template)>> {
     let (Some(headers), Some(paths)) = (lines.next(), lines.next()) else {
         bail!("a file of columns has a line of headers and a line of paths");
     };
-    let (headers, paths): (Vec<_>, Vec<_>) = (headers.collect(), paths.collect());
+    let headers: Vec<_> = headers.collect();
+    let paths: Vec<_> = paths.collect();
     if headers.len() != paths.len() {
         bail!("number of headers ({}) and paths ({}) differ", headers.len(), paths.len());
     }

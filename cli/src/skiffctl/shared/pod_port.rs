@@ -29,7 +29,8 @@ const LINGER: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(600);
 
 pub(crate) async fn open(pods: &kube::Api<Pod>, pod: &str, port: u16) -> kube::Result<Connection> {
-    let (url, pod) = (pods.resource_url(), encode(pod));
+    let url = pods.resource_url();
+    let pod = encode(pod);
     let request = http::Request::get(format!("{url}/{pod}/portforward?ports={port}"))
         .header("x-stream-protocol-version", "half-close");
     let request = request.body(Vec::new()).map_err(kube::Error::HttpError)?;

@@ -172,7 +172,8 @@ mod tests {
             };
             let socket = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
             let process = Process { socket, end_of_input: Some(frame(CLOSE, &[STDIN])) };
-            let (input, mut output) = (vec![7_u8; 4 * CHUNK_SIZE], Vec::<u8>::new());
+            let input = vec![7_u8; 4 * CHUNK_SIZE];
+            let mut output = Vec::<u8>::new();
             let run =
                 process.run(&input[..], futures::stream::empty(), &mut output, tokio::io::sink());
             let (status, ()) = tokio::join!(run, cat);

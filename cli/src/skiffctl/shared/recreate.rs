@@ -197,7 +197,8 @@ mod tests {
             ("b", "1Gi", Some("a"), true),
             ("b", "1Gi", None, true),
         ] {
-            let (old, new) = (claim("1Gi", Some(old_class)), claim(size, class));
+            let old = claim("1Gi", Some(old_class));
+            let new = claim(size, class);
             assert_eq!(outgrows_quota(message, &old, &new), expected, "{old} to {new}");
         }
     }

@@ -46,7 +46,8 @@ struct Remote {
 }
 
 pub(crate) async fn run(session: &Session, args: CpArgs) -> anyhow::Result<()> {
-    let (source, destination) = (remote(&args.source)?, remote(&args.destination)?);
+    let source = remote(&args.source)?;
+    let destination = remote(&args.destination)?;
     match (source, destination) {
         (Some(from), None) => {
             let mut left = args.retries;
@@ -97,7 +98,8 @@ async fn command(
     let container = streams::container(&pod, args.container.as_deref(), false)?;
     let params = streams::params(&container, stdin.is_some(), false);
     let process = Process::open(session, namespace, &remote.pod, words, &params).await?;
-    let (sizes, mut stderr) = (futures::stream::empty(), Vec::new());
+    let sizes = futures::stream::empty();
+    let mut stderr = Vec::new();
     let status = match stdin {
         Some(stdin) => process.run(stdin, sizes, stdout, &mut stderr).await?,
         None => process.run(empty(), sizes, stdout, &mut stderr).await?,
@@ -127,7 +129,8 @@ async fn download(
     let (reader, writer) = std::io::pipe()?;
     // `tar` stores only what follows the last `..`.
     let stored = path.rsplit("/../").next().unwrap_or(path);
-    let (prefix, to) = (clean(stored), to.to_owned());
+    let prefix = clean(stored);
+    let to = to.to_owned();
     let unpacking = tokio::task::spawn_blocking(move || unpack(reader, &prefix, &to));
     let words = ["tar", "cf", "-", "--", path];
     let sent = command(session, args, from, &words, None, pipe_end(writer)).await;
@@ -220,7 +223,8 @@ async fn upload(session: &Session, args: &CpArgs, from: &Path, to: &Remote) -> a
         words.extend(["--no-same-permissions", "--no-same-owner"]);
     }
     let (reader, writer) = std::io::pipe()?;
-    let (from, name) = (from.to_owned(), name.to_owned());
+    let from = from.to_owned();
+    let name = name.to_owned();
     let packing = tokio::task::spawn_blocking(move || pack(writer, &from, &name));
     command(session, args, to, &words, Some(pipe_end(reader)), sink()).await?;
     packing.await?

@@ -126,7 +126,9 @@ pub(crate) async fn run(session: &Session, args: DebugArgs) -> anyhow::Result<Ex
     let waited = wait::watch(session, pods, &session.namespace, &pod, false, started);
     let waited = tokio::time::timeout(START, waited).await;
     let object = waited.with_context(|| format!("timed out waiting for the container {container}; `skiffctl describe pod {pod}` tells why"))??;
-    let (stdin, tty, quiet) = (args.stdin, args.tty, args.quiet);
+    let stdin = args.stdin;
+    let tty = args.tty;
+    let quiet = args.quiet;
     let object = object.with_context(|| format!("pod {pod} was deleted"))?;
     let backlog = &mut Backlog::new(session, &pod, &container);
     attach::attach_or_log(session, backlog, &object, &container, stdin, tty, quiet).await

@@ -65,7 +65,8 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
             loop {
                 let (stream, _) = listener.accept().await?;
                 eprintln!("Handling connection for {}", listener.local_addr()?.port());
-                let (api, name) = (api.clone(), name.to_owned());
+                let api = api.clone();
+                let name = name.to_owned();
                 let forwarding = async move {
                     if let Err(error) = pod_port::forward(&api, &name, remote, stream).await {
                         eprintln!("error: forwarding to port {remote} of pod {name}: {error:#}");

@@ -52,7 +52,8 @@ pub(crate) async fn run(session: &Session, args: ProxyArgs) -> anyhow::Result<()
     println!("Starting to serve on {}", listener.local_addr()?);
     loop {
         let (stream, _) = listener.accept().await?;
-        let (client, filters) = (client.clone(), !args.disable_filter);
+        let client = client.clone();
+        let filters = !args.disable_filter;
         let service = hyper::service::service_fn(move |request| {
             let client = client.clone();
             async move { Ok::<_, Infallible>(answer(&client, filters, request).await) }

@@ -37,7 +37,8 @@ impl Named {
             let [old, new] = [old, new].map(|it| it.map_or((None, true), view));
             (old != new).then_some(NAME)
         });
-        let (named, services) = (all.clone(), caches.services.clone());
+        let named = all.clone();
+        let services = caches.services.clone();
         queue.watches(&caches.slices, move |old, new| {
             let mut both = old.into_iter().chain(new);
             both.any(|it| !is_generated(it, &services) || named.has_any(listed(it))).then_some(NAME)
@@ -60,7 +61,8 @@ impl Named {
         named.extend(caches.services.all().iter().filter_map(|it| external_address(it)));
         // Before the further reads, so that a change after them queues another pass.
         self.0.lock().clone_from(&named);
-        let (selected, pods) = (addresses(true), caches.pods.all());
+        let selected = addresses(true);
+        let pods = caches.pods.all();
         let all = pods.iter().flat_map(|pod| held(pod).map(move |ip| (pod, ip)));
         let unknown = all.filter(|(_, ip)| named.contains(ip) && !selected.contains(ip));
         let mut by_namespace = BTreeMap::<&str, BTreeSet<IpAddr>>::new();

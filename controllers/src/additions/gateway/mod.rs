@@ -79,7 +79,8 @@ impl Gateways {
         queue.watches(&context.caches.pods, |old, new| {
             old.into_iter().chain(new).any(|pod| host_ports::matters(pod)).then_some(NAME)
         });
-        let (ingresses, ingress_classes) = (users(), classes());
+        let ingresses = users();
+        let ingress_classes = classes();
         let known = ingress_classes.clone();
         queue.watches(&ingresses, move |_, new| missing_class(new?, &known).map(|_| NAME));
         let controller = Self {
@@ -131,7 +132,8 @@ impl Gateways {
 
     /// The hosts that get a certificate from the ingress CA.
     fn hosts(&self) -> BTreeSet<String> {
-        let (gateways, mut sets) = (self.own_gateways(), self.listener_sets.all());
+        let gateways = self.own_gateways();
+        let mut sets = self.listener_sets.all();
         let keys = BTreeSet::from_iter(gateways.iter().map(|it| Key::of(&it.metadata).to_string()));
         sets.retain(|set| users::class(set).is_some_and(|parent| keys.contains(parent)));
         let all = [self.own_ingresses(), gateways, sets];
@@ -149,7 +151,8 @@ impl Gateways {
     }
 
     fn own_gateways(&self) -> Vec<Arc<DynamicObject>> {
-        let (classes, mut all) = (self.own_classes(), self.gateways.all());
+        let classes = self.own_classes();
+        let mut all = self.gateways.all();
         all.retain(|it| classes.iter().any(|of| of.metadata.name.as_deref() == users::class(it)));
         all
     }
@@ -195,7 +198,8 @@ impl Gateways {
     }
 
     async fn annotate_pods(&self) -> Result<(), Error> {
-        let (api, params) = (self.api("", "v1", "pods", NAMESPACE), PatchParams::default());
+        let api = self.api("", "v1", "pods", NAMESPACE);
+        let params = PatchParams::default();
         let addresses = self.named.annotation(&self.context.caches);
         let pods = self.context.caches.pods.all();
         let ports = host_ports::plan_annotations(&pods).into_iter();
@@ -225,8 +229,10 @@ impl Controller for Gateways {
         let next = self.daemon.ensure(is_used).await?;
         for class in self.own_classes() {
             let Some(status) = class::plan_status(&class, jiff::Timestamp::now()) else { continue };
-            let (name, patch) = (class.name_any(), json!({"status": status}));
-            let (params, mut written) = (PatchParams::default(), Ok(Value::Null));
+            let name = class.name_any();
+            let patch = json!({"status": status});
+            let params = PatchParams::default();
+            let mut written = Ok(Value::Null);
             for version in skiff_api::gateway::versions(GROUP, "v1") {
                 let api = self.api(GROUP, version, "gatewayclasses", "");
                 written = api.patch_status(&name, &params, &Patch::Merge(&patch)).await;

@@ -36,7 +36,8 @@ pub(super) fn uncovered(named: &[(&str, &str)]) -> BTreeSet<String> {
 
 /// Keeps only what [`class`] and [`hosts`] read.
 pub(super) fn strip(object: &mut DynamicObject) {
-    let (spec, metadata) = (&object.data["spec"], &object.metadata);
+    let spec = &object.data["spec"];
+    let metadata = &object.metadata;
     let parent = spec.get("parentRef").map(|to| {
         let namespace = to["namespace"].as_str().unwrap_or(meta::namespace(metadata));
         format!("{namespace}/{}", text(&to["name"]))

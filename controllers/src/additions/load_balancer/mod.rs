@@ -50,7 +50,8 @@ pub(crate) struct LoadBalancers {
 impl LoadBalancers {
     /// The controller and its queue, which has only one key.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.balancer_settings, |_, _| Some(()));
         queue.watches(&caches.services, |old, new| {
             let is_exposed = |service: &Arc<Service>| {
@@ -103,11 +104,13 @@ impl LoadBalancers {
         let Some(status) = plan_status(service, assignment.as_ref(), meta::now()) else {
             return Ok(());
         };
-        let (namespace, name) = (meta::namespace(&service.metadata), meta::name(&service.metadata));
+        let namespace = meta::namespace(&service.metadata);
+        let name = meta::name(&service.metadata);
         let version = &service.metadata.resource_version;
         let patch = json!({"metadata": {"resourceVersion": version}, "status": status});
         let api = self.context.api_in::<Service>(namespace);
-        let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
+        let params = PatchParams::default();
+        let patch = Patch::Merge(&patch);
         let written = ignore_not_found(api.patch_status_for_metadata(name, &params, &patch).await)
             .doing(|| format!("write the addresses of service {namespace}/{name}"))?;
         self.written.fetch_max(written.as_ref().map_or(0, meta::revision), Ordering::Relaxed);

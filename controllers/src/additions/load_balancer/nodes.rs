@@ -85,7 +85,8 @@ struct Offer<'a> {
 
 impl<'a> Offer<'a> {
     fn new(node: &'a Node, address: IpAddr, cluster: &'a Cluster) -> Self {
-        let (reserved, node) = (reserved(node).split(',').collect(), meta::name(&node.metadata));
+        let reserved = reserved(node).split(',').collect();
+        let node = meta::name(&node.metadata);
         let mut users = HashMap::new();
         for pod in cluster.pods.iter().filter(|pod| pod::node_name(pod) == node) {
             for (port, protocol) in host_ports(pod) {
@@ -118,19 +119,21 @@ impl<'a> Offer<'a> {
         for frontend in &wanted {
             let is_busy = self.reserved.contains(&*format!("{frontend}{UNAVAILABLE}"));
             if is_busy && let Some(owner) = self.gateway_service(frontend) {
-                let (port, node) = (frontend.to_string(), self.node.to_owned());
+                let port = frontend.to_string();
+                let node = self.node.to_owned();
                 return Err(PortInUse::ByGateway { port, node, owner });
             }
             let user = self.users.get(&key(frontend)).map(String::as_str);
             if let Some(user) = user.or(is_busy.then_some("the host")) {
-                let (port, node) = (frontend.to_string(), self.node.to_owned());
+                let port = frontend.to_string();
+                let node = self.node.to_owned();
                 return Err(PortInUse::ByOther { port, node, user: user.to_owned() });
             }
         }
         let is_reserved = wanted.iter().all(|one| self.reserved.contains(&*one.to_string()));
         if is_reserved {
-            let (namespace, name) =
-                (meta::namespace(&service.metadata), meta::name(&service.metadata));
+            let namespace = meta::namespace(&service.metadata);
+            let name = meta::name(&service.metadata);
             self.users
                 .extend(wanted.iter().map(|one| (key(one), format!("service {namespace}/{name}"))));
         }

@@ -98,7 +98,8 @@ pub(super) fn plan_status(
     };
     let status = conditions::status(!desired.addresses.is_empty());
     let reason = if desired.from_pool { FROM_POOL } else { FROM_NODES };
-    let (message, old) = (desired.message(), condition(service).filter(|old| old.status == status));
+    let message = desired.message();
+    let old = condition(service).filter(|old| old.status == status);
     let entry = |address: &IpAddr| {
         let mut entry = json!({"ip": address, "ipMode": "VIP"});
         if !desired.from_pool || sharing_key(service).is_some() {

@@ -175,7 +175,8 @@ impl<'a> Users<'a> {
     }
 
     fn assign_free(&mut self, request: &Request<'a>, one: &mut Assignment) -> Result<(), Obstacle> {
-        let (service, pool) = (request.service, request.named.unwrap_or(request.default));
+        let service = request.service;
+        let pool = request.named.unwrap_or(request.default);
         let mut outcome = Ok(());
         for ipv4 in Vec::from_iter(families(service).filter(|ipv4| !one.has(*ipv4))) {
             let shared = sharing_key(service).into_iter().flat_map(|_| self.services.keys());

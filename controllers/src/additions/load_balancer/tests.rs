@@ -82,7 +82,8 @@ fn services_with_one_key_share_an_address_on_different_ports() {
     let at = |service, ip| annotated(sharing(service), "io/loadBalancerIPs", ip);
     let on = |port: u16| service(json!({"ports": [{"port": port, "protocol": "UDP"}]}));
     let local = |port: u16, app: &str| {
-        let (ports, selector) = (json!([{"port": port}]), json!({"app": app}));
+        let ports = json!([{"port": port}]);
+        let selector = json!({"app": app});
         service(json!({"ports": ports, "selector": selector, "externalTrafficPolicy": "Local"}))
     };
     let mut edited = holding("192.0.2.5");

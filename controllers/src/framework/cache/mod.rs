@@ -261,8 +261,10 @@ mod tests {
 
     #[test]
     fn no_reader_sees_a_part_of_a_list() {
-        let (cache, seen) = (cache(), Arc::new(Mutex::new(Vec::new())));
-        let (reader, log) = (cache.clone(), Arc::clone(&seen));
+        let cache = cache();
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let reader = cache.clone();
+        let log = Arc::clone(&seen);
         cache.subscribe(move |_, _| log.lock().push((reader.revision(), reader.all().len())));
         list(&cache, vec![object("a", "later", 9, "red"), object("b", "earlier", 5, "red")]);
         assert_eq!(*seen.lock(), [(9, 2); 2]);

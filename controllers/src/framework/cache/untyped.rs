@@ -49,7 +49,8 @@ struct State {
 impl Untyped {
     pub(super) fn new(terms: Terms) -> Arc<Self> {
         let state = State { objects: BTreeMap::new(), terms, index: HashMap::new(), revision: 0 };
-        let (subscribers, synced) = (RwLock::default(), watch::Sender::new(false));
+        let subscribers = RwLock::default();
+        let synced = watch::Sender::new(false);
         Arc::new(Self { state: RwLock::new(state), subscribers, synced })
     }
 
@@ -138,7 +139,8 @@ impl Untyped {
     /// Stores a complete list in one step, then notifies the subscribers of the differences.
     /// Passes run meanwhile and trust `revision`, which a part of the list would raise.
     fn replace(&self, listed: Vec<Object>, keys: &BTreeSet<Key>) {
-        let (mut state, mut changes) = (self.state.write(), Vec::new());
+        let mut state = self.state.write();
+        let mut changes = Vec::new();
         for object in listed {
             let new = object.metadata();
             let old = state.objects.get(&Key::of(new));
@@ -162,7 +164,8 @@ impl Untyped {
 
 impl State {
     fn put(&mut self, object: &Object) -> Option<Object> {
-        let (key, terms) = (Arc::new(Key::of(object.metadata())), (self.terms)(object));
+        let key = Arc::new(Key::of(object.metadata()));
+        let terms = (self.terms)(object);
         self.revision = self.revision.max(meta::revision(object.metadata()));
         let old = self.objects.insert(Arc::clone(&key), Arc::clone(object));
         if let Some(old) = &old {

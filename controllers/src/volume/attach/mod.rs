@@ -115,7 +115,8 @@ impl Attacher {
     fn count_down(&self, volume: &Volume) -> (Vec<String>, Option<Duration>) {
         let mut all = self.countdowns.lock();
         let mut before = all.remove(&volume.name).unwrap_or_default();
-        let (mut overdue, mut next) = (Vec::new(), None);
+        let mut overdue = Vec::new();
+        let mut next = None;
         for node in volume.lost_nodes() {
             let countdown = before.remove(node).unwrap_or_else(Countdowns::new);
             match countdown.step(&(), "", &[(node, FORCE_AFTER)]) {

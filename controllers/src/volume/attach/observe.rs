@@ -51,7 +51,8 @@ pub(super) fn volume(caches: &Caches, name: &str, listed: Option<Vec<VolumeAttac
 
 /// The pods that need a PersistentVolume, if it is bound.
 fn users(caches: &Caches, volume: &PersistentVolume) -> Option<Vec<User>> {
-    let (key, source) = (claim_key(volume)?, meta::name(&volume.metadata));
+    let key = claim_key(volume)?;
+    let source = meta::name(&volume.metadata);
     let claim = caches.claims.get(&key).filter(|claim| {
         claim_uid(volume) == Some(meta::uid(&claim.metadata)) && volume_name(claim) == Some(source)
     })?;
@@ -100,7 +101,8 @@ pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
     queue.watches(&caches.attachments, move |old, new| {
         new.or(old).map(|attachment| of_attachment(&volumes, attachment)).unwrap_or_default()
     });
-    let (volumes, attachments) = (caches.volumes.clone(), caches.attachments.clone());
+    let volumes = caches.volumes.clone();
+    let attachments = caches.attachments.clone();
     let all_pods = caches.pods.clone();
     queue.watches(&caches.nodes, move |old, new| {
         let mut names =

@@ -18,12 +18,14 @@ const SLOW: Duration = Duration::from_secs(120);
 
 /// The warning for a pod, unless its volume is attached or making progress.
 pub(super) fn warning(volume: &Volume, user: &User, now: Timestamp) -> Option<String> {
-    let (node, source) = (pods::node_name(&user.pod), &user.source);
+    let node = pods::node_name(&user.pod);
+    let source = &user.source;
     if !volume.shows(Evidence::Unreported, node) {
         return None;
     }
     if let Some(rival) = volume.rival(node) {
-        let (cause, fix) = (other_users(volume, user, rival), release(volume, rival));
+        let cause = other_users(volume, user, rival);
+        let fix = release(volume, rival);
         return Some(format!(
             "{MULTI_ATTACH} error {} Volume is already {cause}. {fix}",
             messages::for_volume(source)
@@ -33,7 +35,8 @@ pub(super) fn warning(volume: &Volume, user: &User, now: Timestamp) -> Option<St
     let error =
         attachment.status.as_ref().and_then(|all| all.attach_error.as_ref()?.message.clone());
     let is_taken = attachment.metadata.finalizers.as_ref().is_some_and(|all| !all.is_empty());
-    let (age, driver) = (age(attachment, now), volume.driver());
+    let age = age(attachment, now);
+    let driver = volume.driver();
     let cause = match error {
         _ if meta::is_deleting(&attachment.metadata) => detaching(attachment),
         Some(error) => error,
@@ -99,7 +102,8 @@ fn release(volume: &Volume, rival: &VolumeAttachment) -> String {
 }
 
 fn detaching(attachment: &VolumeAttachment) -> String {
-    let (node, driver) = (&attachment.spec.node_name, &attachment.spec.attacher);
+    let node = &attachment.spec.node_name;
+    let driver = &attachment.spec.attacher;
     match attachment.status.as_ref().and_then(|all| all.detach_error.as_ref()?.message.as_ref()) {
         Some(error) => format!("The driver {driver} cannot detach it from node {node}: {error}"),
         None => format!(

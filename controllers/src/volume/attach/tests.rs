@@ -26,7 +26,8 @@ fn attachment(node: &str, facts: &str) -> Value {
 
 fn node(name: &str, facts: &str) -> Value {
     let has = |fact: &str| facts.contains(fact);
-    let (taints, listed) = (json!([{"key": OUT_OF_SERVICE}]), json!([{"name": NAME}]));
+    let taints = json!([{"key": OUT_OF_SERVICE}]);
+    let listed = json!([{"name": NAME}]);
     let ready = if has("down") { "Unknown" } else { "True" };
     json!({
         "metadata": {"name": name}, "spec": {"taints": has("tainted").then_some(taints)},
@@ -41,7 +42,8 @@ fn node(name: &str, facts: &str) -> Value {
 /// Fills the caches with a bound volume, and with the facts about each node.
 fn cluster(client: kube::Client, modes: &str, facts: [&str; 2]) -> Context {
     let context = context(client);
-    let (caches, claim) = (&context.caches, json!({"namespace": "n", "name": "c", "uid": "c"}));
+    let caches = &context.caches;
+    let claim = json!({"namespace": "n", "name": "c", "uid": "c"});
     caches.claims.apply(typed(json!({"metadata": claim, "spec": {"volumeName": "v"}})));
     caches.volumes.apply(typed(json!({"metadata": {"name": "v"}, "spec": {
         "accessModes": Vec::from_iter(modes.split(' ')), "claimRef": claim,

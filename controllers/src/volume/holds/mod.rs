@@ -72,7 +72,8 @@ impl Controller for VolumeHolds {
         let answers = join_all(Vec::from_iter(nodes.iter().map(|node| self.ask(node)))).await;
         let answers = Vec::from_iter(nodes.into_iter().zip(answers));
 
-        let (mut holding, mut outcome) = (HashSet::new(), Ok(()));
+        let mut holding = HashSet::new();
+        let mut outcome = Ok(());
         for volume in &volumes {
             let holders = plan(volume, &answers);
             holding.extend(holders.0.keys().cloned());
@@ -111,7 +112,8 @@ impl VolumeHolds {
                 |node: Option<&Arc<Node>>| node.filter(|it| is_machine(it)).map(|it| is_ready(it));
             (state(old) != state(new)).then_some(())
         });
-        let (start, cleared) = (Instant::now(), Mutex::default());
+        let start = Instant::now();
+        let cleared = Mutex::default();
         (Arc::new(Self { context: context.clone(), start, cleared }), queue)
     }
 
@@ -163,7 +165,8 @@ impl VolumeHolds {
     /// See [`Removed::volumes`].
     fn volumes_of(&self, pod: &Pod) -> Option<Vec<Option<String>>> {
         let spec = pod.spec.as_ref().filter(|spec| !spec.containers.is_empty())?;
-        let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
+        let namespace = meta::namespace(&pod.metadata);
+        let name = meta::name(&pod.metadata);
         let bound = |claim: String| {
             let claim = self.context.caches.claims.get(&Key::new(namespace, &claim))?;
             volume_name(&claim).map(str::to_owned)

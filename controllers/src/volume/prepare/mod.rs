@@ -46,7 +46,8 @@ pub(crate) struct VolumePreparer {
 impl VolumePreparer {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.watches(&caches.claims, |_, new| new.map(|claim| Key::of(&claim.metadata)));
         queue.watches(&caches.volumes, |_, new| new.and_then(|volume| claim_key(volume)));
         queue.watches(&caches.pods, |old, new| {
@@ -172,7 +173,8 @@ impl VolumePreparer {
 
     /// The answer of the volume's node to an action. `None` for a hollow node, which has no files.
     async fn ask(&self, volume: &PersistentVolume, action: &str) -> Result<Option<String>, Error> {
-        let (name, nodes) = (meta::name(&volume.metadata), self.context.caches.nodes.all());
+        let name = meta::name(&volume.metadata);
+        let nodes = self.context.caches.nodes.all();
         let Some(node) = nodes.iter().find(|node| is_home(volume, node) && is_ready(node)) else {
             return Err(Error::Unfinished(format!(
                 "the node of volume {name} is not ready; start it"

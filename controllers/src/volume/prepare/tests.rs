@@ -42,7 +42,8 @@ fn only_the_known_parameter_sets_a_limit() {
         (json!({"enforceSize": "true"}), Some(Some(1 << 30))),
         (json!({"enforceSize": ""}), None),
     ] {
-        let (mut new, class) = (volume(&json!({})), typed(json!({"parameters": parameters})));
+        let mut new = volume(&json!({}));
+        let class = typed(json!({"parameters": parameters}));
         let done = plan::annotate(&mut new, &claim(&json!({})), &class, None);
         assert_eq!(done.ok().map(|()| size_limit(&new)), expected, "{parameters}");
         assert_eq!(plan::is_unfinished(&new), size_limit(&new).is_some());
@@ -63,7 +64,8 @@ fn a_clone_needs_a_bound_source_that_fits() {
         (json!({}), json!({"metadata": {"annotations": null}}), "did not provision"),
         (json!({}), json!({"spec": {"capacity": {"storage": "3Gi"}}}), "at least 3Gi"),
     ] {
-        let (mut new, source) = (volume(&json!({})), (&claim(&of_claim), &volume(&of_volume)));
+        let mut new = volume(&json!({}));
+        let source = (&claim(&of_claim), &volume(&of_volume));
         let done = plan::annotate(&mut new, &clone, &Default::default(), Some(source));
         let said = done.err().map(|why| why.to_string()).or_else(|| blocked(&new)).unwrap();
         assert!(said.contains(expected), "{said}");
@@ -92,7 +94,8 @@ async fn a_claim_shows_its_new_size_only_after_the_node_has_it() {
         assert_eq!(preparer.pass(&Key::new("a", "c")).await.is_err(), code == 500);
         let asked = asked.lock();
         let status = &asked.last().unwrap().1["status"];
-        let (size, condition) = (&status["capacity"]["storage"], &status["conditions"][0]["type"]);
+        let size = &status["capacity"]["storage"];
+        let condition = &status["conditions"][0]["type"];
         assert_eq!((asked.len(), size.as_str(), condition.as_str()), expected, "{limit:?} {code}");
     }
 }

@@ -91,7 +91,8 @@ fn claims_of(pod: &Pod) -> Vec<Key> {
 fn plan_leaving(old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) -> Vec<Leaving> {
     let is_over = new.is_none_or(|pod| claims_of(pod).is_empty());
     let Some(pod) = old.filter(|pod| is_over && !pods::is_terminal(pod)) else { return Vec::new() };
-    let (node, uid) = (pods::node_name(pod), &pod.metadata.uid);
+    let node = pods::node_name(pod);
+    let uid = &pod.metadata.uid;
     let leaving = |claim| Leaving { claim, node: node.to_owned(), pod_uid: uid.clone() };
     pods::claims(pod).map(leaving).collect()
 }
@@ -113,9 +114,11 @@ fn facts(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
 impl SharedVolumes {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let leaving: Arc<Mutex<HashSet<Leaving>>> = Arc::default();
-        let (noted, timers) = (leaving.clone(), queue.clone());
+        let noted = leaving.clone();
+        let timers = queue.clone();
         let note = move |one: Leaving| {
             noted.lock().insert(one.clone());
             timers.add_after(Task::Left(one), UNMOUNT);
@@ -143,7 +146,8 @@ impl SharedVolumes {
             let changed = if old == new { [None, None] } else { [old, new] };
             Vec::from_iter(changed.into_iter().flatten().flat_map(|one| one.1).map(Task::Claim))
         });
-        let (context, answers) = (context.clone(), Mutex::default());
+        let context = context.clone();
+        let answers = Mutex::default();
         let id = uuid::Uuid::new_v4().to_string();
         (Arc::new(Self { context, id, queue: queue.clone(), answers, leaving }), queue)
     }
@@ -261,7 +265,9 @@ impl SharedVolumes {
     }
 
     async fn send(&self, object: &Node, desired: Assignment) -> Result<Answer, AgentError> {
-        let (client, node, id) = (&self.context.client, meta::name(&object.metadata), &self.id);
+        let client = &self.context.client;
+        let node = meta::name(&object.metadata);
+        let id = &self.id;
         if meta::annotation(&object.metadata, SENDER) != Some(id.as_str()) {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: id}}}));
             let nodes = self.context.api::<Node>();
@@ -356,7 +362,8 @@ mod tests {
                 "status": {"phase": phase},
             })))
         };
-        let (running, stopped) = (("Running", None), ("Failed", Some(30)));
+        let running = ("Running", None);
+        let stopped = ("Failed", Some(30));
         for (old, new, needed, leaving) in [
             (running, Some(running), 1, 0),
             (running, Some(stopped), 1, 0),
@@ -365,7 +372,8 @@ mod tests {
             (running, Some(("Succeeded", None)), 0, 1),
             (running, None, 0, 1),
         ] {
-            let (before, after) = (pod(old), new.map(pod));
+            let before = pod(old);
+            let after = new.map(pod);
             assert_eq!(
                 plan_leaving(Some(&before), after.as_ref()).len(),
                 leaving,

@@ -40,7 +40,8 @@ pub(super) fn plan(
     let is_one_machine = nodes.iter().all(|other| is_same_disk(node, other));
     let mut desired = Assignment::default();
     for (volume, users) in volumes {
-        let (name, home) = (meta::name(&volume.metadata), home(volume).unwrap_or_default());
+        let name = meta::name(&volume.metadata);
+        let home = home(volume).unwrap_or_default();
         let holder = named(home).map(Arc::as_ref);
         if let Some(server) = holder.and_then(address).filter(|_| !is_one_machine) {
             desired.servers.insert(home.to_owned(), server);

@@ -100,7 +100,8 @@ impl History {
             _ if limits.behavior.is_some() && desired >= current => LOWEST,
             _ => HIGHEST,
         };
-        let (least, below) = (limits.min, TOO_FEW);
+        let least = limits.min;
+        let below = TOO_FEW;
         let (least, below) = match limits.behavior.and_then(|rules| rules.scale_down.as_ref()) {
             Some(rules) if stable < current => {
                 let slowest = self.lowest(rules, current, now).min(current);
@@ -219,7 +220,8 @@ mod tests {
     ) -> Vec<(i32, &'static str)> {
         let limits = Limits { min: 1, max: 20, behavior };
         let mut now = Instant::now();
-        let (mut history, mut current) = (History::new(start, now), start);
+        let mut history = History::new(start, now);
+        let mut current = start;
         let mut step = |desired: &i32| {
             now += Duration::from_secs(15);
             let limited = history.limit(limits, current, *desired, now);

@@ -299,7 +299,8 @@ mod tests {
                 { "name": "services", "singularName": "service", "namespaced": true, "kind": "Service", "verbs": ["get"] }] },
         }));
         let targets = Targets::new(client.clone());
-        let (client, targets) = (&client, &targets);
+        let client = &client;
+        let targets = &targets;
         let source = Source { client, targets, namespace: "shop", selector: "app=web" };
         let metrics = |kind: &str| {
             let described = json!({ "apiVersion": "v1", "kind": kind, "name": "web" });

@@ -75,7 +75,8 @@ impl Autoscalers {
             let changed = old.is_none() || spec(old) != spec(new);
             new.or(old).filter(|_| changed).map(|one| Key::of(&one.metadata))
         });
-        let (targets, memories) = (Targets::new(context.client.clone()), Mutex::default());
+        let targets = Targets::new(context.client.clone());
+        let memories = Mutex::default();
         (Arc::new(Self { context: context.clone(), targets, memories }), queue)
     }
 
@@ -119,7 +120,8 @@ impl Autoscalers {
             Ok(pods) => pods,
             Err((reason, message)) => return plan.inactive(reason, message),
         };
-        let (client, targets) = (&self.context.client, &self.targets);
+        let client = &self.context.client;
+        let targets = &self.targets;
         let source = Source { client, targets, namespace: &key.namespace, selector };
         let measured = source.measure(spec.metrics.as_deref().unwrap_or_default()).await;
         let now = Now { wall: meta::now(), steady: Instant::now() };

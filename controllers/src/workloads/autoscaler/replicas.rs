@@ -166,7 +166,8 @@ pub(super) fn for_pods(
         return Err("no pods returned by selector while calculating replica count".into());
     }
     let mut used: BTreeMap<&str, i64> = BTreeMap::new();
-    let (mut unready, mut unmeasured) = (Vec::new(), Vec::new());
+    let mut unready = Vec::new();
+    let mut unmeasured = Vec::new();
     for pod in workload.pods {
         let name = meta::name(&pod.metadata);
         let reading = readings.get(name);
@@ -219,7 +220,8 @@ pub(super) fn for_value(workload: Workload<'_>, value: i64, goal: i64) -> Result
 /// The replicas for a metric that is one number, whose target is a share per pod; and
 /// the present share.
 pub(super) fn for_share(workload: Workload<'_>, value: i64, goal: i64) -> (i32, i64) {
-    let (value, observed) = (value as f64, f64::from(workload.observed.max(1)));
+    let value = value as f64;
+    let observed = f64::from(workload.observed.max(1));
     let stays = workload.tolerance.allows(value / (goal as f64 * observed));
     let replicas = if stays { workload.observed.max(1) } else { round_up(value / goal as f64) };
     (replicas, (value / observed).ceil() as i64)
@@ -368,7 +370,8 @@ mod tests {
             condition.last_transition_time = Some(meta::time(at(second)));
         };
         ready_at(&mut late, "True", 50);
-        let (mut failing, mut never) = (late.clone(), late.clone());
+        let mut failing = late.clone();
+        let mut never = late.clone();
         ready_at(&mut failing, "False", 600);
         ready_at(&mut never, "False", 10);
         let cases = [

@@ -58,7 +58,8 @@ type Rescheduled = Arc<Mutex<HashMap<Key, Timestamp>>>;
 impl CronJobs {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let rescheduled = Rescheduled::default();
         let changes = Arc::clone(&rescheduled);
         queue.watches(&caches.cron_jobs, move |old, new| {
@@ -79,7 +80,8 @@ impl CronJobs {
             key
         });
         queue.owns::<CronJob>(&caches.jobs);
-        let (own, jobs) = (Expectations::new(), Expectations::new());
+        let own = Expectations::new();
+        let jobs = Expectations::new();
         (Arc::new(Self { context: context.clone(), own, jobs, rescheduled }), queue)
     }
 
@@ -143,7 +145,8 @@ impl CronJobs {
     }
 
     async fn delete(&self, key: &Key, cron: &CronJob, job: &Job) -> Result<(), Error> {
-        let (name, uid) = (meta::name(&job.metadata), meta::uid(&job.metadata));
+        let name = meta::name(&job.metadata);
+        let uid = meta::uid(&job.metadata);
         self.jobs.deleting(key, uid);
         let params = DeleteParams::background().preconditions(meta::identity(&job.metadata));
         let Err(err) = ignore_not_found(self.jobs_of(key).delete(name, &params).await) else {
@@ -189,7 +192,8 @@ impl Controller for CronJobs {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let (own, observed) = (caches.cron_jobs.revision(), caches.jobs.revision());
+        let own = caches.cron_jobs.revision();
+        let observed = caches.jobs.revision();
         let Some(cron) = caches.cron_jobs.get(key) else {
             self.own.forget(key);
             self.jobs.forget(key);
@@ -269,7 +273,8 @@ mod tests {
     #[tokio::test]
     async fn the_history_is_cleared_though_the_next_job_is_refused() {
         let (client, asked) = testing::server([403, 404]);
-        let (context, mut old) = (testing::context(client), testing::meta("old"));
+        let context = testing::context(client);
+        let mut old = testing::meta("old");
         old.owner_references = Some(testing::controlled_by("CronJob", "uid-tick"));
         let status = json!({ "conditions": [{ "type": "Failed", "status": "True" }] });
         context.caches.jobs.apply(typed(json!({ "metadata": old, "status": status })));

@@ -57,7 +57,8 @@ pub(crate) struct DaemonSets {
 impl DaemonSets {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.reconciles(&caches.daemon_sets);
         queue.owns::<DaemonSet>(&caches.pods);
         queue.owns::<DaemonSet>(&caches.controller_revisions);
@@ -72,7 +73,8 @@ impl DaemonSets {
             concerned.into_iter().map(|set| Key::of(&set.metadata)).collect::<Vec<_>>()
         });
         let pods = PodControl::new(context, COMPONENT);
-        let (own, revisions) = (Expectations::new(), Revisions::new(context));
+        let own = Expectations::new();
+        let revisions = Revisions::new(context);
         let failures = Mutex::new(Failures::new(LONGEST_BACKOFF));
         (Arc::new(Self { context: context.clone(), pods, own, revisions, failures }), queue)
     }
@@ -120,7 +122,8 @@ impl Controller for DaemonSets {
 
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let (own, observed) = (caches.daemon_sets.revision(), caches.pods.revision());
+        let own = caches.daemon_sets.revision();
+        let observed = caches.pods.revision();
         let Some(set) = caches.daemon_sets.get(key) else {
             self.pods.forget(key);
             self.own.forget(key);
@@ -159,7 +162,8 @@ impl Controller for DaemonSets {
         let rest = |node: &str| self.failures.lock().rest(&Self::place(&set, node), Instant::now());
         let (mut plan, status, next) = plan(&set, &nodes, &owned, &hash, rest, meta::now());
         let settled = plan == Plan::default();
-        let (desired, creates) = (status.desired_number_scheduled, !plan.create.is_empty());
+        let desired = status.desired_number_scheduled;
+        let creates = !plan.create.is_empty();
         let back_off = self.pods.back_off(key, &*set, desired, &owned, creates);
         if back_off.is_some() {
             plan.create.clear();

@@ -26,7 +26,8 @@ pub(crate) enum Wanted {
 pub(crate) fn wanted(set: &DaemonSet, node: &Node) -> Wanted {
     let none = PodSpec::default();
     let spec = set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()).unwrap_or(&none);
-    let (name, labels) = (meta::name(&node.metadata), meta::labels(&node.metadata));
+    let name = meta::name(&node.metadata);
+    let labels = meta::labels(&node.metadata);
     let named_other = spec.node_name.as_deref().is_some_and(|wanted| wanted != name);
     if named_other || !(NodeView { name, labels }).suits(spec) {
         return Wanted::Never;

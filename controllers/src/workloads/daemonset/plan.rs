@@ -43,9 +43,12 @@ pub(super) fn plan(
         ..DaemonSetStatus::default()
     };
     let mut by_node = by_node(observed);
-    let (mut plan, mut slots, mut waits) = (Plan::default(), Vec::new(), Vec::new());
+    let mut plan = Plan::default();
+    let mut slots = Vec::new();
+    let mut waits = Vec::new();
     for node in nodes {
-        let (name, wanted) = (meta::name(&node.metadata), wanted(set, node));
+        let name = meta::name(&node.metadata);
+        let wanted = wanted(set, node);
         let there = by_node.remove(name).unwrap_or_default();
         match (wanted, there.first().copied()) {
             (Wanted::Run, first) => view.count(&mut status, first),
@@ -131,7 +134,8 @@ impl View<'_> {
         wanted: Wanted,
         there: &[&'a Arc<Pod>],
     ) -> Slot<'a> {
-        let (mut old, mut new) = (None, None);
+        let mut old = None;
+        let mut new = None;
         for &pod in there.iter().filter(|pod| pods::is_active(pod)) {
             let is_full = !self.surges && (old.is_some() || new.is_some());
             let place = if self.is_new(pod) { &mut new } else { &mut old };

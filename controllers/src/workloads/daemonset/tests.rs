@@ -132,7 +132,8 @@ fn an_update_clears_a_tainted_node_and_waits_for_a_lost_one() {
     nodes[0] = Arc::new(testing::node(vec![lost]));
     let mut failed = pod(1, "new", false);
     failed.status.as_mut().unwrap().phase = Some("Failed".into());
-    let (old, new) = (|node, ready| pod(node, "old", ready), |node, ready| pod(node, "new", ready));
+    let old = |node, ready| pod(node, "old", ready);
+    let new = |node, ready| pod(node, "new", ready);
     for (name, observed, expected) in [
         ("lost with the new version", [new(1, false), old(2, true)], ["", ""]),
         ("lost as the old one ends", [terminating(old(1, false)), old(2, true)], ["", "+node-2"]),
@@ -172,7 +173,8 @@ fn a_failed_pod_is_replaced_after_its_back_off() {
     let mut failed = pod(1, "new", false);
     failed.status.as_mut().unwrap().phase = Some("Failed".into());
     let observed = [Arc::new(failed)];
-    let (rest, nodes) = (Duration::from_secs(4), nodes(1));
+    let rest = Duration::from_secs(4);
+    let nodes = nodes(1);
     let plan = |rest| plan(&set(1), &nodes, &observed, "new", |_| rest, at(100));
     let (resting, _, next) = plan(Some(rest));
     assert_eq!((resting, next), (Plan::default(), Some(rest)));

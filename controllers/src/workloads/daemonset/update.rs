@@ -62,7 +62,9 @@ fn plan_replace(plan: &mut Plan, max_unavailable: usize, slots: &[Slot<'_>]) {
 }
 
 fn plan_surge(plan: &mut Plan, max_surge: usize, slots: &[Slot<'_>]) {
-    let (mut surging, mut waiting, mut leaving) = (0, Vec::new(), Vec::new());
+    let mut surging = 0;
+    let mut waiting = Vec::new();
+    let mut leaving = Vec::new();
     for slot in slots {
         let is_starting = slot.new.map_or(!slot.is_clear, |new| new != Available);
         surging += usize::from(is_starting && (slot.old.is_some() || !slot.is_eligible));

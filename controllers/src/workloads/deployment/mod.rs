@@ -56,7 +56,8 @@ pub(crate) struct Deployments {
 impl Deployments {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.reconciles(&caches.deployments);
         queue.owns::<Deployment>(&caches.replica_sets);
         queue.adopts(&caches.replica_sets, &caches.deployments, selects);
@@ -67,7 +68,8 @@ impl Deployments {
             let ended = new.is_none_or(|new| pods::is_terminal(new) && !pods::is_terminal(pod));
             if ended { recreated_by(&known, pod) } else { None }
         });
-        let (expectations, own) = (Expectations::new(), Expectations::new());
+        let expectations = Expectations::new();
+        let own = Expectations::new();
         (Arc::new(Self { context: context.clone(), expectations, own }), queue)
     }
 
@@ -294,7 +296,8 @@ impl Controller for Deployments {
         // Observe: the Deployment, once the caches show the writes of the last pass.
         // Revisions are read before objects: those may be newer, never older.
         let caches = &self.context.caches;
-        let (own, observed) = (caches.deployments.revision(), caches.replica_sets.revision());
+        let own = caches.deployments.revision();
+        let observed = caches.replica_sets.revision();
         let Some(deployment) = caches.deployments.get(key) else {
             self.expectations.forget(key);
             self.own.forget(key);
@@ -375,15 +378,16 @@ mod tests {
     async fn only_a_set_that_still_has_the_name_is_a_collision() {
         for (is_there, collisions) in [(false, None), (true, Some(1))] {
             let (client, asked) = testing::server([409, 200]);
-            let (context, deployment) =
-                (testing::context(client), fixtures::deployment(1, "web:1"));
+            let context = testing::context(client);
+            let deployment = fixtures::deployment(1, "web:1");
             if is_there {
                 let template = spec::template(&deployment).unwrap();
                 let mut set = revision::new_set(&deployment, template, 1, 1).unwrap();
                 set.metadata.owner_references = Some(testing::controlled_by("Deployment", "other"));
                 context.caches.replica_sets.apply(set);
             }
-            let (key, sets) = (Key::new("default", "web"), Sets::of(&deployment, Vec::new()));
+            let key = Key::new("default", "web");
+            let sets = Sets::of(&deployment, Vec::new());
             Deployments::new(&context).0.create_set(&key, &deployment, &sets, 1).await.unwrap_err();
             let asked = asked.lock();
             assert_eq!(asked.last().unwrap().1["status"]["collisionCount"].as_i64(), collisions);

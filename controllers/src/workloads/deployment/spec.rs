@@ -69,8 +69,8 @@ fn fenceposts(deployment: &Deployment) -> Fenceposts {
     let surge = rolling.and_then(|rolling| rolling.max_surge.as_ref()).unwrap_or(&quarter);
     let unavailable =
         rolling.and_then(|rolling| rolling.max_unavailable.as_ref()).unwrap_or(&quarter);
-    let (surge, unavailable) =
-        (scaled(surge, of, Rounding::Up), scaled(unavailable, of, Rounding::Down));
+    let surge = scaled(surge, of, Rounding::Up);
+    let unavailable = scaled(unavailable, of, Rounding::Down);
     if surge == 0 && unavailable == 0 {
         return Fenceposts { surge: 0, unavailable: 1 };
     }
@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn surge_rounds_up_and_unavailable_down() {
-        let (number, percent) = (IntOrString::Int, |text: &str| IntOrString::String(text.into()));
+        let number = IntOrString::Int;
+        let percent = |text: &str| IntOrString::String(text.into());
         let cases = [
             ("defaults of 4", 4, percent("25%"), percent("25%"), (1, 1)),
             ("defaults of 3", 3, percent("25%"), percent("25%"), (1, 0)),

@@ -58,7 +58,8 @@ pub(crate) struct Disruptions {
 impl Disruptions {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.reconciles(&caches.disruption_budgets);
         let budgets = caches.disruption_budgets.clone();
         queue.watches(&caches.pods, move |old, new| selecting(&budgets, old, new, covers));
@@ -66,7 +67,8 @@ impl Disruptions {
         watch_scale(&queue, &caches.disruption_budgets, &caches.stateful_sets);
         watch_scale(&queue, &caches.disruption_budgets, &caches.replica_sets);
         watch_scale(&queue, &caches.disruption_budgets, &caches.replication_controllers);
-        let (own, targets) = (Expectations::new(), Targets::new(context.client.clone()));
+        let own = Expectations::new();
+        let targets = Targets::new(context.client.clone());
         (Arc::new(Self { context: context.clone(), own, targets }), queue)
     }
 }
@@ -275,7 +277,8 @@ mod tests {
         let ready = |name: &str| Arc::new(testing::ready_pod(name, at(0)));
         let healthy = vec![ready("a"), ready("b"), ready("c")];
         let one_sick = vec![ready("a"), ready("b"), Arc::new(testing::pod("c"))];
-        let (number, percent) = (IntOrString::Int, |text: &str| IntOrString::String(text.into()));
+        let number = IntOrString::Int;
+        let percent = |text: &str| IntOrString::String(text.into());
         let cases = [
             ("two of three", budget(Some(number(2)), None), healthy.clone(), 1),
             ("two of three, one sick", budget(Some(number(2)), None), one_sick.clone(), 0),

@@ -86,7 +86,8 @@ mod tests {
             ("Running", "False", "", at(0), 0),
         ] {
             let (client, asked) = testing::server([200]);
-            let (context, mut pod) = (testing::context(client), testing::pod("p"));
+            let context = testing::context(client);
+            let mut pod = testing::pod("p");
             pod.status = typed(json!({ "phase": phase, "conditions": [{
                 "type": DISRUPTION_TARGET, "status": status, "reason": reason,
                 "lastTransitionTime": meta::time(since),

@@ -121,12 +121,15 @@ pub(super) fn enter(
     let text = status.completed_indexes.as_deref().unwrap_or_default();
     let done = Indexes::parse(text, completions);
     let kept: BTreeSet<&str> = kept.values().map(|pod| meta::uid(&pod.metadata)).collect();
-    let (mut let_go, mut succeeded, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut let_go = Vec::new();
+    let mut succeeded = Vec::new();
+    let mut failed = Vec::new();
     let written = Written::of(status);
     let known = written.succeeded.len().saturating_add(written.failed.len());
     for pod in observed.iter().filter(|pod| is_tracked(pod)) {
         let uid = meta::uid(&pod.metadata);
-        let (succeeds, fails) = (pods::phase(pod) == "Succeeded", has_failed(spec, pod));
+        let succeeds = pods::phase(pod) == "Succeeded";
+        let fails = has_failed(spec, pod);
         let ended = succeeds || (fails && !kept.contains(uid));
         if !ended && ending.is_none() {
             continue;

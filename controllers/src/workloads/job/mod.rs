@@ -83,7 +83,8 @@ pub(crate) struct Jobs {
 impl Jobs {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Task>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         let pods = caches.pods.clone();
         queue.watches(&caches.jobs, move |old, new| {
             let job = new.or(old).map(|job| Task::Job(Key::of(&job.metadata)));
@@ -106,8 +107,10 @@ impl Jobs {
             let orphan = new.filter(|pod| meta::controller_of(&pod.metadata).is_none());
             selecting(&jobs, None, orphan, orphans::adopts).into_iter().map(Task::Job)
         });
-        let (pods, own) = (PodControl::new(context, COMPONENT), Expectations::new());
-        let (context, retries) = (context.clone(), Mutex::default());
+        let pods = PodControl::new(context, COMPONENT);
+        let own = Expectations::new();
+        let context = context.clone();
+        let retries = Mutex::default();
         (Arc::new(Self { context, pods, queue: queue.clone(), own, retries }), queue)
     }
 
@@ -125,8 +128,8 @@ impl Jobs {
             self.context.record(COMPONENT, job, severity, reason, message);
         };
         let none = JobStatus::default();
-        let (before, now) =
-            (job.status.as_ref().unwrap_or(&none), updated.status.as_ref().unwrap_or(&none));
+        let before = job.status.as_ref().unwrap_or(&none);
+        let now = updated.status.as_ref().unwrap_or(&none);
         match (conditions::is_suspended(before), conditions::is_suspended(now)) {
             (false, true) => record(Normal, "Suspended", "Job suspended".to_owned()),
             (true, false) => record(Normal, "Resumed", "Job resumed".to_owned()),
@@ -235,7 +238,8 @@ impl Jobs {
 
     async fn pass_job(&self, key: &Key) -> Result<Next, Error> {
         let caches = &self.context.caches;
-        let (own, observed) = (caches.jobs.revision(), caches.pods.revision());
+        let own = caches.jobs.revision();
+        let observed = caches.pods.revision();
         let Some(job) = caches.jobs.get(key) else {
             self.pods.expectations.forget(key);
             self.own.forget(key);
@@ -389,7 +393,8 @@ mod tests {
         let spec = json!({ "activeDeadlineSeconds": 5, "template": {} });
         let job = json!({ "metadata": testing::meta("sum"), "spec": spec });
         context.caches.jobs.apply(testing::typed(job));
-        let ((jobs, queue), task) = (Jobs::new(&context), Task::Job(Key::new("default", "sum")));
+        let (jobs, queue) = Jobs::new(&context);
+        let task = Task::Job(Key::new("default", "sum"));
         jobs.pass(&task).await.unwrap_err();
         assert_eq!(tokio::time::timeout(meta::seconds(6), queue.next()).await, Ok(task));
     }

@@ -53,7 +53,8 @@ pub(super) fn judge(spec: &JobSpec, pod: &Pod) -> Failure {
 
 /// The match of the pod with the rule, in the words of the condition.
 fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
-    let (namespace, name) = (meta::namespace(&pod.metadata), meta::name(&pod.metadata));
+    let namespace = meta::namespace(&pod.metadata);
+    let name = meta::name(&pod.metadata);
     let status = pod.status.as_ref()?;
     if let Some(codes) = &rule.on_exit_codes {
         let containers = status.container_statuses.iter().chain(&status.init_container_statuses);

@@ -52,7 +52,8 @@ impl<O: Replicated> ReplicaSets<O> {
         queue.owns::<O>(&context.caches.pods);
         queue.adopts(&context.caches.pods, sets, selects);
         let pods = PodControl::new(context, O::COMPONENT);
-        let (sets, own) = (sets.clone(), Expectations::new());
+        let sets = sets.clone();
+        let own = Expectations::new();
         (Arc::new(Self { context: context.clone(), sets, pods, own }), queue)
     }
 
@@ -121,7 +122,8 @@ impl<O: Replicated> Controller for ReplicaSets<O> {
     async fn pass(&self, key: &Key) -> Result<Next, Error> {
         // Observe: the set and its pods, once the caches show the writes of the last pass.
         // Revisions are read before objects: those may be newer, never older.
-        let (own, observed) = (self.sets.revision(), self.context.caches.pods.revision());
+        let own = self.sets.revision();
+        let observed = self.context.caches.pods.revision();
         let Some(set) = self.sets.get(key) else {
             self.pods.forget(key);
             self.own.forget(key);

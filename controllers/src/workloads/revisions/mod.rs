@@ -94,7 +94,8 @@ impl<O: Versioned> Revisions<O> {
         owner: &O,
         selector: &Selector,
     ) -> Result<Vec<Arc<ControllerRevision>>, Error> {
-        let (cache, uid) = (&self.context.caches.controller_revisions, meta::uid(owner.meta()));
+        let cache = &self.context.caches.controller_revisions;
+        let uid = meta::uid(owner.meta());
         let mut candidates = cache.indexed(&pods::controlled_by(owner.meta()));
         candidates.extend(cache.indexed(&pods::orphans_in(&key.namespace)));
         let claim = plan_claim(uid, meta::is_deleting(owner.meta()), selector, candidates);

@@ -95,7 +95,8 @@ pub(super) fn new_pod(
     revision: &str,
     ordinal: i32,
 ) -> Pod {
-    let (name, namespace) = (meta::name(&set.metadata), meta::namespace(&set.metadata));
+    let name = meta::name(&set.metadata);
+    let namespace = meta::namespace(&set.metadata);
     let owner = meta::controller_reference(set);
     let mut pod = pods::from_template(template, namespace, name, owner);
     let own = pod_name(name, ordinal);

@@ -79,7 +79,8 @@ pub(crate) struct StatefulSets {
 impl StatefulSets {
     /// The controller and the queue that the caches feed.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        let (queue, caches) = (Queue::new(), &context.caches);
+        let queue = Queue::new();
+        let caches = &context.caches;
         queue.reconciles(&caches.stateful_sets);
         queue.owns::<StatefulSet>(&caches.pods);
         queue.owns::<StatefulSet>(&caches.controller_revisions);
@@ -203,9 +204,11 @@ impl Controller for StatefulSets {
             rest: &|ordinal| self.failures.lock().rest(&Self::place(&set, ordinal), Instant::now()),
             now: meta::now(),
         };
-        let ((status, changes), mut plan) = (plan_status(&view), plan(&view));
+        let (status, changes) = plan_status(&view);
+        let mut plan = plan(&view);
         let is_new = |step: &Step| matches!(step, Step::Create(..));
-        let (desired, creates) = (spec.replicas.unwrap_or(1), plan.steps.iter().any(is_new));
+        let desired = spec.replicas.unwrap_or(1);
+        let creates = plan.steps.iter().any(is_new);
         let back_off = self.pods.back_off(key, &*set, desired, owned.values(), creates);
         plan.steps.retain(|step| back_off.is_none() || !is_new(step));
         let is_used = |revision: &ControllerRevision| {
@@ -236,7 +239,9 @@ struct Apply<'a> {
 
 impl Apply<'_> {
     async fn run(&self, steps: Vec<Step>) -> Result<(), Error> {
-        let (mut repairs, mut new, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut repairs = Vec::new();
+        let mut new = Vec::new();
+        let mut deleted = Vec::new();
         let mut failed = Vec::new();
         for step in steps {
             match step {
@@ -321,7 +326,8 @@ impl Apply<'_> {
     }
 
     async fn create_claim(&self, pod: &str, claim: &PersistentVolumeClaim) -> Result<Made, Error> {
-        let (set, name) = (&self.key.name, meta::name(&claim.metadata));
+        let set = &self.key.name;
+        let name = meta::name(&claim.metadata);
         let api = self.controller.context.api_in::<PersistentVolumeClaim>(&self.key.namespace);
         match api.create(&PostParams::default(), claim).await {
             Ok(created) => {
@@ -388,7 +394,8 @@ fn selects(set: &StatefulSet, pod: &Pod) -> bool {
 
 /// The sets that have a template for a claim of this name.
 fn owners_of(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Key> {
-    let (namespace, name) = (meta::namespace(&claim.metadata), meta::name(&claim.metadata));
+    let namespace = meta::namespace(&claim.metadata);
+    let name = meta::name(&claim.metadata);
     let keys = possible_owners(name).map(|set| Key::new(namespace, set));
     keys.filter(|key| {
         let set = sets.get(key);

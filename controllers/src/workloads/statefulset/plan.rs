@@ -339,8 +339,8 @@ impl Plan {
     }
 
     fn own_claims(&mut self, view: &View<'_>, ordinal: i32, pod: &Pod) {
-        let (set, is_surplus) =
-            (meta::name(&view.set.metadata), !view.ordinals().contains(&ordinal));
+        let set = meta::name(&view.set.metadata);
+        let is_surplus = !view.ordinals().contains(&ordinal);
         for template in claim_templates(view.set) {
             let Some(claim) = (view.claim)(&claim_name(set, template, ordinal)) else { continue };
             if let Some(owners) = plan_owners(view.set, pod, is_surplus, &claim) {

@@ -20,7 +20,8 @@ pub(super) fn plan_owners(
     is_surplus: bool,
     claim: &PersistentVolumeClaim,
 ) -> Option<Vec<OwnerReference>> {
-    let (of_set, of_pod) = (meta::controller_reference(set), meta::controller_reference(pod));
+    let of_set = meta::controller_reference(set);
+    let of_pod = meta::controller_reference(pod);
     let observed = claim.metadata.owner_references.as_deref().unwrap_or_default();
     let is_ours = |owner: &OwnerReference| names(owner, &of_set) || names(owner, &of_pod);
     // An earlier set or pod of the same name: the garbage collector deletes the claim.
@@ -126,8 +127,8 @@ mod tests {
     #[test]
     fn owners_follow_the_policy() {
         let pod = testing::pod("web-0");
-        let (of_set, of_pod) =
-            (meta::controller_reference(&set(1)), meta::controller_reference(&pod));
+        let of_set = meta::controller_reference(&set(1));
+        let of_pod = meta::controller_reference(&pod);
         let foreign = OwnerReference {
             controller: Some(false),
             ..testing::controlled_by("Other", "uid-x").remove(0)

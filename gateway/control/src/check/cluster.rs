@@ -56,8 +56,8 @@ impl<'a> Cluster<'a> {
         let mut objects = BTreeMap::new();
         objects.insert(Key::new(Kind::Namespace, "", NAMESPACE), system);
         for (created, object) in (input.now..).zip(&input.objects) {
-            let (name, group) =
-                (Name::of(object), meta::split_api_version(object["apiVersion"].text()).0);
+            let name = Name::of(object);
+            let group = meta::split_api_version(object["apiVersion"].text()).0;
             let is_it = |kind: &Kind| {
                 kind.name().eq_ignore_ascii_case(&name.kind)
                     && [kind.group(), "extensions"].contains(&group)
@@ -107,7 +107,8 @@ impl<'a> Cluster<'a> {
         self.qualify_names();
         self.add_services(report);
         loop {
-            let (translation, before) = (self.translate(), self.objects.len());
+            let translation = self.translate();
+            let before = self.objects.len();
             for (user, keys) in &translation.missing {
                 let is_shown = user.kind != Kind::Ingress || self.input.shows(&user.namespace);
                 for key in Vec::from_iter(keys.iter().filter(|key| is_shown && self.is_absent(key)))
@@ -131,7 +132,8 @@ impl<'a> Cluster<'a> {
             object.put(&["metadata", "name"], &*key.name);
             objects.apply(key.kind, Change::Put(object));
         }
-        let (mut ingresses, mut missing) = (Ingresses::default(), Missing::new());
+        let mut ingresses = Ingresses::default();
+        let mut missing = Missing::new();
         let mut pass = Pass::new(&objects, &objects.changes, &mut missing);
         ingresses.update(&mut pass, &Services::default(), &Policies::default(), self.input.now);
         let mut refusals = Memos::default();

@@ -30,7 +30,8 @@ pub(super) fn compare(mut cluster: Cluster<'_>, actual: &Translation, report: &m
     cluster.objects = cluster.objects.into_iter().map(|(key, it)| (merge(key), it)).collect();
     let original = cluster.translate();
 
-    let (head, mut reported) = (http::Request::new(()).into_parts().0, HashSet::new());
+    let head = http::Request::new(()).into_parts().0;
+    let mut reported = HashSet::new();
     for (host, path) in requests {
         let routes = [&original, actual, &with_defaults].map(|translation| {
             let route: &Route = translation.routes.as_ref()?.find(&host, &path, &head)?.route;
@@ -88,7 +89,8 @@ fn describe(route: Option<&Route>) -> String {
 }
 
 fn source(route: &Route) -> Name {
-    let (namespace, name) = (&*route.source.namespace, &*route.source.name);
+    let namespace = &*route.source.namespace;
+    let name = &*route.source.name;
     let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
     Name::new("Ingress", namespace, name)
 }

@@ -25,7 +25,8 @@ pub(crate) struct Gateway {
 
 /// Translates a Gateway, unless it belongs to another controller.
 pub(super) fn plan(scope: Scope<'_>, object: &Value) -> Option<Gateway> {
-    let (Scope { key, reader, .. }, spec) = (scope, &object["spec"]);
+    let Scope { key, reader, .. } = scope;
+    let spec = &object["spec"];
     let class = reader.get(&Key::new(Kind::GatewayClass, "", spec["gatewayClassName"].text()))?;
     if class["spec"]["controllerName"] != CONTROLLER {
         return None;

@@ -32,7 +32,8 @@ pub(super) fn ports(
     routes: &[Vec<Attached<'_>>],
     warnings: &mut Warnings,
 ) -> [Vec<Arc<Port>>; 2] {
-    let (mut protocols, mut open) = (BTreeMap::new(), HashSet::new());
+    let mut protocols = BTreeMap::new();
+    let mut open = HashSet::new();
     let mut all = Vec::from_iter(gateway.listeners.iter().zip(routes));
     // Of listeners with the same host name the first counts.
     all.sort_by_key(|(listener, _)| listener.problem().is_some());

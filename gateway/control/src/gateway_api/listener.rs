@@ -62,7 +62,8 @@ pub(super) fn add_all(
     specs: &Value,
     all: &mut Vec<Listener>,
 ) {
-    let (first, mut remaining) = (all.len(), Vec::new());
+    let first = all.len();
+    let mut remaining = Vec::new();
     for spec in specs.list() {
         let mut new = Listener::new(scope, gateway, owner, spec);
         // A listener with a conflict still keeps its host name from later owners.
@@ -91,7 +92,8 @@ impl Listener {
     }
 
     fn new(scope: Scope<'_>, gateway: &Value, owner: &Key, spec: &Value) -> Self {
-        let (name, protocol) = (spec["name"].text(), spec["protocol"].text());
+        let name = spec["name"].text();
+        let protocol = spec["protocol"].text();
         let (family, kinds): (_, &[Kind]) = match protocol {
             "HTTP" => (Some(Family::Http), &[Kind::HttpRoute, Kind::GrpcRoute]),
             "HTTPS" => (Some(Family::Tls), &[Kind::HttpRoute, Kind::GrpcRoute]),
@@ -206,7 +208,8 @@ impl Listener {
     }
 
     fn conflict_with(&self, other: &Self) -> Option<Problem> {
-        let (own, theirs) = (self.family?, other.family?);
+        let own = self.family?;
+        let theirs = other.family?;
         if self.port != other.port || (own == Family::Udp) != (theirs == Family::Udp) {
             return None;
         }

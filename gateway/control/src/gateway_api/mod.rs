@@ -74,7 +74,9 @@ impl GatewayApi {
             // With an unusable address all listeners are closed, and keep their hosts.
             let addresses = gateway.addresses.clone().unwrap_or_default();
             let [open, closed] = join::ports(gateway, &routes, warnings).map(|ports| {
-                let (key, oldest, addresses) = (key.clone(), key.clone(), addresses.clone());
+                let oldest = key.clone();
+                let key = key.clone();
+                let addresses = addresses.clone();
                 (!ports.is_empty()).then_some(Frontend { key, oldest, ports, addresses })
             });
             frontends.extend(open);

@@ -50,7 +50,8 @@ impl Rules {
 
 /// Translates a route for each parent that Skiff serves.
 pub(super) fn plan(scope: Scope<'_>, gateways: &Memos<Gateway>, route: &Value) -> Vec<Parent> {
-    let (spec, references) = (&route["spec"], route["spec"]["parentRefs"].list());
+    let spec = &route["spec"];
+    let references = route["spec"]["parentRefs"].list();
     let mut parents: Vec<Parent> = Vec::with_capacity(references.len());
     for (index, reference) in references.iter().enumerate() {
         let Some(owner) = scope.key.target(reference, &[Kind::Gateway, Kind::ListenerSet]) else {

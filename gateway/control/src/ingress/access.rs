@@ -23,7 +23,8 @@ use crate::translation::Scope;
 /// Adds the limits, the address lists and the authentication to `route`.
 pub(super) fn read(annotations: &mut Annotations<'_>, route: &mut Route) -> Option<Authentication> {
     let scope = annotations.scope;
-    let (mut policy, mut authentication) = (limits(annotations), None);
+    let mut policy = limits(annotations);
+    let mut authentication = None;
     // A policy has one status for both kinds of limit.
     let key = if policy.rate_limits.is_empty() {
         "limit-conn-status-code"

@@ -184,7 +184,8 @@ impl<'a> Annotations<'a> {
 
     /// The address lists and logins among the unread annotations.
     pub(super) fn own_guards(&self) -> OwnGuards {
-        let (defaults, has) = (self.defaults, |name| self.peek(name).is_some());
+        let defaults = self.defaults;
+        let has = |name| self.peek(name).is_some();
         let has_default = |name| defaults.get(name, self.dialect).is_some();
         let has_login = has("auth-type") || has("auth-url");
         // With `satisfy: any`, a default admits clients past the Ingress's own guards.

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn annotations_and_dialect_set_the_way_to_the_backend() {
-        let (key, (objects, services, policies)) = (key(Kind::Ingress, "a/i"), Default::default());
+        let key = key(Kind::Ingress, "a/i");
+        let (objects, services, policies) = Default::default();
         let reader = Reader::new(&key, &objects);
         let scope = Scope::new(&reader, &services, &policies);
         for (dialect, pairs, expected) in [

@@ -199,14 +199,15 @@ impl Builder<'_, '_> {
         self.planned.own.compression = (settings.flag("use-gzip") == Some(true)).then(|| {
             // nginx compresses HTML whatever the list says.
             let types = settings.text("gzip-types").map(|types| format!("text/html {types}"));
-            let (level, min_bytes) =
-                (settings.parsed("gzip-level"), settings.parsed("gzip-min-length"));
+            let level = settings.parsed("gzip-level");
+            let min_bytes = settings.parsed("gzip-min-length");
             Arc::new(Compression::new(level, min_bytes, types.as_deref()))
         });
     }
 
     fn read_error_pages(&mut self) {
-        let (Scope { key, reader, services, .. }, edits) = (self.scope, &mut self.planned.own);
+        let Scope { key, reader, services, .. } = self.scope;
+        let edits = &mut self.planned.own;
         edits.default_backend = self.annotations.with("default-backend", |name| {
             let key = Key::new(Kind::Service, &key.namespace, name);
             let service = reader.get(&key).unwrap_or_default();

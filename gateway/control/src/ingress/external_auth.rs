@@ -36,8 +36,8 @@ pub(super) fn read(
     let is_global = annotations.is_global("auth-url");
     // Its error comes last, so that the other annotations are read and checked.
     let authority = authority(annotations);
-    let (ca_pem, variables) =
-        (authority.clone().unwrap_or_default(), annotations.variables.clone());
+    let ca_pem = authority.clone().unwrap_or_default();
+    let variables = annotations.variables.clone();
     let server = Server { url: url.to_owned(), ca_pem, is_global, variables };
     let (upstream, target) = server.upstream(annotations.scope, "host.invalid")?;
     let response_headers =
@@ -175,7 +175,8 @@ fn cache(annotations: &mut Annotations<'_>) -> Option<AuthCache> {
 fn lifetimes(text: &str) -> Option<Vec<(Option<StatusCode>, Duration)>> {
     let mut all = Vec::new();
     for item in items(text) {
-        let (mut statuses, mut lifetime) = (Vec::new(), None::<Duration>);
+        let mut statuses = Vec::new();
+        let mut lifetime = None::<Duration>;
         for word in item.split_whitespace() {
             match word.split_at(word.find(char::is_alphabetic).unwrap_or(word.len())) {
                 ("", "any") => statuses.push(None),

@@ -29,7 +29,8 @@ struct Served<'a> {
 
 /// The routes of all hosts. Each has at least one, so that it is known on a shared port.
 pub(super) fn routes(sites: &Sites<'_>, conflicts: &mut Conflicts) -> Routes {
-    let (mut routes, mut reserves) = (Vec::new(), Vec::new());
+    let mut routes = Vec::new();
+    let mut reserves = Vec::new();
     for (host, site) in sites.iter() {
         // Every change joins all hosts anew, so the usual one has to be cheap.
         if let [only] = &site.members[..]
@@ -43,8 +44,8 @@ pub(super) fn routes(sites: &Sites<'_>, conflicts: &mut Conflicts) -> Routes {
         spread_guards(host, site, &mut served);
         add_canaries(host, site, &mut served, conflicts);
         if served.iter().all(|served| served.is_reserve) {
-            let (source, matches) =
-                (site.owner().source(), vec![by_path(PathMatch::Exact(String::new()))]);
+            let source = site.owner().source();
+            let matches = vec![by_path(PathMatch::Exact(String::new()))];
             let route = Route { source, matches, single_label_wildcard: true, ..Route::default() };
             routes.push((host, Arc::new(route)));
         }
@@ -219,7 +220,8 @@ fn spread_regex(host: &str, site: &Site<'_>, served: &mut [Served<'_>], conflict
 
 /// Adds the policies for the whole host, and the redirect for another Ingress's certificate.
 fn spread_guards(host: &str, site: &Site<'_>, served: &mut [Served<'_>]) {
-    let (mut secure, mut policies) = (HashSet::<&Arc<str>>::new(), BTreeMap::new());
+    let mut secure = HashSet::<&Arc<str>>::new();
+    let mut policies = BTreeMap::new();
     for member in &site.members {
         secure.extend(member.host.has_tls.then_some(&member.key.namespace));
         for (meaning, policy) in &member.plan.host_policies {

@@ -56,7 +56,8 @@ impl Options {
             return options;
         }
         options.own_guards = annotations.own_guards().with(&attached);
-        let (cors, mut cors_lines) = (cors::read(annotations), Vec::new());
+        let cors = cors::read(annotations);
+        let mut cors_lines = Vec::new();
         match (cors, annotations.dialect) {
             (Some(cors), Dialect::Nginx) => cors_lines = cors::directives(&cors),
             (cors, _) => options.route.filters.extend(cors.map(Box::new).map(Filter::Cors)),

@@ -102,7 +102,8 @@ pub(super) fn group<'a>(
     holders: &mut Holders,
     conflicts: &mut Conflicts,
 ) -> Sites<'a> {
-    let (mut sites, mut with_aliases) = (Sites::default(), Vec::new());
+    let mut sites = Sites::default();
+    let mut with_aliases = Vec::new();
     sites.all.reserve(plans.len());
     sites.positions.reserve(plans.len());
     for (rank, &(key, plan)) in plans.iter().enumerate() {

@@ -34,7 +34,10 @@ fn cluster(is_nginx: bool, ingresses: &str) -> Cluster {
 
 pub(crate) fn ingress(age: usize, words: &str) -> Value {
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
-    let (mut annotations, mut rules, mut tls, mut default) = (json!({}), vec![], vec![], None);
+    let mut annotations = json!({});
+    let mut rules = vec![];
+    let mut tls = vec![];
+    let mut default = None;
     for word in words.replace("guard", "allowlist-source-range=10.0.0.0/8").split(' ') {
         if let Some((name, value)) = word.split_once('=') {
             let prefix = if name.contains('.') { "" } else { "nginx.ingress.kubernetes.io/" };
@@ -283,7 +286,8 @@ fn guards_of_other_controllers_close_the_route_and_name_the_replacement() {
 
 #[test]
 fn a_default_of_the_cluster_replaces_no_guard() {
-    let (wide, login) = ("whitelist-source-range: 0.0.0.0/0", "global-auth-url: 'http://l.test'");
+    let wide = "whitelist-source-range: 0.0.0.0/0";
+    let login = "global-auth-url: 'http://l.test'";
     for (setting, words, is_closed) in [
         (wide, "haproxy.org/allow-list=x", true),
         (wide, "haproxy.org/allow-list=x guard", false),

@@ -384,7 +384,8 @@ impl Builder<'_> {
         path: PathMatch,
         filter: Filter,
     ) {
-        let (source, matches) = (self.scope.key.source(), vec![by_path(path)]);
+        let source = self.scope.key.source();
+        let matches = vec![by_path(path)];
         let of_host = self.plan.host_policies.iter().filter(|_| host.has_rule);
         let policies = of_host.map(|(_, policy)| policy.clone()).collect();
         self.add(

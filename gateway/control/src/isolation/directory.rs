@@ -108,7 +108,8 @@ impl Directory {
         to: SocketAddr,
         is_local: bool,
     ) -> ConfigResult<Vec<(&Key, &Service)>> {
-        let (ip, port) = (to.ip(), to.port());
+        let ip = to.ip();
+        let port = to.port();
         let mut nodes = Vec::from_iter(self.nodes.values().filter(|it| it.addresses.contains(&ip)));
         let mut ranges = self.nodes.values().flat_map(|node| &node.pod_ranges);
         let is_pod = nodes.is_empty() && ranges.any(|range| range.contains(&ip));
@@ -116,7 +117,8 @@ impl Directory {
             nodes.extend(self.nodes.values());
         }
         let whole = |namespace: &str| Key::new(Kind::Service, namespace, "");
-        let (mut owners, mut exposed) = (Vec::new(), Vec::new());
+        let mut owners = Vec::new();
+        let mut exposed = Vec::new();
         // A Service may select the gateway's own pods.
         let is_gateway = !nodes.is_empty() && matches!(port, 80 | 443);
         for (key, service) in &self.services {
@@ -159,7 +161,8 @@ impl Directory {
 impl Entry {
     pub(super) fn read(objects: &Objects, key: &Key) -> Option<Self> {
         let stored = objects.get(key)?;
-        let (object, status) = (stored.value(), stored.status());
+        let object = stored.value();
+        let status = stored.status();
         Some(match key.kind {
             Kind::Service => Self::Service(Service::new(&object, &status, &objects.slices_of(key))),
             _ => Self::Node(Node::new(&object, &status)),

@@ -66,7 +66,8 @@ impl Isolation {
         upstream: &Upstream,
         via: Option<&Key>,
     ) -> ConfigResult<()> {
-        let (rights, list) = (Rights::new(reader, via), upstream.endpoints.get());
+        let rights = Rights::new(reader, via);
+        let list = upstream.endpoints.get();
         let has_pods = |it: Value| it["spec"]["type"] != "ExternalName" && !is_public_gateway(&it);
         let refusal = list.iter().find_map(|endpoint| {
             let to = named_service(&endpoint.address)?;
@@ -78,8 +79,8 @@ impl Isolation {
     }
 
     fn fence_of(&self, rights: Rights) -> Fence {
-        let (directory, id) =
-            (self.0.clone(), format!("{:?}{}", rights.from, json!(rights.grants)));
+        let directory = self.0.clone();
+        let id = format!("{:?}{}", rights.from, json!(rights.grants));
         Fence::new(&id, move |address| {
             // Node ports also answer on addresses that the Node does not list. With
             // `ip_nonlocal_bind` any address binds, but only a local one connects to itself.

@@ -46,7 +46,8 @@ impl Membership {
     /// The old table must serve until then. Without the list of pods, the new dialler would refuse
     /// all of them, and the old one would send plain text to new members.
     pub(crate) fn follow(&mut self, objects: &Objects) -> Option<BoxFuture<'static, Dialler>> {
-        let (key, changes) = (Key::new(Kind::Namespace, "", NAMESPACE), &objects.changes);
+        let key = Key::new(Kind::Namespace, "", NAMESPACE);
+        let changes = &objects.changes;
         if let Some((member, _)) = &self.joined {
             let changed = changes.edited.union(&changes.endpoints);
             member.addresses.send_modify(|all| changed.for_each(|key| all.update(objects, key)));
@@ -70,7 +71,8 @@ impl Membership {
 
     fn join(&mut self, objects: &Objects) -> BoxFuture<'static, Dialler> {
         info!("joining the mesh; changes of routes wait for the list of pods");
-        let (certificates, mut tasks) = (Certificates::new(), JoinSet::new());
+        let certificates = Certificates::new();
+        let mut tasks = JoinSet::new();
         let member = Member {
             certificate: certificates.hold(NAMESPACE, NAME),
             directory: Directory::default(),

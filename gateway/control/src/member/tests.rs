@@ -54,7 +54,8 @@ fn report(member: &Member, status: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn no_member_and_no_unknown_pod_gets_plain_text() {
-    let ((_, _membership, member), [pod, service, outside]) = (join(), addresses());
+    let (_, _membership, member) = join();
+    let [pod, service, outside] = addresses();
     assert!(member.ready(pod).await.is_err() && member.identity(pod).is_err());
     assert!(member.ready(outside).await.is_ok() && member.identity(outside).unwrap().is_none());
     for (status, is_member, dialled) in [("False", false, service), ("True", true, pod)] {

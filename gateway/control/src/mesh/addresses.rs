@@ -46,8 +46,10 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(stored: &Object) -> Self {
-        let (node, status) = (stored.value(), stored.status());
-        let (addresses, ranges) = (status["addresses"].list(), node["spec"]["podCIDRs"].list());
+        let node = stored.value();
+        let status = stored.status();
+        let addresses = status["addresses"].list();
+        let ranges = node["spec"]["podCIDRs"].list();
         Self {
             addresses: addresses
                 .iter()
@@ -71,7 +73,8 @@ impl Addresses {
         if !service.is_exposed {
             return;
         }
-        let (object, status) = (stored.value(), stored.status());
+        let object = stored.value();
+        let status = stored.status();
         for router in routers {
             self.node_ports.extend(router.port.node_port.map(|port| (port, router.clone())));
             let port = router.port.number;

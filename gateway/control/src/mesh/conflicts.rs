@@ -15,13 +15,16 @@ pub(super) type Conflicts = BTreeMap<(Key, usize), Key>;
 
 /// Returns the attachments that count, the oldest of a port first.
 pub(super) fn settle(routes: &Memos<Vec<Parent>>) -> (Vec<&Arc<Attachment>>, Conflicts) {
-    let (mut kept, mut conflicts, mut holders) = (Vec::new(), Conflicts::new(), HashMap::new());
+    let mut kept = Vec::new();
+    let mut conflicts = Conflicts::new();
+    let mut holders = HashMap::new();
     let routes = routes.oldest_first();
     let by_kind = [Kind::GrpcRoute, Kind::HttpRoute, Kind::TcpRoute]
         .map(|kind| routes.iter().filter(move |(key, _)| key.kind == kind));
     for &(key, parents) in by_kind.into_iter().flatten() {
         for parent in parents {
-            let (before, mut winner) = (kept.len(), None);
+            let before = kept.len();
+            let mut winner = None;
             for it in &parent.attachments {
                 let holder = *holders.entry((&key.namespace, &it.service, it.port)).or_insert(key);
                 if holder.kind == key.kind { kept.push(it) } else { winner = Some(holder) }

@@ -42,7 +42,8 @@ impl Explainer {
         pods: &[Value],
         get: impl Fn(String) -> F,
     ) -> Result<Self, E> {
-        let (directory, mut objects) = (Directory::default(), Objects::default());
+        let directory = Directory::default();
+        let mut objects = Objects::default();
         // The directory drops the pods that come before its first list.
         directory.apply(Change::Listed([].into()));
         pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
@@ -106,7 +107,8 @@ impl Explainer {
         let identity = client.map(|client| client.spiffe_id());
         let caller = Caller { identity: identity.as_deref(), address, destination: Some(to) };
         let policies = self.table.guards(&server, to.port());
-        let (guards, protocol) = (Guards(&policies), self.table.declared(&server, to.port()));
+        let guards = Guards(&policies);
+        let protocol = self.table.declared(&server, to.port());
         let names = Vec::from_iter(policies.iter().map(|policy| &*policy.name)).join(", ");
         let passes = format!("passes {names}");
         let has_token = request.is_some_and(|head| head.headers.contains_key(AUTHORIZATION));
@@ -127,7 +129,8 @@ impl Explainer {
         };
         let wire = identity
             .map_or("plain: the client is no member".into(), |id| format!("mutual TLS as {id}"));
-        let (is_allowed, reason) = (verdict.is_ok(), verdict.unwrap_or_else(|it| it.to_string()));
+        let is_allowed = verdict.is_ok();
+        let reason = verdict.unwrap_or_else(|it| it.to_string());
         let mode = if guards.is_strict() { "strict" } else { "permissive" };
         Some((is_allowed, format!("{wire}; {mode} mode; {reason}")))
     }

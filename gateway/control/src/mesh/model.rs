@@ -78,7 +78,8 @@ impl Model {
             translated.extend(before.keys().chain(self.conflicts.keys()).map(|it| it.0.clone()));
         }
         let addresses = &self.table.addresses;
-        let (extra, refused) = (addresses.extra(&self.directory), addresses.refused());
+        let extra = addresses.extra(&self.directory);
+        let refused = addresses.refused();
         if extra != self.table.extra || refused != self.table.refused {
             self.table = Arc::new(Table { extra, refused, ..Table::clone(&self.table) });
         }
@@ -97,7 +98,9 @@ impl Model {
         }
         let mut pass = Pass::new(objects, changes, &mut self.missing);
         self.policies.update(&mut pass, &self.fenced.isolation);
-        let (services, policies, lists) = (&self.fenced, &self.policies, &self.lists);
+        let services = &self.fenced;
+        let policies = &self.policies;
+        let lists = &self.lists;
 
         self.istio.update(&mut pass, lists, policies, &self.fenced.isolation);
         self.routes.update(&mut pass, Kind::MESH_ROUTES, &|reader, _, object| {
@@ -150,7 +153,8 @@ impl Model {
                 .push(attachment.clone());
         }
         let mut previous = std::mem::take(&mut self.routers);
-        let (mut addresses, mut services) = (Addresses::default(), HashMap::<_, Vec<_>>::new());
+        let mut addresses = Addresses::default();
+        let mut services = HashMap::<_, Vec<_>>::new();
         for (key, service) in self.services.oldest_first() {
             let Some(stored) = objects.get(key) else { continue };
             let routers = Vec::from_iter(service.ports.iter().map(|port| {

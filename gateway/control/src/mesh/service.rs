@@ -58,7 +58,8 @@ impl AddressKind {
 
 pub(super) fn plan(scope: Scope<'_>, lists: &Lists, istio: &Istio, service: &Value) -> Service {
     let Scope { key, reader, policies, .. } = scope;
-    let (spec, cluster_ips) = (&service["spec"], cluster_ips(service));
+    let spec = &service["spec"];
+    let cluster_ips = cluster_ips(service);
     let is_exposed = matches!(spec["type"].text(), "NodePort" | "LoadBalancer")
         || !spec["externalIPs"].list().is_empty();
     let kinds = cluster_ips.iter().flat_map(|ip| [false, true].map(|it| AddressKind::of(*ip, it)));

@@ -18,9 +18,11 @@ use crate::publish::{Write, events, status_write};
 /// The writes that one object needs.
 pub(super) fn plan_writes(objects: &Objects, model: &Model, key: &Key, now: &str) -> Vec<Write> {
     let Some(stored) = objects.get(key) else { return Vec::new() };
-    let (object, observed) = (stored.value(), stored.status());
+    let object = stored.value();
+    let observed = stored.status();
     let subject = Subject { key, object: &object, observed: &observed, now };
-    let (mut desired, mut warnings) = (None, model.istio.warnings(key));
+    let mut desired = None;
+    let mut warnings = model.istio.warnings(key);
     if let Some(parents) = model.routes.get(key) {
         let own = parents.iter().map(|parent| {
             let reference = object["spec"]["parentRefs"][parent.index].clone();

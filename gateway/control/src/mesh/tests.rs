@@ -184,7 +184,8 @@ fn a_tcp_route_makes_its_port_opaque() {
 #[test]
 fn a_port_takes_one_kind_of_route_from_each_namespace() {
     let mut mesh = Mesh::new();
-    let (on_80, next) = (format!("{PARENT}, port: 80"), "backendRefs: [{name: next, port: 81}]");
+    let on_80 = format!("{PARENT}, port: 80");
+    let next = "backendRefs: [{name: next, port: 81}]";
     let spec = |parent, rule| format!("spec: {{parentRefs: [{{{parent}}}], rules: [{{{rule}}}]}}");
     mesh.put(Kind::TcpRoute, "a/tcp", &spec(PARENT, next));
     assert_eq!(mesh.route("a/r", &on_80, ""), "Accepted ResolvedRefs");
@@ -265,7 +266,8 @@ fn the_status_of_a_route_names_its_problem() {
 
 #[test]
 fn gateway_and_mesh_settle_on_one_status() {
-    let (mut mesh, mut gateway) = (Mesh::new(), Cluster::new());
+    let mut mesh = Mesh::new();
+    let mut gateway = Cluster::new();
     let mut route =
         named_object("a/r", &format!("spec: {{parentRefs: [{{name: gw}}, {{{PARENT}}}]}}"));
     let mut wanted = |route: &Value| {
@@ -300,8 +302,10 @@ fn gateway_and_mesh_settle_on_one_status() {
 
 #[test]
 fn endpoints_are_those_that_the_node_would_choose() {
-    let (cluster, local) = ("Cluster", "Local");
-    let (near, far) = ("hints: {forZones: [{name: z}]}", "hints: {forZones: [{name: y}]}");
+    let cluster = "Cluster";
+    let local = "Local";
+    let near = "hints: {forZones: [{name: z}]}";
+    let far = "hints: {forZones: [{name: y}]}";
     let leaving = "nodeName: here, conditions: {ready: false, serving: true}";
     for (policy, first, second, expected) in [
         (cluster, "nodeName: here", "nodeName: there", "1 2"),
@@ -341,7 +345,8 @@ fn a_connection_keeps_its_address_family() {
 #[test]
 fn a_rollout_keeps_the_table_and_another_services_route_keeps_the_destination() {
     let mut mesh = Mesh::new();
-    let (table, destination) = (mesh.table(), mesh.destination("a", WEB).unwrap());
+    let table = mesh.table();
+    let destination = mesh.destination("a", WEB).unwrap();
     mesh.endpoints("a/web", "IPv4", "{addresses: [10.0.0.7]}");
     assert!(Arc::ptr_eq(&table, &mesh.table()));
     assert_eq!(addresses(&destination.route.backends), "10.0.0.7:8080");
@@ -401,7 +406,8 @@ fn an_accounts_external_ips_give_way_to_nodes_and_other_services() {
         "clusterIPs: [10.96.0.1], externalIPs: [192.0.2.1, 192.0.2.7, 192.0.2.8]",
     );
     mesh.service("b/own", "clusterIPs: [10.96.0.3], externalIPs: [192.0.2.7]");
-    let (web, addresses) = ("10.0.0.1:8080", ["192.0.2.1:80", "192.0.2.7:80", "192.0.2.8:80"]);
+    let web = "10.0.0.1:8080";
+    let addresses = ["192.0.2.1:80", "192.0.2.7:80", "192.0.2.8:80"];
     for (labels, expected) in
         [("skiff.dev/user: a", ["no Service", "10.0.0.3:8080", web]), ("", [web; 3])]
     {

@@ -96,7 +96,8 @@ pub(super) fn attach(
         (!half.is_empty()).then(|| translate(&half.into()))
     };
     let server_half = || half(false).map(|policy| without_secrets(policy, spec));
-    let (at_client, at_server) = (half(true), server_half());
+    let at_client = half(true);
+    let at_server = server_half();
     let mistakes = at_server.iter().chain(&at_client).flat_map(|half| &half.invalid);
     let mut problems = Vec::from_iter(mistakes.map(|cause| Problem::new("Invalid", &**cause)));
     if let Some((other, _)) = targets.iter().find(|target| !is_own(target))

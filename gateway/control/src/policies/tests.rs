@@ -39,8 +39,10 @@ fn refusals(cluster: &Cluster) -> String {
 
 #[test]
 fn guards_follow_their_targets_and_mistakes_open_nothing() {
-    let (strict, permissive) = ("mutualTLS: Strict", "mutualTLS: Permissive");
-    let (nobody, all) = ("authorization: {allow: []}", "authorization: {allow: [{}]}");
+    let strict = "mutualTLS: Strict";
+    let permissive = "mutualTLS: Permissive";
+    let nobody = "authorization: {allow: []}";
+    let all = "authorization: {allow: [{}]}";
     for (policies, expected, problem) in [
         (&[(SERVICE, strict)][..], "xx..", None),
         (&[(NAMESPACE, strict), (SERVICE, permissive), (PORT, strict)], "x.x.", None),

@@ -86,7 +86,8 @@ impl Holders {
 
     /// Orders the frontends that ask for a port or host; the holder has the lowest rank.
     pub(super) fn rank(&self, frontend: &Key, item: &str) -> [bool; 3] {
-        let (record, is_host) = (self.records.get(frontend), item.starts_with('@'));
+        let record = self.records.get(frontend);
+        let is_host = item.starts_with('@');
         let was_granted = self.last.granted.contains(&self.hasher.hash_one((frontend, item)));
         let had = |port: &str| record.is_some_and(|record| record.unshared.contains(port));
         let holds = [
@@ -143,7 +144,8 @@ impl Holders {
 
 impl Record {
     fn read(objects: &Objects, service: &Key) -> Self {
-        let (mut record, slices) = (Self::default(), objects.slices_of(service));
+        let mut record = Self::default();
+        let slices = objects.slices_of(service);
         for slice in slices.iter().filter(|it| meta::label(it, SLICE_MANAGED_BY) == Some(NAME)) {
             if let Some(held) = meta::annotation(slice, HOLDS) {
                 record.held.extend(held.split_whitespace().map(str::to_owned));

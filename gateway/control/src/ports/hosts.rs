@@ -64,7 +64,8 @@ impl<'a> Hosts<'a> {
             });
             let mut seen = HashSet::new();
             claims.retain(|claim| seen.insert((claim.frontend, claim.object.namespace.clone())));
-            let (holder, is_contested) = (&claims[0], frontends.len() > 1);
+            let holder = &claims[0];
+            let is_contested = frontends.len() > 1;
             holders.grant(holder.frontend, &item, is_contested);
             if is_contested && holder.is_route() {
                 holders.grant(holder.frontend, &tenant(&holder.object), true);

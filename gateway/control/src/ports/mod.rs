@@ -94,7 +94,8 @@ impl NodePorts {
         let mut by_port: BTreeMap<String, Vec<Member<'_>>> = BTreeMap::new();
         for (list, is_closed) in [(frontends, false), (&gateways.closed[..], true)] {
             for frontend in list {
-                let (key, has_shared_address) = (&frontend.key, shares_address(objects));
+                let key = &frontend.key;
+                let has_shared_address = shares_address(objects);
                 let is_shared_address = has_shared_address && key.kind != Kind::Gateway;
                 let is_internal =
                     !is_shared_address && frontend.service_type(objects) == "ClusterIP";

@@ -57,7 +57,8 @@ pub(super) fn ready_pods(objects: &Objects) -> Vec<Pod> {
     let mut all = Vec::from_iter(objects.list(Kind::Pod, ""));
     all.sort_by_key(|(_, object)| object.created);
     let pods = all.into_iter().filter_map(|(key, object)| {
-        let (pod, status) = (object.value(), object.status());
+        let pod = object.value();
+        let status = object.status();
         let is_ready = skiff_api::conditions::is_true(status["conditions"].list(), "Ready");
         let addresses =
             status["hostIPs"].list().iter().filter_map(|own| own["ip"].text().parse().ok());
@@ -103,7 +104,8 @@ impl View<'_> {
         let is_frontend = key.kind == Kind::Gateway || *key == Frontend::ingress_key();
         let mut writes = if is_frontend { self.plan_address(key) } else { Vec::new() };
         let Some(stored) = self.objects.get(key).filter(|_| self.leads()) else { return writes };
-        let (object, observed) = (stored.value(), stored.status());
+        let object = stored.value();
+        let observed = stored.status();
         let subject = Subject { key, object: &object, observed: &observed, now: &self.now };
         let mut warnings = self.model.warnings.get(key).cloned().unwrap_or_default();
         let desired = match key.kind {
@@ -174,7 +176,8 @@ pub(super) fn events(
             uid: Some(meta::uid(object).into()),
             ..ObjectReference::default()
         };
-        let (reason, message) = (warning.reason.into(), format!("{:.1000}", warning.message));
+        let reason = warning.reason.into();
+        let message = format!("{:.1000}", warning.message);
         let event =
             Event { component, regarding, severity: Warning, reason, message, action: None };
         Write::Event(event.unique(&hash, now.parse().unwrap_or_default()))

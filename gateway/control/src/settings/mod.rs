@@ -117,7 +117,8 @@ impl Settings {
             Some(Some(expected)) => ("InvalidSetting", format!("{value:?} is not {expected}")),
             None => ("SettingIgnored", "it is not supported".to_owned()),
         };
-        let (mut effect, mut outcome) = (Effect::Ignored, "it has no effect");
+        let mut effect = Effect::Ignored;
+        let mut outcome = "it has no effect";
         if keys::is_guard(name, value) {
             (effect, outcome) = (Effect::Closed, "all Ingresses answer 503");
             self.closed.get_or_insert_with(|| format!("{name} of {}: {problem}", Self::key()));

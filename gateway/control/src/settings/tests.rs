@@ -56,7 +56,8 @@ fn the_setting_goes_before_the_mark_of_a_new_cluster() {
 
 #[test]
 fn a_change_applies_at_once() {
-    let (mut cluster, path) = (Cluster::new(), "kube-system/skiff-gateway");
+    let mut cluster = Cluster::new();
+    let path = "kube-system/skiff-gateway";
     cluster.ingress("a/i", "", "/");
     let mark = format!("metadata: {{annotations: {{{NGINX_DEFAULTS}: 'true'}}}}");
     for (kind, path, yaml) in

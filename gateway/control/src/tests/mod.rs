@@ -86,7 +86,8 @@ impl Cluster {
     }
 
     pub(crate) fn writes(&self, kind: Kind, path: &str) -> Vec<Write> {
-        let (Self { objects, model, .. }, pods) = (self, &ready_pods(&self.objects));
+        let Self { objects, model, .. } = self;
+        let pods = &ready_pods(&self.objects);
         let now = jiff::Timestamp::now().to_string();
         View {
             objects,
@@ -224,7 +225,8 @@ fn each_family_has_its_sockets_and_its_slice() {
 
 #[test]
 fn a_busy_port_names_the_load_balancer_that_has_it() {
-    let (mut cluster, node) = (Cluster::new(), [[192, 0, 2, 1].into()]);
+    let mut cluster = Cluster::new();
+    let node = [[192, 0, 2, 1].into()];
     let (_, placements) = cluster.model.plan_table(&cluster.objects, &node, &[].into());
     for (ip, port, holder) in [
         ("192.0.2.9", 80, "another program"),

@@ -46,8 +46,9 @@ impl Verified {
             auth.users.iter().find(|(name, _)| name == user).or(auth.users.first())?;
         let key = digest(format!("{hash}:{decoded}").as_bytes());
         if self.0.get(key).is_none() {
-            let (turn, password, hash) =
-                (HASHING.acquire().await, password.to_owned(), hash.clone());
+            let turn = HASHING.acquire().await;
+            let password = password.to_owned();
+            let hash = hash.clone();
             let (correct, _turn) =
                 spawn_blocking(Work::Connection, "a password check", move || {
                     (verify(&password, &hash), turn)

@@ -68,7 +68,8 @@ mod tests {
             open_for: Duration::from_secs(5),
             max_concurrent: None,
         };
-        let (circuits, now) = (Circuits::default(), Instant::now());
+        let circuits = Circuits::default();
+        let now = Instant::now();
         let later = skiff_clock::after(now, settings.open_for);
         for failed in [true, false, true, true] {
             assert!(circuits.admits("a", &settings, now));

@@ -33,7 +33,8 @@ pub(super) fn refusal(route: &Route, request: &Request) -> Option<Refusal> {
 
 impl ClientCertificate {
     pub(super) fn authenticate(&self, request: &mut Request) -> Result<(), Refusal> {
-        let (verdict, chain) = (self.judge(request)?, &request.peer.certificates);
+        let verdict = self.judge(request)?;
+        let chain = &request.peer.certificates;
         request.proofs.keep(self.authorities.id, verdict.clone());
         for (name, variable) in [
             ("ssl-client-verify", Some("verify")),

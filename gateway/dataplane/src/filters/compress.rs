@@ -167,7 +167,8 @@ mod tests {
         let mut response = Response::new(Body::Stream(Box::pin(StreamBody::new(frames_rx))));
         let settings = Arc::new(Compression::new(None, None, Some("*")));
         Compressor { settings, is_accepted: true }.apply(&mut response);
-        let (mut body, mut sent) = (response.into_body(), Vec::<u8>::new());
+        let mut body = response.into_body();
+        let mut sent = Vec::<u8>::new();
         let mut decoder = flate2::write::GzDecoder::new(Vec::<u8>::new());
         for length in [1, 200_000, 0, 31_000, 40_000, 65_536, 5] {
             let piece = Vec::from_iter((0..length).map(|_| rand::random::<u8>()));

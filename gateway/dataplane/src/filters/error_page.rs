@@ -117,7 +117,8 @@ static DESCRIPTION: LazyLock<[(&str, Name); 7]> = LazyLock::new(|| {
 });
 
 fn describe(route: &Arc<Route>, request: &Request, status: StatusCode) -> HeaderMap {
-    let (variables, mut headers) = (request.variables(route), HeaderMap::new());
+    let variables = request.variables(route);
+    let mut headers = HeaderMap::new();
     headers.insert("x-code", status.as_u16().into());
     for (name, variable) in DESCRIPTION.iter() {
         headers.insert(*name, message::value(variables.value(request, variable, None)));

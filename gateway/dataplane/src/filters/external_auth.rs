@@ -178,8 +178,8 @@ fn denial(
     request: &Request,
     response: &Response<Bytes>,
 ) -> Refusal {
-    let (status, reason) =
-        (response.status(), format!("external authentication answered {}", response.status()));
+    let status = response.status();
+    let reason = format!("external authentication answered {}", response.status());
     if let (StatusCode::UNAUTHORIZED, Some(signin)) = (status, &auth.signin) {
         let mut url = request.render_url(signin);
         let name = options.redirect_parameter.as_deref().unwrap_or("rd");
@@ -248,7 +248,8 @@ impl AuthCache {
 fn detached(response: &Response<Bytes>) -> (Arc<Response<Bytes>>, usize) {
     // Only the body of a refusal reaches the client.
     let body = if response.status().is_success() { &[][..] } else { response.body() };
-    let (mut copy, mut size_bytes) = (Response::new(Bytes::copy_from_slice(body)), body.len());
+    let mut copy = Response::new(Bytes::copy_from_slice(body));
+    let mut size_bytes = body.len();
     *copy.status_mut() = response.status();
     for (name, value) in response.headers() {
         size_bytes += 128 + name.as_str().len() + value.len();

@@ -44,7 +44,8 @@ impl Call {
     }
 
     pub(crate) fn response(self, mut response: Response<Body>) -> Response<Body> {
-        let (Self { text, format }, headers) = (self, response.headers_mut());
+        let Self { text, format } = self;
+        let headers = response.headers_mut();
         if !message::is_grpc(headers) {
             return response;
         }

@@ -161,7 +161,9 @@ impl KeySet {
     fn refresh(self: &Arc<Self>, source: &KeySource, dialler: &Dialler, period: Duration) {
         let Ok(mut attempted) = self.attempted.clone().try_lock_owned() else { return };
         if attempted.is_none_or(|time| time.elapsed() >= period) {
-            let (set, source, dialler) = (self.clone(), source.clone(), dialler.clone());
+            let set = self.clone();
+            let source = source.clone();
+            let dialler = dialler.clone();
             let name = || "a download of JWT keys".to_owned();
             tokio::spawn(guard(Work::Connection, name, async move {
                 let keys = download(&source, &dialler).await.inspect_err(|error| {

@@ -44,7 +44,8 @@ pub(crate) fn tee(
     let Some(mirror) = mirror.filter(|_| !request.head.headers.contains_key(MARK)) else {
         return body;
     };
-    let (mut variables, mut head) = (request.variables(route), request.head.clone());
+    let mut variables = request.variables(route);
+    let mut head = request.head.clone();
     let Ok(target) = variables.render_target(request, &mirror.target).parse() else { return body };
     head.uri = target;
     head.headers.insert(HOST, message::value(variables.render(request, &mirror.host, None)));

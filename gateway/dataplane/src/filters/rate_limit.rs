@@ -94,8 +94,8 @@ impl Counters {
             make_room(&mut counters, now);
         }
         let counter = counters.entry(take.key).or_insert(Counter { expires: now, used: 0 });
-        let (per, left) =
-            (take.per.min(MAX_PERIOD), counter.expires.saturating_duration_since(now));
+        let per = take.per.min(MAX_PERIOD);
+        let left = counter.expires.saturating_duration_since(now);
         let (limit, used, left, reset) = match take.burst {
             None if left.is_zero() => (take.requests, 0, per, per),
             None => (take.requests, counter.used, left, left),
@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn windows_reset_and_buckets_refill() {
         for (burst, expected) in [(None, [10, 0, 10, 10]), (Some(4), [4, 3, 4, 4])] {
-            let (counters, start) = (Counters::default(), Instant::now());
+            let counters = Counters::default();
+            let start = Instant::now();
             let take = Take { key: 1, requests: 10, per: Duration::from_secs(10), burst };
             let allowed = |second| {
                 (0..20)
@@ -160,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_keys_frees_no_heavy_user() {
-        let (counters, now) = (Counters::default(), Instant::now());
+        let counters = Counters::default();
+        let now = Instant::now();
         let take = |key| {
             counters.take(&Take { key, requests: 2, per: MAX_PERIOD, burst: None }, now).allowed
         };

@@ -149,7 +149,8 @@ impl Sleepers {
         upstream: &Upstream,
         work: impl Future<Output = T>,
     ) -> T {
-        let (name, mut work) = (&settings.deployment, std::pin::pin!(work));
+        let name = &settings.deployment;
+        let mut work = std::pin::pin!(work);
         loop {
             let wake = async {
                 upstream.endpoints.unready().await;

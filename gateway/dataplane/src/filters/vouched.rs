@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn only_the_gateway_may_name_another_client() {
-        let (named, own) = ("192.0.2.1", "10.0.0.1");
+        let named = "192.0.2.1";
+        let own = "10.0.0.1";
         for (identity, is_trunk, expected) in [
             (None, false, own),
             (Some("spiffe://cluster.local/ns/a/sa/skiff-gateway"), true, own),

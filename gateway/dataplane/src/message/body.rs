@@ -103,7 +103,8 @@ impl Body {
 
     /// Reads the body and its trailers into memory.
     pub(crate) async fn read(mut self) -> Result<(Bytes, http::HeaderMap), BodyError> {
-        let (mut buffer, mut trailers) = (Buffer::default(), http::HeaderMap::new());
+        let mut buffer = Buffer::default();
+        let mut trailers = http::HeaderMap::new();
         while let Some(frame) = self.frame().await {
             match frame?.into_data() {
                 Ok(data) => buffer.push(&data)?,

@@ -45,7 +45,8 @@ impl Body {
         if self.size_hint().lower() > MAX_BUFFER_BYTES as u64 {
             return Ok(self);
         }
-        let (mut prefix, started) = (Prefix::default(), Instant::now());
+        let mut prefix = Prefix::default();
+        let started = Instant::now();
         while !prefix.is_full() {
             let left = STREAM_DURATION.saturating_sub(started.elapsed()).min(STREAM_PAUSE);
             let next =
@@ -76,7 +77,8 @@ impl Prefix {
 
     /// Restores the body. The copy counts against the total until it is sent.
     pub(crate) fn followed_by(self, rest: Body) -> Body {
-        let (data, trailers) = (Bytes::from_owner(self.data), self.trailers);
+        let data = Bytes::from_owner(self.data);
+        let trailers = self.trailers;
         if trailers.is_none() && rest.is_end_stream() {
             return Body::Full(data);
         }

@@ -36,7 +36,8 @@ pub(crate) fn unmask(head: &mut Parts) {
     if masked.is_ascii() {
         return;
     }
-    let (mut raw, mut escaped) = (Vec::new(), String::new());
+    let mut raw = Vec::new();
+    let mut escaped = String::new();
     for character in masked.chars() {
         match u8::try_from(u32::from(character).wrapping_sub(MASK)) {
             Ok(byte) if needs_mask(byte) => raw.push(byte),

@@ -60,7 +60,9 @@ impl Body {
 
 impl Spilled {
     async fn append(&mut self, data: Bytes) -> io::Result<()> {
-        let (file, offset, bytes) = (self.file.clone(), self.length, data.len() as u64);
+        let file = self.file.clone();
+        let offset = self.length;
+        let bytes = data.len() as u64;
         if TOTAL_BYTES.load(Relaxed).saturating_add(bytes) > MAX_TOTAL_BYTES {
             return Err(io::Error::other("the buffered uploads have reached their limit of 4 GiB"));
         }
@@ -101,7 +103,9 @@ impl HttpBody for Spilled {
             return Pin::new(rest).poll_frame(cx);
         };
         let job = reading.get_or_insert_with(|| {
-            let (file, offset, left) = (file.clone(), *position, *length - *position);
+            let file = file.clone();
+            let offset = *position;
+            let left = *length - *position;
             spawn_blocking(move || {
                 let mut data = vec![0; left.min(READ_BYTES) as usize];
                 file.read_exact_at(&mut data, offset).map(|()| data.into())

@@ -83,7 +83,8 @@ impl Types {
             fields.insert(name, value);
         }
         for child in element.children().filter(Node::is_element) {
-            let (name, value) = (child.tag_name().name(), self.element(child));
+            let name = child.tag_name().name();
+            let value = self.element(child);
             match fields.get_mut(name) {
                 Some(Value::Array(items)) => items.push(value),
                 Some(first) => *first = Value::Array(vec![first.take(), value]),
@@ -147,7 +148,8 @@ fn has(names: &[String], name: &str) -> bool {
 
 /// Counts the quoted values in the text after a `<`, up to the tag's end.
 fn count_attributes(tag: &str) -> usize {
-    let (mut count, mut quote) = (0, None);
+    let mut count = 0;
+    let mut quote = None;
     for byte in tag.bytes() {
         match (quote, byte) {
             (None, b'>' | b'!') => break,

@@ -29,7 +29,8 @@ impl Request {
 
     /// The counterpart of [`Self::route`].
     pub(crate) fn route_to<'a>(&mut self, to: &'a Destination) -> Result<Found<'a>, Refusal> {
-        let (guards, normalized) = (Guards(&to.policies), self.normalize_path());
+        let guards = Guards(&to.policies);
+        let normalized = self.normalize_path();
         // Authorization tries every reading of a path, but an external service sees only one.
         if guards.asks_for_credentials() {
             normalized?;

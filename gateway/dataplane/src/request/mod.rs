@@ -67,8 +67,9 @@ impl Request {
     }
 
     pub(crate) fn of_peer(head: Parts, peer: Arc<Peer>, port: u16) -> Self {
-        let (target, id, authority) =
-            (head.uri.clone(), headers::request_id(&head.headers), HeaderValue::from_static(""));
+        let target = head.uri.clone();
+        let id = headers::request_id(&head.headers);
+        let authority = HeaderValue::from_static("");
         Self {
             head,
             sent: target.clone(),

@@ -53,7 +53,8 @@ impl Request {
     ) -> Result<(), Refusal> {
         let is_safe =
             |path: &str| path::is_plain(path) || self.is_safe(path, listener, route, pattern);
-        let (sent, normalized) = (self.sent.path(), self.target.path());
+        let sent = self.sent.path();
+        let normalized = self.target.path();
         if !is_safe(normalized) {
             return Err(Refusal::bad_request("the path is ambiguous"));
         }

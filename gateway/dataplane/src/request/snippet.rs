@@ -67,7 +67,8 @@ impl Request {
             answer: None,
         };
         for _ in 0..MAX_ROUTES {
-            let (path, query) = (run.variables.path.clone(), run.variables.query.clone());
+            let path = run.variables.path.clone();
+            let query = run.variables.query.clone();
             let outcome = run.enter_with_all_readings(self, &found);
             let moved = run.variables.path != path;
             if outcome.is_ok() && (moved || run.variables.query != query) {
@@ -187,7 +188,9 @@ impl Run {
         let least = rival.map_or(0, |rival| rival.stem().trim_end_matches('/').len());
         // `^~` goes before an expression of any length.
         let least_final = if rival.is_some_and(PathMatch::is_expression) { 0 } else { least };
-        let (mut longest, mut length, mut is_decided) = (None, 0, false);
+        let mut longest = None;
+        let mut length = 0;
+        let mut is_decided = false;
         for (location, content) in &snippet.locations {
             match location {
                 Location::Exact(exact) if exact == path => return Ok(Some(content)),
@@ -263,7 +266,8 @@ impl Run {
     }
 
     fn rewrite(&mut self, request: &Request, rewrite: &Rewrite) -> Result<bool, Refusal> {
-        let (path, variables) = (self.variables.path.clone(), &mut self.variables);
+        let path = self.variables.path.clone();
+        let variables = &mut self.variables;
         if !variables.capture(&rewrite.from, &path)? {
             return Ok(true);
         }

@@ -84,7 +84,8 @@ async fn report(
     render: impl FnOnce(&Shared) -> Option<String> + Send + 'static,
 ) -> Result<Bytes, Refusal> {
     static REPORTS: Semaphore = Semaphore::const_new(4);
-    let (permit, shared) = (REPORTS.acquire().await.map_err(Refusal::internal)?, shared.clone());
+    let permit = REPORTS.acquire().await.map_err(Refusal::internal)?;
+    let shared = shared.clone();
     let render =
         move || Some(Bytes::from_owner(Report { text: render(&shared)?, _permit: permit }));
     let report = spawn_blocking(Work::Connection, "a report", render).await;

@@ -25,7 +25,8 @@ pub(crate) struct Admitted {
 impl Admitted {
     /// Fails if the newest table would refuse the request.
     pub(super) async fn check(&mut self, connection: &Connection) -> Result<(), Refusal> {
-        let (request, grant) = (&mut self.request.clone(), &mut Grant::default());
+        let request = &mut self.request.clone();
+        let grant = &mut Grant::default();
         let Some(config) = connection.config() else { return Ok(()) };
         let routed = exchange::route(connection, &config, request)?;
         if connection.hop_session().is_none() {
@@ -36,7 +37,8 @@ impl Admitted {
             return Err(Refusal::new(StatusCode::FORBIDDEN, "a new guard judges each request"));
         }
         request.check_answer()?;
-        let (old, new) = (&self.routed.route, &routed.route);
+        let old = &self.routed.route;
+        let new = &routed.route;
         let stands = tunnel::succeeds((&old.source, &old.backends), (&new.source, &new.backends));
         if !stands && connection.hop_session().is_none() {
             return Err(Refusal::unavailable("the route has lost its backend"));

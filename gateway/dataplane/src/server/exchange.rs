@@ -67,7 +67,8 @@ pub(super) async fn serve(
             .await
             .map(|body| Reply { body, exchange: None });
     };
-    let (grpc, version) = (message::is_grpc(&head.headers), head.version);
+    let grpc = message::is_grpc(&head.headers);
+    let version = head.version;
     let mut exchange = Box::new(Exchange {
         method: head.method.clone(),
         notes: connection.observer().map(|observer| Notes::begin(observer, &mut head)),
@@ -250,7 +251,8 @@ pub(super) fn route(
         }
         Config::Destination(to) => (request.route_to(to)?, &to.policies),
     };
-    let (route, position) = (found.route.clone(), found.position);
+    let route = found.route.clone();
+    let position = found.position;
     Ok(forward::Routed { route, position, gateway_policies: policies.clone() })
 }
 
@@ -284,20 +286,23 @@ fn listener<'a>(
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let (shared, elapsed) = (&self.busy.connection.shared, self.started.elapsed());
+        let shared = &self.busy.connection.shared;
+        let elapsed = self.started.elapsed();
         let consumer = self.naming.consumer(&self.request);
         match (self.busy.connection.observer().zip(self.notes.take()), &self.route) {
             (Some((observer, notes)), route) => {
                 let route = route.as_ref().map(|route| &route.source);
                 let endpoint = self.endpoint.as_ref().map(|endpoint| &endpoint.address);
-                let (status, sent_bytes) = (self.status, self.sent_bytes);
+                let status = self.status;
+                let sent_bytes = self.sent_bytes;
                 observer.request(
                     Flow { peer: &self.request.peer, route, endpoint },
                     Outcome { status, reason: self.reason.as_deref(), elapsed, sent_bytes, notes },
                 );
             }
             (_, Some(route)) => {
-                let (status, is_own) = (self.status, self.reason.is_some());
+                let status = self.status;
+                let is_own = self.reason.is_some();
                 shared.metrics.record_route(route, consumer, status, is_own, self.started, elapsed);
             }
             (_, None) => shared.metrics.record(&Source::default(), self.status, elapsed),

@@ -43,7 +43,8 @@ pub(super) async fn forward(
     routed: &Routed,
     body: Body,
 ) -> Result<Response<Body>, Refusal> {
-    let (route, request) = (&*routed.route, &mut exchange.request);
+    let route = &*routed.route;
+    let request = &mut exchange.request;
     let policies = Policies::new(&routed.gateway_policies, &route.policies);
     exchange.compressor = Compressor::of(policies, &request.head);
     exchange.naming = Naming::of(policies);
@@ -52,7 +53,8 @@ pub(super) async fn forward(
     let backend_filters = backend.map_or(&[][..], |backend| &backend.filters);
     edit::before_policies(route, request)?;
     let steps = ([&route.filters[..], backend_filters], &route.matches[routed.position]);
-    let (body_bytes, grant) = (body.size_hint().lower(), &mut exchange.grant);
+    let body_bytes = body.size_hint().lower();
+    let grant = &mut exchange.grant;
     filters::judge(&shared.filters, policies, steps, body_bytes, request, grant).await?;
     exchange.admit(backend.filter(|_| route.backends.len() > 1));
     let request = &mut exchange.request;
@@ -217,8 +219,8 @@ fn limit(
     let is_http2 = request.head.version == http::Version::HTTP_2;
     // A gRPC stream may be silent for as long as it likes, and a hop sets no limits.
     let streams = request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
-    let (idle, progress) =
-        ((!streams).then_some(shared.options.client_timeout), Some(Arc::default()));
+    let idle = (!streams).then_some(shared.options.client_timeout);
+    let progress = Some(Arc::default());
     let limits = Limits { max_bytes, idle, progress: progress.clone(), ..Limits::default() };
     (Body::limited(body, limits), progress)
 }

@@ -105,7 +105,8 @@ impl Edge {
             && !headers.contains_key(FOR)
             && !headers.contains_key(PROTO);
         let name = self.address_header.clone().unwrap_or(if is_standard { FORWARDED } else { FOR });
-        let (mut client, mut origin) = (proxy, Origin::default());
+        let mut client = proxy;
+        let mut origin = Origin::default();
         if name != FORWARDED {
             let first = |name| message::items(headers, name).next();
             let host = first(self.host_header.clone().unwrap_or(HOST));
@@ -131,7 +132,8 @@ impl Edge {
 
     /// Describes the client to the backend, in place of what the client claims.
     pub(super) fn add_headers(&self, request: &mut Request, connection: &Connection) {
-        let (scheme, peer) = (HeaderValue::from_static(request.scheme()), request.peer.address);
+        let scheme = HeaderValue::from_static(request.scheme());
+        let peer = request.peer.address;
         let client = match request.client == peer {
             true => connection.client_header.clone(),
             false => message::value(request.client.to_string()),

@@ -34,8 +34,8 @@ pub(super) async fn relay(
     revoked: impl Future<Output = ()>,
 ) -> bool {
     let mut received_bytes = 0;
-    let ((from_client, to_client), (from_backend, to_backend)) =
-        (split(client.0), split(backend.0));
+    let (from_client, to_client) = split(client.0);
+    let (from_backend, to_backend) = split(backend.0);
     let up = copy(from_client, to_backend, client.1, &totals.received, &mut received_bytes);
     let down = copy(from_backend, to_client, backend.1, &totals.sent, sent_bytes);
     tokio::select! {

@@ -17,7 +17,8 @@ pub(super) async fn serve(
     mut exchange: Box<Exchange>,
     backend: Option<Upgraded>,
 ) -> Option<()> {
-    let (mut admitted, mut changes) = (exchange.admitted.take()?, connection.changes()?);
+    let mut admitted = exchange.admitted.take()?;
+    let mut changes = connection.changes()?;
     let client = exchange.request.head.extensions.remove::<OnUpgrade>()?.await.ok()?;
     let client: End = (Box::new(TokioIo::new(client)), Vec::new());
     let mut reason = None;

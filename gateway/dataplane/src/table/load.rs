@@ -102,11 +102,13 @@ mod tests {
             max_requests: Some(2),
             max_requests_per_connection: None,
         };
-        let (loads, own, other) =
-            (Loads::default(), Dialler::PROCESS, Dialler::new(Dialler::default()));
+        let loads = Loads::default();
+        let own = Dialler::PROCESS;
+        let other = Dialler::new(Dialler::default());
         let connect =
             |client, is_http2| loads.of(client, &limits).request(is_http2).now_or_never().unwrap();
-        let (first, stream) = (connect(own, false).unwrap(), connect(own, true).unwrap());
+        let first = connect(own, false).unwrap();
+        let stream = connect(own, true).unwrap();
         assert_eq!(connect(own, true).err().unwrap().to_string(), "open requests");
         let mut second = Box::pin(loads.of(own, &limits).request(false));
         assert!(second.as_mut().now_or_never().is_none());

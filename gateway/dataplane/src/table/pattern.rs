@@ -270,7 +270,9 @@ fn escapes_limit(part: &Expr) -> bool {
 
 /// The literal start that all alternatives of an expression share. It need not be valid.
 fn stem(expression: &str) -> Box<str> {
-    let (mut depth, mut in_class, mut escaped) = (0, false, false);
+    let mut depth = 0;
+    let mut in_class = false;
+    let mut escaped = false;
     let alternatives = expression.split(|c: char| {
         match c {
             _ if escaped => escaped = false,

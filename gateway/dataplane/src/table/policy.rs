@@ -102,7 +102,9 @@ impl BasicAuth {
 
     /// As [`Self::from_htpasswd`], but returns the problem of the first skipped line.
     pub fn with_skipped(realm: &str, file: &str) -> Result<(Self, Option<String>), String> {
-        let (mut users, mut seen, mut skipped) = (Vec::new(), HashSet::new(), None);
+        let mut users = Vec::new();
+        let mut seen = HashSet::new();
+        let mut skipped = None;
         for line in
             file.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
         {

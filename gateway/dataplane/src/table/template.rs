@@ -92,7 +92,9 @@ impl Template {
     /// Finds the variables in a text. A name for which `variable` has no result is an error.
     pub(super) fn split(text: &str, variable: &dyn Fn(&str) -> Option<Name>) -> ConfigResult<Self> {
         let ends_name = |c: char| !c.is_ascii_alphanumeric() && c != '_';
-        let (mut parts, mut tail, mut rest) = (Vec::new(), String::new(), text);
+        let mut parts = Vec::new();
+        let mut tail = String::new();
+        let mut rest = text;
         while let Some((literal, after)) = rest.split_once('$') {
             tail.push_str(literal);
             let name;

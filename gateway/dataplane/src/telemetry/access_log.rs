@@ -151,7 +151,8 @@ impl Batch {
 
     /// Writes only whole lines, and loses those that `output` refuses.
     fn drain_to(&mut self, output: &mut impl Write) {
-        let (mut lines, mut values) = (Vec::new(), &self.values[..]);
+        let mut lines = Vec::new();
+        let mut values = &self.values[..];
         let mut recent = Recent::default();
         for record in self.records.drain(..) {
             record.write_line(&mut lines, &mut values, &mut recent);

@@ -137,7 +137,8 @@ impl Metrics {
 
 impl RouteStats {
     pub(super) fn new(source: &Source, stats: Stats) -> Self {
-        let (namespace, name) = (source.namespace.to_string(), source.name.to_string());
+        let namespace = source.namespace.to_string();
+        let name = source.name.to_string();
         Self { kind: source.kind.into(), namespace, name, stats }
     }
 }

@@ -39,7 +39,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stalled_upload_ends_only_after_its_response() {
-        let ((near, mut backend), address) = (tokio::io::duplex(64), Address::Name("a".into(), 80));
+        let (near, mut backend) = tokio::io::duplex(64);
+        let address = Address::Name("a".into(), 80);
         let key = pool::Key::new(&Upstream::default(), &address, Dialler::PROCESS, false);
         let connection = http1::Connection::new(key, crate::upstream::Opened::in_memory(near));
         let (head, body) = http::Request::new(Body::Full(vec![0_u8; 9999].into())).into_parts();

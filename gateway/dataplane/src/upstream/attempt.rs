@@ -137,7 +137,8 @@ impl Call<'_> {
         let (Some(read), Some(upload)) = (self.timeouts.idle, self.upload) else {
             return until(earliest(deadline, self.timeouts.idle), response).await;
         };
-        let (send, started) = (self.send_timeout.unwrap_or(read), Instant::now());
+        let send = self.send_timeout.unwrap_or(read);
+        let started = Instant::now();
         let mut left = read;
         loop {
             // The phase may change to the one with the shorter limit at any time.

@@ -85,7 +85,8 @@ pub(crate) fn by_weight(backends: &[Backend]) -> Option<&Backend> {
         return (only.weight > 0).then_some(only);
     }
     let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
-    let (point, mut sum) = (rand::random::<u64>().checked_rem(total)?, 0);
+    let point = rand::random::<u64>().checked_rem(total)?;
+    let mut sum = 0;
     backends.iter().find(|backend| {
         sum += u64::from(backend.weight);
         point < sum
@@ -224,7 +225,8 @@ impl Chosen {
         has_failed: bool,
     ) {
         let now = Instant::now();
-        let (all, own) = (&self.0.states, &self.0.states[self.1].health);
+        let all = &self.0.states;
+        let own = &self.0.states[self.1].health;
         let failures = {
             let count = &mut own.of(client).consecutive_failures[of as usize];
             *count = if has_failed { count.saturating_add(1) } else { 0 };
@@ -352,7 +354,8 @@ mod tests {
 
     #[test]
     fn a_key_moves_only_with_its_endpoint() {
-        let (before, after) = (Endpoints::new(list("a b c d")), Endpoints::new(list("d b a")));
+        let before = Endpoints::new(list("a b c d"));
+        let after = Endpoints::new(list("d b a"));
         let mut owners = BTreeSet::new();
         for key in 0..50 {
             let hash =

@@ -75,7 +75,8 @@ pub(super) async fn connect(
 ) -> io::Result<Opened> {
     let opening = async {
         let addresses = super::resolve::resolve(address, upstream.endpoints.fence()).await?;
-        let ((stream, to), reset) = (dial(dialler, &addresses).await?, Reset::default());
+        let (stream, to) = dial(dialler, &addresses).await?;
+        let reset = Reset::default();
         let (alpn, is_shared) = match purpose {
             Purpose::Stream => (None, false),
             Purpose::Http { alpn, is_shared } => (Some(alpn), is_shared),

@@ -184,15 +184,18 @@ impl<'a> Call<'a> {
         if let Some(budget) = self.rules.budget {
             budget.deposit();
         }
-        let (started, endpoints) = (Instant::now(), &self.upstream.endpoints);
-        let (mut attempts, mut failed) = (Attempts::default(), Vec::new());
+        let started = Instant::now();
+        let endpoints = &self.upstream.endpoints;
+        let mut attempts = Attempts::default();
+        let mut failed = Vec::new();
         loop {
             if let Some(left) = self.rules.wait.and_then(|wait| wait.checked_sub(started.elapsed()))
             {
                 until(earliest(deadline, Some(left)), Box::pin(endpoints.serving())).await;
             }
             let chosen = self.pick(&failed)?;
-            let (chosen, mut reused) = (endpoint.insert(chosen), attempts.may_reuse());
+            let chosen = endpoint.insert(chosen);
+            let mut reused = attempts.may_reuse();
             // A stream that was refused may have come back whole.
             let copy = if let Body::Full(bytes) = &body { Some(bytes.clone()) } else { None };
             let mut result =

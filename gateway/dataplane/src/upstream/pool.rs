@@ -82,7 +82,8 @@ pub(crate) fn mark_down(dialler: &Dialler, address: &Address) {
 /// Takes the HTTP/1 connection that was used last, or shares an HTTP/2 connection.
 pub(super) fn take(key: &Key) -> Option<Connection> {
     POOL.with_borrow_mut(|pool| {
-        let (list, cx) = (pool.connections.get_mut(key)?, &mut Context::from_waker(Waker::noop()));
+        let list = pool.connections.get_mut(key)?;
+        let cx = &mut Context::from_waker(Waker::noop());
         let mut is_usable =
             |it: &mut Connection| it.is_open(cx) && it.link().is_current(&key.dialler);
         if !key.http2 {
@@ -123,8 +124,8 @@ pub(super) async fn take_when_open(key: &Key) -> Option<Connection> {
 
 /// Keeps an idle HTTP/1 connection.
 pub(super) fn put(mut connection: Box<http1::Connection>) {
-    let (address, is_over) =
-        (&connection.key.address, |since: &Instant| since.elapsed() >= HOP_TURN);
+    let address = &connection.key.address;
+    let is_over = |since: &Instant| since.elapsed() >= HOP_TURN;
     let has_room = |(since, closes): &(Instant, u8)| is_over(since) || *closes < MAX_CLOSES;
     if connection.origin.is_some()
         && !connection.link.is_trunk

@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn attempts_follow_the_rules_and_the_method() {
-        let (unreachable, broken) = (Unreachable { timed_out: false }, Broken { reused: false });
+        let unreachable = Unreachable { timed_out: false };
+        let broken = Broken { reused: false };
         let retry = Retry { attempts: 2, codes: vec![503], ..Retry::default() };
         let off = Failover::default();
         let nginx = Failover { on_error: true, on_timeout: true, tries: 3, ..off.clone() };
@@ -222,7 +223,8 @@ mod tests {
 
     #[test]
     fn a_budget_limits_retries_to_a_share_of_the_requests() {
-        let (retry, debts) = (Retry { attempts: 3, ..Retry::default() }, PerClient::default());
+        let retry = Retry { attempts: 3, ..Retry::default() };
+        let debts = PerClient::default();
         let budget = Budget { percent: Some(20), debts: &debts, client: Dialler::PROCESS };
         let rules = Rules { retry: Some(&retry), budget: Some(budget), ..Rules::default() };
         let retries = (0..=1000).map(|_| {
@@ -234,7 +236,8 @@ mod tests {
 
     #[test]
     fn the_default_budget_also_grows_with_time() {
-        let (debts, start) = (PerClient::default(), Instant::now());
+        let debts = PerClient::default();
+        let start = Instant::now();
         let budget = Budget { percent: None, debts: &debts, client: Dialler::PROCESS };
         let granted = [(0, 0), (1, 0), (1, 10), (3600, 0)].map(|(seconds, requests)| {
             (0..requests).for_each(|_| budget.deposit());

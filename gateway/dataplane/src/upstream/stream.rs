@@ -39,7 +39,8 @@ pub(crate) async fn connect(
     let limit = settings.iter().find_map(|it| it.connect_timeout);
     // An endpoint with a full backlog may accept later.
     let is_slow = |error: &io::Error| limit.is_none() && error.kind() == io::ErrorKind::TimedOut;
-    let (mut failed, mut error) = (Vec::new(), None);
+    let mut failed = Vec::new();
+    let mut error = None;
     while failed.len() < TRIES
         && let Some(chosen) = choice.pick(endpoints, dialler, &failed)
         && (error.as_ref().is_some_and(is_slow) || !failed.contains(&chosen.address))

@@ -90,10 +90,11 @@ async fn claims_decide_access() {
 /// PyJWT made the tokens and keys.
 #[tokio::test]
 async fn public_keys_come_from_a_secret_or_a_url() {
-    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
     for case in serde_json::from_str::<Vec<Value>>(include_str!("data/tokens.json")).unwrap() {
-        let (pem, token) =
-            (case["pem"].as_str().unwrap().as_bytes(), case["token"].as_str().unwrap());
+        let pem = case["pem"].as_str().unwrap().as_bytes();
+        let token = case["token"].as_str().unwrap();
         let issuer =
             scripted(&format!("HTTP/1.0 200 OK\r\n\r\n{}", json!({"keys": [case["jwk"]]})), false)
                 .await;
@@ -166,7 +167,8 @@ async fn the_way_back_from_a_login_can_have_the_form_of_ingress_nginx() {
 
 #[tokio::test]
 async fn any_one_method_may_suffice() {
-    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
     for (allowed, password, reply, status, user) in [
         ("127.0.0.0/8", "", "403 No", 200, ""),
         ("192.0.2.0/24", "secret", "403 No", 200, ""),

@@ -41,7 +41,8 @@ async fn only_a_clean_exchange_leaves_its_connection_for_the_next() {
         // The surplus must not answer the next client.
         (format!("{OK}{}", OK.replace("ok", "no")), 3),
     ] {
-        let (count, text) = (Arc::new(AtomicUsize::new(0)), reply.clone());
+        let count = Arc::new(AtomicUsize::new(0));
+        let text = reply.clone();
         let counted = count.clone();
         let backend = server(move |mut stream| {
             counted.fetch_add(1, Ordering::Relaxed);
@@ -129,7 +130,8 @@ async fn an_upload_outlasts_an_early_response() {
 #[tokio::test]
 async fn an_upload_goes_on_while_the_client_does_not_read() {
     let (gateway, mut stream_rx) = staged().await;
-    let (mut client, body) = (connect(gateway.address).await, vec![b'x'; 64 << 20]);
+    let mut client = connect(gateway.address).await;
+    let body = vec![b'x'; 64 << 20];
     let length = format!("Content-Length: {}\r\n\r\n", body.len());
     send(&mut client, &format!("PUT / HTTP/1.1\r\nHost: a\r\n{length}")).await;
     let mut backend = soon(stream_rx.recv()).await.unwrap();
@@ -148,7 +150,8 @@ async fn an_upload_goes_on_while_the_client_does_not_read() {
 async fn a_backend_may_refuse_an_upload_and_close() {
     let refusal = "HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n";
     let gateway = gateway(scripted(refusal, false).await);
-    let (mut client, body) = (connect(gateway.address).await, "x".repeat(16 << 20));
+    let mut client = connect(gateway.address).await;
+    let body = "x".repeat(16 << 20);
     let head = format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
     send(&mut client, &(head + &body)).await;
     assert_eq!(read_until(&mut client, "\r\n").await, "HTTP/1.1 413 Too Large\r\n");
@@ -205,7 +208,9 @@ async fn http2_streams_are_answered_and_cancelled_one_by_one() {
         read_until(&mut backend, "\r\n\r\n").await;
         (response, backend)
     };
-    let (first, second, (answered, mut backend)) = (open().await, open().await, open().await);
+    let first = open().await;
+    let second = open().await;
+    let (answered, mut backend) = open().await;
     send(&mut backend, OK).await;
     assert_eq!(soon(answered).await.unwrap().status(), 200);
     for (response, mut backend) in [first, second] {

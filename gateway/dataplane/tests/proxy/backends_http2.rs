@@ -26,9 +26,11 @@ struct Stage {
 impl Stage {
     /// The first `goaways` connections wait for the text `order`, and disown its stream.
     async fn new(max_streams: u32, goaways: usize) -> Self {
-        let ((arrived_tx, arrived_rx), count) = (mpsc::unbounded_channel(), AtomicUsize::new(0));
+        let (arrived_tx, arrived_rx) = mpsc::unbounded_channel();
+        let count = AtomicUsize::new(0);
         let backend = server(move |mut stream| {
-            let (arrived_tx, number) = (arrived_tx.clone(), count.fetch_add(1, Ordering::Relaxed));
+            let arrived_tx = arrived_tx.clone();
+            let number = count.fetch_add(1, Ordering::Relaxed);
             async move {
                 if number < goaways {
                     stream.write_all(b"\0\0\0\x04\0\0\0\0\0").await.unwrap();
@@ -108,7 +110,8 @@ async fn an_unprocessed_request_is_sent_again_with_its_body() {
 
 #[tokio::test]
 async fn reset_codes_pass_before_and_after_the_response_begins() {
-    let (mut stage, code) = (Stage::new(100, 0).await, Reason::ENHANCE_YOUR_CALM);
+    let mut stage = Stage::new(100, 0).await;
+    let code = Reason::ENHANCE_YOUR_CALM;
     let (response, _upload, mut arrived) = stage.call().await;
     arrived.respond.send_reset(code);
     assert_eq!(soon(response).await.unwrap_err().reason(), Some(code));
@@ -125,7 +128,8 @@ async fn reset_codes_pass_before_and_after_the_response_begins() {
         (false, Reason::NO_ERROR, Reason::INTERNAL_ERROR),
     ] {
         let (response, mut upload, mut arrived) = stage.call().await;
-        let (mut download, mut response) = (arrived.answer(), soon(response).await.unwrap());
+        let mut download = arrived.answer();
+        let mut response = soon(response).await.unwrap();
         let (sender, receiver) = match by_client {
             true => (&mut upload, &mut arrived.body),
             false => (&mut download, response.body_mut()),
@@ -137,9 +141,12 @@ async fn reset_codes_pass_before_and_after_the_response_begins() {
 
 #[tokio::test]
 async fn a_stalled_stream_holds_up_no_other() {
-    let (mut stage, large) = (Stage::new(100, 0).await, Bytes::from(vec![0; 4 << 20]));
-    let (mut stalled, mut other) = (stage.call().await, stage.call().await);
-    let (mut unread, mut download) = (stalled.2.answer(), other.2.answer());
+    let mut stage = Stage::new(100, 0).await;
+    let large = Bytes::from(vec![0; 4 << 20]);
+    let mut stalled = stage.call().await;
+    let mut other = stage.call().await;
+    let mut unread = stalled.2.answer();
+    let mut download = other.2.answer();
     unread.send_data(large.clone(), false).unwrap();
     download.send_data(large.clone(), true).unwrap();
     assert!(read(soon(other.0).await.unwrap().body_mut()).await.unwrap() == large);

@@ -88,7 +88,8 @@ async fn large_bodies_are_refused_with_or_without_a_length() {
 #[tokio::test]
 async fn a_client_that_reads_only_after_its_upload_sees_the_refusal() {
     let gateway = Gateway::new([with_policy(route("/", &[]), "maxBodyBytes: 4", &[])]);
-    let (mut client, body) = (connect(gateway.address).await, "x".repeat(16 << 20));
+    let mut client = connect(gateway.address).await;
+    let body = "x".repeat(16 << 20);
     let request =
         format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     client.write_all(request.as_bytes()).await.unwrap();

@@ -12,12 +12,16 @@ type Authority = CertifiedIssuer<'static, KeyPair>;
 
 #[tokio::test]
 async fn the_route_judges_a_client_certificate() {
-    let (root, foreign) = (authority("root", None), authority("foreign", None));
+    let root = authority("root", None);
+    let foreign = authority("foreign", None);
     let first = authority("first", Some(&root));
     let second = authority("second", Some(&first));
     let [ann, eve] = [&root, &foreign].map(|issuer| Some(issue("ann, é", &[issuer])));
-    let (deep, deeper) = (Some(issue("bob", &[&first])), Some(issue("bob", &[&second, &first])));
-    let (front, inner, echo) = (Gateway::new([]), Gateway::new([]), echo().await);
+    let deep = Some(issue("bob", &[&first]));
+    let deeper = Some(issue("bob", &[&second, &first]));
+    let front = Gateway::new([]);
+    let inner = Gateway::new([]);
+    let echo = echo().await;
     for (setting, sni, client, expected) in [
         ("", "shop.test", &ann, r"200 SUCCESS CN=ann\, \C3\A9,O=Shop"),
         ("", "other.test", &ann, "421"),
@@ -75,7 +79,8 @@ async fn the_route_judges_a_client_certificate() {
 
 #[tokio::test]
 async fn renewed_certificates_serve_the_next_handshake() {
-    let (root, foreign) = (authority("root", None), authority("foreign", None));
+    let root = authority("root", None);
+    let foreign = authority("foreign", None);
     let [client, server] = ["ann", "shop"].map(|name| Identity::new(issue(name, &[&foreign])));
     let inner =
         Gateway::with(options(), https(server.clone(), guarded(signed_by(&root), echo().await)));
@@ -109,11 +114,13 @@ async fn both_sides_may_have_a_p521_key() {
 
 #[tokio::test]
 async fn key_sets_and_services_may_have_a_private_authority() {
-    let (root, foreign) = (authority("root", None), authority("foreign", None));
+    let root = authority("root", None);
+    let foreign = authority("foreign", None);
     let keys = route("/", &[scripted("HTTP/1.0 200 OK\r\n\r\n{\"keys\": []}", false).await]);
     let service = Gateway::with(options(), https(Identity::new(issue("login", &[&root])), keys));
-    let (gateway, echo, url) =
-        (Gateway::new([]), echo().await, format!("https://{}", service.address));
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
+    let url = format!("https://{}", service.address);
     for (method, trusted, status) in [
         ("externalAuth", &root, 200),
         ("externalAuth", &foreign, 500),
@@ -166,7 +173,8 @@ fn params(name: &str) -> CertificateParams {
 }
 
 fn authority(name: &str, issuer: Option<&Authority>) -> Authority {
-    let (mut params, key) = (params(name), KeyPair::generate().unwrap());
+    let mut params = params(name);
+    let key = KeyPair::generate().unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     match issuer {
         Some(issuer) => CertifiedIssuer::signed_by(params, key, issuer).unwrap(),

@@ -11,7 +11,8 @@ fn with_delivery(route: Route, edit: impl FnOnce(&mut Delivery)) -> Route {
 
 #[tokio::test]
 async fn a_chunked_upload_gets_a_length_if_it_is_buffered() {
-    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
     for (kind, buffers, size, length) in [
         ("Ingress", None, 5, "5"),
         ("Ingress", Some(false), 5, ""),
@@ -41,7 +42,8 @@ async fn an_ingress_lets_an_endless_upload_through() {
 
 #[tokio::test]
 async fn sending_and_reading_have_their_own_time_outs() {
-    let (deaf, long) = (TcpListener::bind(ANY_PORT).await.unwrap(), Duration::from_secs(600));
+    let deaf = TcpListener::bind(ANY_PORT).await.unwrap();
+    let long = Duration::from_secs(600);
     for (send, read, length) in [(BRIEF, long, 1_u64 << 40), (long, BRIEF, 5)] {
         let route = route("/", &[deaf.local_addr().unwrap()]);
         let mut route = with_delivery(route, |to| to.send_timeout = Some(send));
@@ -86,7 +88,8 @@ async fn diallers_share_no_connections() {
             socket.bind((self.0, 0).into()).map(|()| socket)
         }
     }
-    let (echo, mirror) = (echo().await, TcpListener::bind(ANY_PORT).await.unwrap());
+    let echo = echo().await;
+    let mirror = TcpListener::bind(ANY_PORT).await.unwrap();
     let routes = [2, 3].map(|host| {
         let dialler = Dialler::new(Bound([127, 0, 0, host]));
         let filters = vec![Filter::Mirror(upstream(&[mirror.local_addr().unwrap()]), 1.0)];
@@ -95,7 +98,8 @@ async fn diallers_share_no_connections() {
     });
     let gateway = Gateway::with(Options { workers: 1, ..options() }, http(routes));
     let peer = async |request: &str| gateway.ask(request).await.header("peer").to_owned();
-    let (second, third) = (peer("GET /2").await, peer("GET /3").await);
+    let second = peer("GET /2").await;
+    let third = peer("GET /3").await;
     assert!(second.starts_with("127.0.0.2:") && third.starts_with("127.0.0.3:"));
     assert_eq!(peer("GET /2").await, second);
     assert_ne!(soon(mirror.accept()).await.unwrap().1.ip(), ANY_PORT.ip());

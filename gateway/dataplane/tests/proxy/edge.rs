@@ -11,7 +11,8 @@ async fn a_path_goes_on_as_sent_unless_that_could_pass_a_guard() {
     let admin = with_policy(route("/admin", &echo), "deny: [127.0.0.1]", &[]);
     let policies = vec![Arc::new(Policy { name: "defaults".into(), ..Policy::default() })];
     let tuned = Route { policies, ..route("/a", &echo) };
-    let (mut closed, mut moved) = (route("/closed", &echo), route("/moved", &echo));
+    let mut closed = route("/closed", &echo);
+    let mut moved = route("/moved", &echo);
     closed.backends[0].filters.push(Filter::Refuse(http::StatusCode::FORBIDDEN, String::new()));
     moved.filters.push(Filter::RedirectTo(http::StatusCode::FOUND, Template::parse("/").unwrap()));
     let site = Gateway::new([route("/", &echo), admin, tuned, closed, moved]);
@@ -86,7 +87,8 @@ async fn only_trusted_proxies_name_the_client() {
 
 #[tokio::test]
 async fn a_forwarded_host_misleads_neither_cache_nor_authentication() {
-    let (echo, seen) = (echo().await, "got-x-forwarded-host");
+    let echo = echo().await;
+    let seen = "got-x-forwarded-host";
     let asks = format!("externalAuth: {{url: 'http://{echo}', responseHeaders: [{seen}]}}");
     let gateway = Gateway::new([
         with_policy(route("/", &[echo]), "cache: {defaultTTL: 1h}", &[]),
@@ -145,7 +147,8 @@ async fn unread_uploads_leave_the_connection_a_window() {
         with_policy(route("/deaf", &[]), &format!("externalAuth: {{url: 'http://{deaf}'}}"), &[]);
     assert_eq!(waits.policies[0].invalid, None);
     let gateway = Gateway::new([waits, route("/", &[echo().await])]);
-    let (mut client, mut responses) = (http2(&gateway).await, Vec::new());
+    let mut client = http2(&gateway).await;
+    let mut responses = Vec::new();
     for path in ["deaf", "deaf", "deaf", "deaf", ""] {
         let request = http::Request::put(format!("http://a/{path}")).body(()).unwrap();
         client = client.ready().await.unwrap();

@@ -56,7 +56,8 @@ impl Gateway {
 
     /// Sends bytes, and reads until the gateway closes the connection.
     pub(crate) async fn raw(&self, bytes: &str) -> String {
-        let (mut stream, mut answer) = (connect(self.address).await, Vec::new());
+        let mut stream = connect(self.address).await;
+        let mut answer = Vec::new();
         // An early refusal may reset the connection.
         let _ = stream.write_all(bytes.as_bytes()).await;
         let _ = soon(stream.read_to_end(&mut answer)).await;
@@ -167,7 +168,8 @@ pub(crate) async fn ask_over(io: Box<dyn Io>, text: &str) -> hyper::Result<Answe
         .fold(Request::builder().method(method).uri(target), |request, (name, value)| {
             request.header(name, value)
         });
-    let (io, body) = (TokioIo::new(io), Full::<Bytes>::from(body.to_owned()));
+    let io = TokioIo::new(io);
+    let body = Full::<Bytes>::from(body.to_owned());
     let response = if target.starts_with("http") {
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
@@ -232,8 +234,8 @@ pub(crate) async fn read_until(stream: &mut dyn Io, end: &str) -> String {
 pub(crate) async fn echo() -> SocketAddr {
     let count = Arc::new(AtomicUsize::new(0));
     server(move |stream| {
-        let (count, ends) =
-            (count.clone(), [stream.local_addr().unwrap(), stream.peer_addr().unwrap()]);
+        let count = count.clone();
+        let ends = [stream.local_addr().unwrap(), stream.peer_addr().unwrap()];
         let service = hyper::service::service_fn(move |request| {
             describe(request, count.fetch_add(1, Ordering::Relaxed) + 1, ends)
         });

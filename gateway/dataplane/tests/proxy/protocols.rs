@@ -82,9 +82,10 @@ async fn websockets_are_tunnelled() {
 
 #[tokio::test]
 async fn sni_selects_certificate_validation_and_passthrough() {
-    let ((open, open_pem), (strict, strict_pem)) =
-        (certificate("open.test"), certificate("strict.test"));
-    let ((client, ca_pem), echo) = (certificate("client"), echo().await);
+    let (open, open_pem) = certificate("open.test");
+    let (strict, strict_pem) = certificate("strict.test");
+    let (client, ca_pem) = certificate("client");
+    let echo = echo().await;
     let https = |host, certificate, validation| Listener {
         tls: Some(ServerTls::new(vec![(String::new(), certificate)], validation).unwrap()),
         ..listener(host, vec![route("/", &[echo])])
@@ -133,16 +134,15 @@ async fn tcp_and_udp_are_forwarded() {
     let tcp = Gateway::with(options(), Protocol::Tcp(stream_route(echo().await)));
     assert_eq!(tcp.ask("GET //untouched").await.header("got"), "GET //untouched");
 
-    let (udp, client) = (
-        Gateway::with(options(), Protocol::Udp(Arc::default())),
-        UdpSocket::bind(ANY_PORT).await.unwrap(),
-    );
+    let udp = Gateway::with(options(), Protocol::Udp(Arc::default()));
+    let client = UdpSocket::bind(ANY_PORT).await.unwrap();
     // A flow follows its route to a new endpoint.
     for server in
         [UdpSocket::bind(ANY_PORT).await.unwrap(), UdpSocket::bind(ANY_PORT).await.unwrap()]
     {
         udp.swap(Protocol::Udp(stream_route(server.local_addr().unwrap())));
-        let (mut question, mut answer) = ([0; 4], [0; 4]);
+        let mut question = [0; 4];
+        let mut answer = [0; 4];
         client.send_to(b"ping", udp.address).await.unwrap();
         server
             .send_to(b"pong", soon(server.recv_from(&mut question)).await.unwrap().1)

@@ -37,7 +37,8 @@ async fn backends_learn_the_real_client_over_a_pooled_connection() {
 
 #[tokio::test]
 async fn filters_edit_requests_and_responses() {
-    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
     let edits =
         HeaderEdits { set: vec![("a".parse().unwrap(), 1.into())], ..HeaderEdits::default() };
     let path = Some(PathRewrite::Prefix("/new".into()));
@@ -91,7 +92,8 @@ async fn a_silent_mirror_gets_the_body_and_delays_nothing() {
 
 #[tokio::test]
 async fn sessions_and_canary_rules_select_the_endpoint() {
-    let (mut route, canary) = (route("/", &[echo().await, echo().await]), echo().await);
+    let mut route = route("/", &[echo().await, echo().await]);
+    let canary = echo().await;
     route.backends.push(Backend { weight: 0, ..backend(upstream(&[canary])) });
     route
         .overrides
@@ -118,7 +120,8 @@ async fn sessions_and_canary_rules_select_the_endpoint() {
 async fn only_harmless_requests_are_repeated() {
     let refusing = tokio::net::TcpSocket::new_v4().unwrap();
     refusing.bind(ANY_PORT).unwrap();
-    let (closing, echo) = (scripted("", false).await, echo().await);
+    let closing = scripted("", false).await;
+    let echo = echo().await;
     for (first, request, status) in [
         (refusing.local_addr().unwrap(), "POST /\n\norder", 200),
         (closing, "GET /", 200),

@@ -95,7 +95,8 @@ const CASES: &[(&str, &str, &str, &str)] = &[
 
 #[tokio::test]
 async fn snippets_are_obeyed_or_close() {
-    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
     let filters = vec![Filter::Refuse(http::StatusCode::UNAUTHORIZED, String::new())];
     let closed = Route { filters, ..route("/closed", &[echo]) };
     let foreign = Route { source: Source::default(), ..route("/foreign", &[echo]) };
@@ -121,7 +122,8 @@ async fn snippets_are_obeyed_or_close() {
 #[tokio::test]
 async fn only_a_solvers_address_list_replaces_that_of_the_server() {
     const TOKEN: &str = "/.well-known/acme-challenge/a";
-    let (gateway, echo) = (Gateway::new([]), echo().await);
+    let gateway = Gateway::new([]);
+    let echo = echo().await;
     for (rule, has_list, path, expected) in [
         (TOKEN, true, TOKEN, "200"),
         (TOKEN, false, TOKEN, "403"),
@@ -143,7 +145,8 @@ async fn only_a_solvers_address_list_replaces_that_of_the_server() {
 
 #[tokio::test]
 async fn the_default_backend_serves_errors_and_empty_backends() {
-    let (gateway, up) = (Gateway::new([]), &[echo().await][..]);
+    let gateway = Gateway::new([]);
+    let up = &[echo().await][..];
     let missing = "GET /a?b\nstatuses: 404\ncookie: c";
     for (own, default, request, expected) in [
         (up, up, missing, "200|got=GET /|got-x-code=404|got-x-original-uri=/a?b|got-cookie="),
@@ -161,7 +164,8 @@ async fn the_default_backend_serves_errors_and_empty_backends() {
 
 #[tokio::test]
 async fn a_mirror_has_its_own_url() {
-    let (listener, mut mirror) = (TcpListener::bind(ANY_PORT).await.unwrap(), Mirror::default());
+    let listener = TcpListener::bind(ANY_PORT).await.unwrap();
+    let mut mirror = Mirror::default();
     mirror.upstream = upstream(&[listener.local_addr().unwrap()]);
     mirror.target = Text::parse("/copy$request_uri").unwrap();
     mirror.host = Text::parse("mirror.test").unwrap();
@@ -174,7 +178,8 @@ async fn a_mirror_has_its_own_url() {
 
 #[tokio::test]
 async fn an_error_page_needs_the_client_certificate() {
-    let (up, mut policy) = ([echo().await], Policy::default());
+    let up = [echo().await];
+    let mut policy = Policy::default();
     let own = policy.traffic_mut();
     own.access.client_certificate = Some(traffic::ClientCertificate::new(Authorities::default()));
     own.edits.default_backend = Some(upstream(&up));

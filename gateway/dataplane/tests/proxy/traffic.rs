@@ -15,8 +15,8 @@ fn serve(spec: &str, data: &[(&str, &[u8])], backends: &[SocketAddr]) -> Gateway
 
 /// Serves like the gateway, or with the setting that the mesh's defaults add.
 fn serve_as(serves_pods: bool, spec: &str, backend: SocketAddr) -> Gateway {
-    let (mut route, mut defaults) =
-        (with_policy(route("/", &[backend]), spec, &[]), Policy::default());
+    let mut route = with_policy(route("/", &[backend]), spec, &[]);
+    let mut defaults = Policy::default();
     defaults.traffic_mut().delivery.serves_pods = serves_pods;
     route.policies.push(defaults.into());
     Gateway::new([route])
@@ -53,7 +53,8 @@ authorization: {deny: [{methods: [PUT], claims: {sub: [ann]}}]}";
 async fn a_fault_precedes_the_time_out() {
     let spec =
         "timeout: 1ms\nfault: {delay: {duration: 200ms}, abort: {status: 418, grpcStatus: 5}}";
-    let (gateway, started) = (serve(spec, &[], &[]), std::time::Instant::now());
+    let gateway = serve(spec, &[], &[]);
+    let started = std::time::Instant::now();
     assert_eq!(gateway.ask("GET /").await.status, 418);
     assert!(started.elapsed() >= BRIEF);
     assert_eq!(gateway.ask(GRPC).await.header("grpc-status"), "5");
@@ -67,7 +68,8 @@ async fn a_fault_precedes_the_time_out() {
 
 #[tokio::test]
 async fn a_backends_policy_applies_only_to_that_backend() {
-    let (echo, fault) = (echo().await, with_policy(Route::default(), "fault: {abort: {}}", &[]));
+    let echo = echo().await;
+    let fault = with_policy(Route::default(), "fault: {abort: {}}", &[]);
     for (name, status) in [("default/shop:80", 503), ("default/other:80", 200)] {
         let policies = vec![Policy::for_upstream(name, fault.policies.clone())];
         let gateway = Gateway::new([Route { policies, ..route("/", &[echo]) }]);

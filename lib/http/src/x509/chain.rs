@@ -42,7 +42,8 @@ pub(crate) fn reconsider(
     }
     let unused = intermediates.iter().take(MAX_INTERMEDIATES).map(|der| parse(der));
     let mut unused: Vec<_> = unused.collect::<Result<_, _>>()?;
-    let (mut current, mut below) = (parse(leaf)?, 0);
+    let mut current = parse(leaf)?;
+    let mut below = 0;
     loop {
         check_one(&current, purpose, now)?;
         if let Some(root) = roots.roots.iter().find(|root| is_issued_by_root(&current, root)) {
@@ -98,8 +99,8 @@ pub(crate) fn check_time(
     certificate: &X509Certificate<'_>,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
-    let (validity, now) =
-        (certificate.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    let validity = certificate.validity();
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < validity.not_before.timestamp() {
         Err(CertificateError::NotValidYet)
     } else if now > validity.not_after.timestamp() {

@@ -35,7 +35,9 @@ pub struct PemBlock {
 /// Reads all intact blocks.
 pub fn read_blocks(pem: &[u8]) -> Vec<PemBlock> {
     let text = String::from_utf8_lossy(pem);
-    let (mut blocks, mut label, mut body) = (Vec::new(), None, Vec::<&str>::new());
+    let mut blocks = Vec::new();
+    let mut label = None;
+    let mut body = Vec::<&str>::new();
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
         if let Some(begin) = line.strip_prefix("-----BEGIN ") {
             label = begin.strip_suffix("-----");

@@ -100,7 +100,8 @@ impl AltName {
 }
 
 fn names(request: &X509CertificationRequest<'_>) -> Result<Vec<AltName>, X509Error> {
-    let (mut names, mut seen) = (Vec::new(), HashSet::new());
+    let mut names = Vec::new();
+    let mut seen = HashSet::new();
     for attribute in request.certification_request_info.attributes() {
         let ParsedCriAttribute::ExtensionRequest(asked) = attribute.parsed_attribute() else {
             continue;

@@ -34,7 +34,8 @@ pub(super) fn first_mistake(lines: &[String], numbers: RangeInclusive<usize>) ->
     let mut value_of = None;
     for (line, number) in lines.get(numbers.start() - 1..)?.iter().map(String::as_str).zip(numbers)
     {
-        let (indent, content) = (indent_of(line), line.trim_ascii());
+        let indent = indent_of(line);
+        let content = line.trim_ascii();
         if content.is_empty() || content.starts_with('#') || value_of.is_some_and(|it| indent > it)
         {
             continue;
@@ -70,7 +71,8 @@ impl<'a> Parts<'a> {
         let offset = |rest: &str| line.len() - rest.len();
         let entry = line.trim_ascii_start();
         let item = entry.strip_prefix("- ");
-        let (is_item, rest) = (item.is_some(), item.unwrap_or(entry));
+        let is_item = item.is_some();
+        let rest = item.unwrap_or(entry);
         let pair = rest.trim_ascii_start();
         match pair.split_once(':').filter(|(key, _)| is_word(key)) {
             Some((key, rest)) => {

@@ -144,7 +144,8 @@ impl Written {
     pub fn wrong_type(&self, path: &str, wanted: &str) -> Option<Error> {
         let (node, line) = self.locate(path)?;
         let (_, wanted) = TYPES.into_iter().find(|(start, _)| wanted.starts_with(start))?;
-        let (found, text) = (type_of(node), text_of(node));
+        let found = type_of(node);
+        let text = text_of(node);
         let unquoted = type_of_scalar(Scalar::of(text));
         let remedy = match (wanted, found, unquoted) {
             _ if wanted == found => return None,
@@ -176,7 +177,8 @@ impl Written {
     }
 
     fn locate(&self, mut path: &str) -> Option<(&Node, usize)> {
-        let (mut node, mut line) = (&*self.node, self.node.line);
+        let mut node = &*self.node;
+        let mut line = self.node.line;
         while !path.is_empty() {
             let (key, child, rest) = step(node, path)?;
             line = self.key_line(node, key, child);

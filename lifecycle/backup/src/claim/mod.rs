@@ -70,8 +70,8 @@ pub async fn restore(
     facts.archive_has_files = archive.has_files()?;
     objects.check_not_being_deleted(name)?;
     objects.check_no_newer_files(facts, messages)?;
-    let (limit, needed) =
-        (size_limit(&objects.volume), bytes.min(size_limit(saved).unwrap_or(bytes)));
+    let limit = size_limit(&objects.volume);
+    let needed = bytes.min(size_limit(saved).unwrap_or(bytes));
     ensure!(
         limit.is_none_or(|limit| limit >= needed),
         "its files need {}; expand the claim first",
@@ -89,7 +89,8 @@ pub async fn restore(
     let prefix = if size_limit(saved).is_some() { "backup-" } else { "" };
     let transfer = Transfer::Import { attempt: format!("{prefix}{}", attempt()) };
     objects.ensure_marked(client, &place.node, &transfer, messages).await?;
-    let (volume, to) = (objects.volume.name_any(), place.node.name_any());
+    let volume = objects.volume.name_any();
+    let to = place.node.name_any();
     let is_filled = async {
         if place.keeps_files {
             return Ok(false);
@@ -190,7 +191,8 @@ async fn send(
     archive: &Member,
 ) -> anyhow::Result<Option<u64>> {
     // An agent refuses an archive without `./` for a volume that has existed.
-    let (mut empty, mut root) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+    let mut empty = tar::Builder::new(Vec::new());
+    let mut root = tar::Header::new_gnu();
     root.set_entry_type(tar::EntryType::Directory);
     root.set_mode(0o777);
     root.set_uid(0);

@@ -48,7 +48,9 @@ impl Objects {
     ) -> anyhow::Result<Self> {
         let all = Api::<PersistentVolume>::all(client.clone()).list(&ListParams::default()).await?;
         let named = |name: &str| all.iter().find(|volume| volume.name_any() == name);
-        let (mut name, mut namespace, mut claim) = (saved.name_any(), None, None);
+        let mut name = saved.name_any();
+        let mut namespace = None;
+        let mut claim = None;
         let mut rescued = None;
         if let Some(former) = backup.claims.iter().find(|claim| volume_of(claim) == Some(&name)) {
             let space = former.namespace().unwrap_or_default();
@@ -175,7 +177,8 @@ impl Objects {
         transfer: &Transfer,
         messages: Messages,
     ) -> anyhow::Result<()> {
-        let (volumes, post) = (Api::<PersistentVolume>::all(client.clone()), PostParams::default());
+        let volumes = Api::<PersistentVolume>::all(client.clone());
+        let post = PostParams::default();
         if let Some(namespace) = self.namespace.as_ref().filter(|it| it.uid().is_none()) {
             Api::<Namespace>::all(client.clone()).create(&post, namespace).await?;
             (messages.say)(&format!("created namespace {}", namespace.name_any()));
@@ -189,7 +192,8 @@ impl Objects {
             && mismatch(&self.volume, pending).is_err()
         {
             let choice = json!({"metadata": {"annotations": {SELECTED_NODE: node.name_any()}}});
-            let (name, choice) = (pending.name_any(), Patch::Merge(choice));
+            let name = pending.name_any();
+            let choice = Patch::Merge(choice);
             claims(client, pending).patch(&name, &PatchParams::default(), &choice).await?;
             self.volume = volumes.get(&bound(client, pending).await?).await?;
             ensure!(home(&self.volume).is_some(), FOREIGN);
@@ -290,7 +294,8 @@ async fn check_class(client: &Client, claim: &PersistentVolumeClaim) -> anyhow::
 
 /// Waits for the claim's volume.
 async fn bound(client: &Client, claim: &PersistentVolumeClaim) -> anyhow::Result<String> {
-    let (space, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+    let space = claim.namespace().unwrap_or_default();
+    let name = claim.name_any();
     let is_bound = |claim: &PersistentVolumeClaim| {
         claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
     };

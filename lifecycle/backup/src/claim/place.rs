@@ -38,7 +38,8 @@ impl Place {
         bytes: u64,
     ) -> anyhow::Result<Self> {
         let overwrite = facts.overwrite;
-        let (volume, mut ready) = (&objects.volume, volumes::nodes(client).await?);
+        let volume = &objects.volume;
+        let mut ready = volumes::nodes(client).await?;
         let asked = asked.map(|name| node_named(&ready, name).cloned()).transpose()?;
         let registered = home_among(volume, &ready).map(Node::name_any).ok();
         ready.retain(is_ready);
@@ -63,7 +64,9 @@ impl Place {
         };
         relocate(&mut volume.clone(), node)?;
         Agent::new(client, node, volume)?;
-        let (name, to, stays) = (volume.name_any(), node.name_any(), is_home(volume, node));
+        let name = volume.name_any();
+        let to = node.name_any();
+        let stays = is_home(volume, node);
         if let (Some(silent), None, None, true) = (&registered, own, &asked, objects.existed) {
             bail!(
                 "node {silent} is not ready, but may still run its pods on newer files; bring it \
@@ -119,7 +122,8 @@ impl Place {
         volume: &PersistentVolume,
         messages: Messages,
     ) -> anyhow::Result<()> {
-        let (pods, to) = (pods_of(client, volume).await?, self.node.name_any());
+        let pods = pods_of(client, volume).await?;
+        let to = self.node.name_any();
         let only = std::slice::from_ref(&self.node);
         if volumes::targets(client, only, &[class_of_volume(volume)], &pods).await?.is_empty() {
             (messages.warn)(&format!("pods may wait: node {to} is closed to them or to the class"));
@@ -141,7 +145,8 @@ impl Place {
         client: &Client,
         before: &PersistentVolume,
     ) -> anyhow::Result<()> {
-        let (name, node) = (before.name_any(), self.former_node()?);
+        let name = before.name_any();
+        let node = self.former_node()?;
         let note = |copy: Option<String>| {
             update(client, &name, move |now| {
                 now.annotations_mut().remove(COPIES);

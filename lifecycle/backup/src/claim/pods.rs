@@ -29,7 +29,8 @@ pub(super) async fn in_the_way(
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         let has_started = is_running(&pod) || phase != Some("Pending");
         let is_alive = has_started && place.ready.iter().any(|it| it.name_any() == node);
-        let (name, space) = (pod.name_any(), pod.namespace().unwrap_or_default());
+        let name = pod.name_any();
+        let space = pod.namespace().unwrap_or_default();
         ensure!(
             !(is_alive && is_unmanaged(&pod)),
             "pod {name} uses it, and no controller would create that pod again; end it with \
@@ -51,7 +52,8 @@ pub(super) async fn replace(
     messages: Messages,
 ) -> anyhow::Result<()> {
     let replace = async |(pod, is_alive): (Pod, bool)| {
-        let (name, space) = (pod.name_any(), pod.namespace().unwrap_or_default());
+        let name = pod.name_any();
+        let space = pod.namespace().unwrap_or_default();
         (messages.say)(&format!("replacing pod {space}/{name}"));
         let mut manifest = None;
         if is_unmanaged(&pod) {

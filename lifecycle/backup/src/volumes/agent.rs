@@ -73,7 +73,8 @@ impl Agent {
     ) -> anyhow::Result<Exported> {
         let response = self.send(Request::get(self.url("/tar", None))).await?;
         let mut pieces = response.into_body().into_data_stream();
-        let (mut held, mut written) = (Vec::<u8>::new(), 0);
+        let mut held = Vec::<u8>::new();
+        let mut written = 0;
         while let Ok(Ok(Some(piece))) = timeout(SILENCE, pieces.try_next()).await {
             held.extend_from_slice(&piece);
             // A list of changes may precede the report.

@@ -17,7 +17,8 @@ pub async fn wait_for_removed_pods(
     client: &Client,
     volume: &PersistentVolume,
 ) -> anyhow::Result<()> {
-    let (api, name) = (Api::<PersistentVolume>::all(client.clone()), volume.name_any());
+    let api = Api::<PersistentVolume>::all(client.clone());
+    let name = volume.name_any();
     let is_used = |all: &Holders| {
         all.0.is_empty()
             || all.0.iter().any(|(node, pod)| pod.is_some() || home(volume) != Some(node))

@@ -55,8 +55,10 @@ impl Restore {
 
     /// Checks, and with a stopped master restores.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
-        let (data_dir, Source { backup, keys, cluster_id, .. }) = (master.data_dir, &self.source);
-        let (own_keys, thresholds) = (pki::dir(data_dir), Thresholds::around(data_dir));
+        let data_dir = master.data_dir;
+        let Source { backup, keys, cluster_id, .. } = &self.source;
+        let own_keys = pki::dir(data_dir);
+        let thresholds = Thresholds::around(data_dir);
         let replaces_keys = keys::would_replace(&own_keys, &keys.files);
         let before = Record::read(data_dir).unwrap_or_default();
         let changes_cluster = before.cluster.is_some() && before.cluster != *cluster_id;

@@ -124,7 +124,8 @@ fn cluster_of(objects: &Path) -> Result<(Option<String>, Option<ClusterSettings>
     let system = object_keys::object("", "namespaces", "", "kube-system");
     let map =
         object_keys::object("", "configmaps", cluster_settings::NAMESPACE, cluster_settings::NAME);
-    let (mut id, mut settings) = (None, None);
+    let mut id = None;
+    let mut settings = None;
     skiff_store::plain_entries(objects, &mut |key, value| {
         let object = || serde_json::from_slice::<Value>(value).unwrap_or_default();
         if key == &*system {

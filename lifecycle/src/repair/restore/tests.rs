@@ -55,8 +55,11 @@ fn backup_and_keys(dir: &TempDir) -> [PathBuf; 2] {
 
 #[tokio::test]
 async fn a_refusal_changes_nothing() {
-    let (old, other, new) = (cluster("old").await, cluster("other").await, TempDir::new().unwrap());
-    let ([backup, keys], [_, foreign]) = (backup_and_keys(&old), backup_and_keys(&other));
+    let old = cluster("old").await;
+    let other = cluster("other").await;
+    let new = TempDir::new().unwrap();
+    let [backup, keys] = backup_and_keys(&old);
+    let [_, foreign] = backup_and_keys(&other);
     disk::remove(&store_dir(other.path())).unwrap();
     for (file, dir, pki, words) in [
         (Path::new("/nonexistent"), &new, None, "No such file"),
@@ -76,7 +79,8 @@ async fn a_refusal_changes_nothing() {
 
 #[tokio::test]
 async fn keys_behind_links_are_copied() {
-    let (old, [new, links]) = (cluster("old").await, [(); 2].map(|()| TempDir::new().unwrap()));
+    let old = cluster("old").await;
+    let [new, links] = [(); 2].map(|()| TempDir::new().unwrap());
     let [backup, keys] = backup_and_keys(&old);
     symlink(keys.join("sealing.key"), links.path().join("sealing.key")).unwrap();
     restore(&backup, new.path(), Some(links.path()), false).await.unwrap();
@@ -87,9 +91,10 @@ async fn keys_behind_links_are_copied() {
 
 #[tokio::test]
 async fn an_older_copy_of_the_keys_undoes_no_rotation() {
-    let (old, rotated) = (cluster("same").await, cluster("same").await);
-    let ([backup, keys], key) =
-        (backup_and_keys(&old), pki::encryption_key(rotated.path()).unwrap());
+    let old = cluster("same").await;
+    let rotated = cluster("same").await;
+    let [backup, keys] = backup_and_keys(&old);
+    let key = pki::encryption_key(rotated.path()).unwrap();
     restore(&backup, rotated.path(), Some(&keys), true).await.unwrap();
     assert_eq!(pki::encryption_key(rotated.path()).unwrap(), key);
     assert_holds(rotated.path(), "same").await;
@@ -185,8 +190,10 @@ async fn a_node_that_was_taken_down_keeps_its_name_if_the_backup_has_that_node()
 
 #[tokio::test]
 async fn a_store_on_another_disk_is_set_aside_there() {
-    let (own, disk) = (cluster("own").await, TempDir::new_in("/dev/shm").unwrap());
-    let (dir, [backup, _]) = (own.path(), backup_and_keys(&own));
+    let own = cluster("own").await;
+    let disk = TempDir::new_in("/dev/shm").unwrap();
+    let dir = own.path();
+    let [backup, _] = backup_and_keys(&own);
     former::copy_store(&store_dir(dir), disk.path()).unwrap();
     disk::remove(&store_dir(dir)).unwrap();
     symlink(&disk, store_dir(dir)).unwrap();
@@ -198,8 +205,10 @@ async fn a_store_on_another_disk_is_set_aside_there() {
 
 #[tokio::test]
 async fn a_store_that_has_lost_only_its_keys_comes_back() {
-    let (own, copy) = (cluster("own").await, TempDir::new().unwrap());
-    let (dir, [backup, keys]) = (own.path(), backup_and_keys(&own));
+    let own = cluster("own").await;
+    let copy = TempDir::new().unwrap();
+    let dir = own.path();
+    let [backup, keys] = backup_and_keys(&own);
     fs::write(keys.join("sa.key"), "whole-----").unwrap();
     fs::rename(&keys, &copy).unwrap();
     restore(&backup, dir, Some(copy.path()), true).await.unwrap();

@@ -45,7 +45,8 @@ impl Hub {
     /// `pods_dir` has a directory for each pod's UID. `scope` has the pod ranges and the
     /// addresses that the agent exempts.
     pub fn new(pods_dir: PathBuf, scope: Scope) -> Arc<Self> {
-        let (state_tx, loads) = (watch::Sender::default(), Semaphore::new(LOADS));
+        let state_tx = watch::Sender::default();
+        let loads = Semaphore::new(LOADS);
         Arc::new(Self { pods_dir, scope, state_tx, loads })
     }
 
@@ -180,9 +181,12 @@ impl Hub {
 
     async fn converse(&self, stream: &UnixStream, number: u64) -> io::Result<Infallible> {
         // Take back the listeners of an earlier agent, to which the pods' rules still lead.
-        let (mut reader, mut held, mut ended) = (Reader::default(), Pods::new(), BTreeSet::new());
+        let mut reader = Reader::default();
+        let mut held = Pods::new();
+        let mut ended = BTreeSet::new();
         while let Message::Put(parcel) = reader.next(stream).await? {
-            let (has_ended, pod) = (parcel.has_ended, reader.unpack(parcel)?);
+            let has_ended = parcel.has_ended;
+            let pod = reader.unpack(parcel)?;
             ended.extend(has_ended.then(|| pod.info.uid.clone()));
             held.insert(pod.info.uid.clone(), pod);
         }

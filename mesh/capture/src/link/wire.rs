@@ -135,7 +135,8 @@ impl Reader {
     }
 
     fn read(&mut self, stream: &UnixStream) -> io::Result<()> {
-        let (mut chunk, mut space) = ([0; 4096], [MaybeUninit::uninit(); CONTROL_BYTES]);
+        let mut chunk = [0; 4096];
+        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let buffers = &mut [IoSliceMut::new(&mut chunk)];
         let read = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;

@@ -30,8 +30,8 @@ const SYN_ACK: &str = "tcp flags & (syn | ack) == syn | ack";
 impl Script {
     pub(super) fn knock(&mut self, family: Family, pod_ranges: &[IpNet], secret: u32) {
         let ip = family.nft();
-        let (port, flow) =
-            (format!("{ip} daddr . tcp dport"), format!("{ip} daddr . tcp dport . tcp sport"));
+        let port = format!("{ip} daddr . tcp dport");
+        let flow = format!("{ip} daddr . tcp dport . tcp sport");
         let key = format!("{}_addr . inet_service", family.pick("ipv4", "ipv6"));
         // Ports that have just answered, so that a burst of connections knocks once.
         self.dynamic_set(&format!("open-{ip}"), &key, "1s");

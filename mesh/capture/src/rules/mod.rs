@@ -140,7 +140,8 @@ impl Script {
         self.rule("inbound", format!("{SYN} {is_open} goto listeners"));
         // Nobody may dial a listener itself: the process would deliver to it for ever.
         for (_, listener) in listeners {
-            let (address, port) = (listener.ip(), listener.port());
+            let address = listener.ip();
+            let port = listener.port();
             let to = format!("{} daddr {address} tcp dport {port}", Family::of(address).nft());
             self.rule("listeners", format!("{to} accept"));
             self.rule("handshakes", format!("{to} ct status dnat accept"));
@@ -176,7 +177,8 @@ impl Script {
     fn deliver(&mut self, own: &[IpAddr], facts: &Facts) {
         for own in own {
             let family = Family::of(*own);
-            let (ip, loopback) = (family.nft(), family.pick("127.0.0.0/8", "::1"));
+            let ip = family.nft();
+            let loopback = family.pick("127.0.0.0/8", "::1");
             let foreign = format!("{ip} daddr {own} {ip} saddr != {own} {ip} saddr != {loopback}");
             self.rule("deliver", format!("{foreign} meta l4proto tcp ct original zone set {ZONE}"));
         }
@@ -206,7 +208,8 @@ fn unlisted(family: Family, listed: &BTreeSet<SocketAddr>) -> Option<String> {
     let mut addresses = Vec::from_iter(listed.iter().map(SocketAddr::ip));
     addresses.retain(|address| Family::of(*address) == family);
     addresses.dedup();
-    let (ip, addresses) = (family.nft(), set(addresses.iter().map(IpAddr::to_string).collect())?);
+    let ip = family.nft();
+    let addresses = set(addresses.iter().map(IpAddr::to_string).collect())?;
     Some(format!("{ip} daddr {addresses} {ip} daddr . tcp dport != {}", ports(family, listed)?))
 }
 

@@ -28,9 +28,11 @@ fn outbound_connections_are_captured_within_the_scope() {
         world.join_with(Scope { captured, refused, ..Scope::default() }, listed);
     let inside = &process.pod().sockets.namespace;
     for ip in [V4, V6] {
-        let (peer, own) = (at(ip.peer, 80), at(ip.pod, 80));
+        let peer = at(ip.peer, 80);
+        let own = at(ip.pod, 80);
         for to in [peer, at(ip.outside, 30080)] {
-            let (client, hop) = (world.pod.dial(to).unwrap(), process.accept(Role::Outbound));
+            let client = world.pod.dial(to).unwrap();
+            let hop = process.accept(Role::Outbound);
             assert_eq!(original_destination(&hop).unwrap(), to);
             talk(&client, &hop);
         }
@@ -70,7 +72,8 @@ fn a_late_answer_to_a_knock_spares_the_captured_connection() {
         "add table inet t { chain i { type filter hook input priority 0; tcp flags rst drop; }; \
          chain o { type filter hook output priority 0; tcp flags & syn == syn counter; }; }",
     );
-    let (client, hop) = (world.pod.dial(at(V4.peer, 80)).unwrap(), process.accept(Role::Outbound));
+    let client = world.pod.dial(at(V4.peer, 80)).unwrap();
+    let hop = process.accept(Role::Outbound);
     until(|| !world.peer.net.exec("nft list table inet t").contains("packets 1 "));
     talk(&hop, &client);
     until(|| !world.pod.net.exec("nft list set inet skiff-mesh answered-ip").contains("elements"));
@@ -87,10 +90,12 @@ fn inbound_connections_reach_the_application_with_the_clients_address() {
         assert_refused(world.peer.dial(address));
     }
     for ip in [V4, V6] {
-        let (to, closed) = (at(ip.pod, 80), at(ip.pod, 81));
+        let to = at(ip.pod, 80);
+        let closed = at(ip.pod, 81);
         for role in [Role::Mesh, Role::Plain] {
             let socket = world.peer.namespace().outbound(to, role == Role::Mesh);
-            let (client, hop) = (process.dial(socket, to).unwrap(), process.accept(role));
+            let client = process.dial(socket, to).unwrap();
+            let hop = process.accept(role);
             assert_eq!(original_destination(&hop).unwrap(), to);
             // The worst case: the delivery gets the client's port too.
             let from = hop.peer_addr().unwrap();
@@ -124,7 +129,8 @@ fn a_reply_after_the_end_of_its_delivery_is_reset() {
 #[test]
 fn earlier_connections_go_on_until_their_port_is_guarded() {
     let Some(world) = World::new() else { return };
-    let (mut client, served) = (world.peer.dial(at(V4.pod, 80)).unwrap(), world.pod.accept());
+    let mut client = world.peer.dial(at(V4.pod, 80)).unwrap();
+    let served = world.pod.accept();
     let outbound = (world.pod.dial(at(V4.peer, 80)).unwrap(), world.peer.accept());
     let (_agent, process) = world.join(Scope::default());
     talk(&served, &client);
@@ -143,7 +149,8 @@ fn the_port_of_an_earlier_connection_collides_with_nothing() {
     let Some(world) = World::new() else { return };
     let to = at(V4.pod, 80);
     world.peer.dial_from(40_000, 40_000);
-    let (client, served) = (world.peer.dial(to).unwrap(), world.pod.accept());
+    let client = world.peer.dial(to).unwrap();
+    let served = world.pod.accept();
     let (_agent, process) = world.join(Scope::default());
 
     // The kernel prefers the even port.
@@ -162,11 +169,13 @@ fn the_port_of_an_earlier_connection_collides_with_nothing() {
 fn agent_and_process_restart_without_a_plain_connection() {
     let Some(world) = World::new() else { return };
     let (agent, process) = world.join(Scope::default());
-    let (id, to) = (process.pod().sockets.id, at(V4.peer, 80));
+    let id = process.pod().sockets.id;
+    let to = at(V4.peer, 80);
 
     // A connection waits for the next process.
     drop(process);
-    let (client, process) = (world.pod.dial(to).unwrap(), world.process());
+    let client = world.pod.dial(to).unwrap();
+    let process = world.process();
     talk(&client, &process.accept(Role::Outbound));
 
     // The next agent gets the same listeners.
@@ -201,7 +210,8 @@ fn a_process_retires_when_its_successor_serves() {
 #[test]
 fn rules_wait_for_the_process_and_return_after_a_flush() {
     let Some(world) = World::new() else { return };
-    let (agent, process) = (world.agent(), world.process());
+    let agent = world.agent();
+    let process = world.process();
     let failures = [(process.pod().sockets.id, "no certificate".into())].into();
     process.link.report(Report { failures, ..Report::default() });
     agent.reaches(Phase::Joining("no certificate".into()));
@@ -219,12 +229,14 @@ fn rules_wait_for_the_process_and_return_after_a_flush() {
 fn open_connections_outlast_the_membership_and_nothing_remains() {
     let Some(world) = World::new() else { return };
     let routing = || world.pod.net.ip("rule") + &world.pod.net.ip("-6 rule");
-    let (before, to) = (routing(), at(V4.pod, 80));
+    let before = routing();
+    let to = at(V4.pod, 80);
     let (agent, process) = world.join(Scope::default());
     agent.desired_tx.send_modify(|desired| desired.is_wanted = false);
     agent.reaches(Phase::Leaving);
     until(|| process.pod().info.is_leaving);
-    let (client, hop) = (world.peer.dial(to).unwrap(), process.accept(Role::Plain));
+    let client = world.peer.dial(to).unwrap();
+    let hop = process.accept(Role::Plain);
     let inside = process.pod().sockets.namespace.clone();
 
     agent.desired_tx.send_modify(|desired| desired.is_announced = false);
@@ -236,7 +248,8 @@ fn open_connections_outlast_the_membership_and_nothing_remains() {
     talk(&process.dial(delivery, to).unwrap(), &world.pod.accept());
 
     world.peer.dial_from(20_000, 20_000);
-    let (tracked, served) = (world.peer.dial(to).unwrap(), world.pod.accept());
+    let tracked = world.peer.dial(to).unwrap();
+    let served = world.pod.accept();
     drop(process);
     until(|| routing() == before);
     assert_eq!(world.rules(), "");
@@ -269,7 +282,8 @@ fn an_ended_pod_waits_for_its_last_bytes_but_not_for_idle_connections() {
     assert!(!agent.is_delivered(true) && agent.is_delivered(false));
     drop(hold);
     until(|| agent.is_delivered(true));
-    let (_slow, mut hop) = (world.peer.dial(at(V4.pod, 80)).unwrap(), process.accept(Role::Plain));
+    let _slow = world.peer.dial(at(V4.pod, 80)).unwrap();
+    let mut hop = process.accept(Role::Plain);
     hop.set_nonblocking(true).unwrap();
     while hop.write(&[0; 1 << 16]).is_ok() {}
     assert!(!agent.is_delivered(true));
@@ -279,7 +293,8 @@ fn an_ended_pod_waits_for_its_last_bytes_but_not_for_idle_connections() {
 fn an_ended_pod_keeps_its_network_until_the_process_has_closed_everything() {
     let Some(world) = World::new() else { return };
     let (agent, process) = world.join(Scope::default());
-    let (_idle, hop) = (world.peer.dial(at(V4.pod, 80)).unwrap(), process.accept(Role::Plain));
+    let _idle = world.peer.dial(at(V4.pod, 80)).unwrap();
+    let hop = process.accept(Role::Plain);
     assert!(!agent.has_ended());
     agent.desired_tx.send_modify(|desired| desired.info.name = "changed".into());
     until(|| process.link.has_ended(&process.pod()));

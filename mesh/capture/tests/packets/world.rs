@@ -61,7 +61,9 @@ impl World {
         if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
             return None;
         }
-        let (pod, peer, dir) = (Host::new(), Host::new(), TempDir::new().unwrap());
+        let pod = Host::new();
+        let peer = Host::new();
+        let dir = TempDir::new().unwrap();
         pod.net.join(("eth0", ""), &peer.net, ("eth0", ""));
         for (family, rest) in [(V4, "16"), (V6, "64 nodad")] {
             for (host, ip) in [(&pod, family.pod), (&peer, family.peer), (&peer, family.outside)] {
@@ -91,7 +93,8 @@ impl World {
     }
 
     pub(crate) fn process(&self) -> Process {
-        let (runtime, (link, task)) = (runtime(), Link::open(self.dir.path()));
+        let runtime = runtime();
+        let (link, task) = Link::open(self.dir.path());
         runtime.spawn(task);
         Process { link, runtime }
     }
@@ -103,7 +106,8 @@ impl World {
 
     /// The same with the ports of Services.
     pub(crate) fn join_with(&self, scope: Scope, listed: BTreeSet<SocketAddr>) -> (Agent, Process) {
-        let (agent, process) = (self.agent(), self.process());
+        let agent = self.agent();
+        let process = self.process();
         let served = [(process.pod().sockets.id, Guarded::default())].into();
         process.link.report_with(Report { scope, served, ..Report::default() }, listed);
         agent.reaches(Phase::Member);

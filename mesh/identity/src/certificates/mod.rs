@@ -69,7 +69,8 @@ impl Certificates {
 
     /// Asks for the identity of a ServiceAccount. Its pods share one key.
     pub fn hold(&self, namespace: &str, account: &str) -> Held {
-        let (id, mut held) = (skiff_api::mesh::spiffe_id(namespace, account), self.0.held.lock());
+        let id = skiff_api::mesh::spiffe_id(namespace, account);
+        let mut held = self.0.held.lock();
         if let Some(entry) = held.get(&id).and_then(Weak::upgrade) {
             return Held(entry);
         }
@@ -78,7 +79,8 @@ impl Certificates {
         let entry = Arc::new(Entry { identity: identity.clone(), status_rx });
         held.retain(|_, entry| entry.strong_count() > 0);
         held.insert(id, Arc::downgrade(&entry));
-        let (namespace, account) = (namespace.to_owned(), account.to_owned());
+        let namespace = namespace.to_owned();
+        let account = account.to_owned();
         self.0.unstarted.lock().push(Renewal { namespace, account, identity, status_tx });
         self.0.wake.notify_one();
         Held(entry)
@@ -151,7 +153,8 @@ impl Renewal {
 
     /// Tries until a new certificate is installed. Returns the time of the next renewal.
     async fn renew(&self, client: &Client, turns: &Semaphore) -> Timestamp {
-        let (identity, mut pause) = (self.identity.id(), FIRST_RETRY);
+        let identity = self.identity.id();
+        let mut pause = FIRST_RETRY;
         loop {
             let turn = turns.acquire().await;
             // Boxed, so that a waiting renewal is small.

@@ -37,7 +37,8 @@ impl Master {
 }
 
 fn start() -> (Arc<Master>, Certificates) {
-    let (master, store) = (Arc::<Master>::default(), Certificates::new());
+    let master = Arc::<Master>::default();
+    let store = Certificates::new();
     let served = master.clone();
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
         let master = served.clone();

@@ -54,7 +54,9 @@ pub struct Process {
 impl Workload {
     /// Reads a Pod or PodIdentity, unless it has finished or is in the host's network.
     pub fn of(pod: &Value) -> Option<Self> {
-        let (metadata, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
+        let metadata = &pod["metadata"];
+        let spec = &pod["spec"];
+        let status = &pod["status"];
         let has_finished = matches!(status["phase"].as_str(), Some("Succeeded" | "Failed"));
         if has_finished || spec["hostNetwork"] == true {
             return None;
@@ -88,7 +90,9 @@ impl Workload {
 
 impl Process {
     pub(super) fn of(pod: &Value) -> Option<Self> {
-        let (metadata, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
+        let metadata = &pod["metadata"];
+        let spec = &pod["spec"];
+        let status = &pod["status"];
         let is_ready = metadata["namespace"] == mesh::NAMESPACE
             && spec["serviceAccountName"] == mesh::NAME
             && metadata["deletionTimestamp"].is_null()
@@ -108,7 +112,8 @@ fn owner(metadata: &Value) -> (String, String) {
     let Some(owner) = list(&metadata["ownerReferences"]).find(|it| it["controller"] == true) else {
         return ("Pod".to_owned(), text(&metadata["name"]));
     };
-    let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
+    let kind = text(&owner["kind"]);
+    let name = text(&owner["name"]);
     let hash = metadata["labels"]["pod-template-hash"].as_str().filter(|_| kind == "ReplicaSet");
     match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
         Some(deployment) => ("Deployment".to_owned(), deployment.to_owned()),
@@ -124,7 +129,8 @@ fn tcp_ports(spec: &Value) -> impl Iterator<Item = &Value> {
 
 /// Only the node's own addresses count: `hostIP` is the user's word, and could name any address.
 fn host_ports(port: &Value, status: &Value) -> Option<Vec<(SocketAddr, SocketAddr)>> {
-    let (outer, inner) = (number(&port["hostPort"])?, number(&port["containerPort"])?);
+    let outer = number(&port["hostPort"])?;
+    let inner = number(&port["containerPort"])?;
     let only = address(&port["hostIP"]);
     let is_bound = |node: &IpAddr| {
         only.is_none_or(|ip| ip == *node || (ip.is_unspecified() && ip.is_ipv4() == node.is_ipv4()))

@@ -22,7 +22,8 @@ pub(super) fn is_present(headers: &HeaderMap) -> bool {
 
 /// Begins a trace. One that is not sampled gets the header too, so that no later hop decides again.
 pub(super) fn start(headers: &mut HeaderMap, is_sampled: bool) -> Option<Ids> {
-    let (trace, span) = (rand::random::<u128>().max(1), new_span());
+    let trace = rand::random::<u128>().max(1);
+    let span = new_span();
     set(headers, W3C, format!("00-{trace:032x}-{span:016x}-0{}", u8::from(is_sampled)));
     is_sampled.then_some(Ids { trace, parent: None, span })
 }
@@ -47,7 +48,8 @@ fn w3c(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
 
 fn b3(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
     let [trace, parent, state @ ("1" | "d"), ..] = fields(headers, B3)[..] else { return None };
-    let (ids, value) = (ids(trace, parent, span)?, format!("{trace}-{span:016x}-{state}-{parent}"));
+    let ids = ids(trace, parent, span)?;
+    let value = format!("{trace}-{span:016x}-{state}-{parent}");
     set(headers, B3, value);
     Some(ids)
 }
@@ -63,7 +65,8 @@ fn b3_headers(headers: &mut HeaderMap, span: u64) -> Option<Ids> {
 }
 
 fn ids(trace: &str, parent: &str, span: u64) -> Option<Ids> {
-    let (trace, parent) = (hex(trace, &[16, 32])?, hex(parent, &[16])? as u64);
+    let trace = hex(trace, &[16, 32])?;
+    let parent = hex(parent, &[16])? as u64;
     (trace != 0 && parent != 0).then_some(Ids { trace, parent: Some(parent), span })
 }
 

@@ -32,9 +32,10 @@ pub(super) struct Span {
 }
 
 pub(super) async fn post(url: &Uri, spans: Vec<Span>) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let (authority, is_tls) =
-        (url.authority().ok_or("no host")?, url.scheme_str() == Some("https"));
-    let (host, port) = (authority.host(), url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }));
+    let authority = url.authority().ok_or("no host")?;
+    let is_tls = url.scheme_str() == Some("https");
+    let host = authority.host();
+    let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
     let mut stream: Box<dyn Stream> = Box::new(TcpStream::connect(format!("{host}:{port}")).await?);
     if is_tls {
         let name = skiff_http::server_name(host)?;
@@ -53,7 +54,9 @@ pub(super) async fn post(url: &Uri, spans: Vec<Span>) -> Result<(), Box<dyn Erro
 }
 
 fn encode(Span { ids, event, elapsed }: Span) -> Value {
-    let (labels, http, end) = (&event.labels, event.http.unwrap_or_default(), event.time);
+    let labels = &event.labels;
+    let http = event.http.unwrap_or_default();
+    let end = event.time;
     let (kind, pod, other) = match labels.reporter {
         Side::Source => (KIND_CLIENT, &event.source_pod, &labels.destination),
         Side::Destination => (KIND_SERVER, &event.destination_pod, &labels.source),

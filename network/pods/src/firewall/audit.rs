@@ -69,7 +69,8 @@ pub struct Obstacle {
 impl Firewall {
     /// Reads the rules that see packets of a cluster with this pod range. Needs root.
     pub async fn observe(cluster: Cidrs) -> io::Result<Self> {
-        let (mut tables, mut saved) = (Vec::new(), Vec::new());
+        let mut tables = Vec::new();
+        let mut saved = Vec::new();
         for family in cluster.families() {
             // Without this program the extensions in rules stay unknown.
             saved.extend(save(family, "nft").await.unwrap_or_default());
@@ -179,7 +180,8 @@ fn can_drop(chain: &Value) -> bool {
 
 /// Whether a packet passes the hook of a base chain.
 fn passes(packet: &Packet, table_family: &str, base: &Value) -> bool {
-    let (comes, goes) = (packet.input.is_some(), packet.output.is_some());
+    let comes = packet.input.is_some();
+    let goes = packet.output.is_some();
     let is_at = |interface: &Option<String>| match (interface.as_deref(), &base["dev"]) {
         (None, _) => false,
         (Some(name), Value::Array(devices)) => devices.iter().any(|device| device == name),
@@ -228,7 +230,9 @@ mod tests {
             is_translated: false,
             is_reply: false,
         };
-        let (open, closed, unknown) = (None, Some(true), Some(false));
+        let open = None;
+        let closed = Some(true);
+        let unknown = Some(false);
         let cases = [
             ("DROP", "INPUT -p tcp -m multiport --dports 22,10000:11000 -j ACCEPT", open),
             ("DROP", "INPUT -p udp -m udp --dport 10250 -j ACCEPT", closed),

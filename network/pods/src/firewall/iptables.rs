@@ -9,7 +9,9 @@ use skiff_ip::Family;
 
 /// One listing for each table that can drop packets.
 pub(super) fn listings(saved: &str, family: Family) -> Vec<Value> {
-    let (mut tables, mut objects, mut table) = (Vec::new(), Vec::new(), "");
+    let mut tables = Vec::new();
+    let mut objects = Vec::new();
+    let mut table = "";
     for line in saved.lines() {
         match words(line).as_slice() {
             [name] if name.starts_with('*') => {
@@ -35,7 +37,8 @@ pub(super) fn listings(saved: &str, family: Family) -> Vec<Value> {
 
 /// Splits at spaces outside of quotes.
 fn words(line: &str) -> Vec<&str> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     let words = line.split(|letter| {
         is_quoted ^= letter == '"' && !is_escaped;
         is_escaped = letter == '\\' && !is_escaped;

@@ -197,7 +197,8 @@ fn plan_accepts(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
         return Vec::new();
     }
     // The JSON of nft places a rule only by index, so these rules go in before any other moves.
-    let (mut first, mut commands) = (Vec::new(), plan_cleanup(table));
+    let mut first = Vec::new();
+    let mut commands = plan_cleanup(table);
     if desired.contains_key(MARKED) {
         commands.retain(|command| command["delete"]["chain"].is_null());
         first.push(identity(table).add_chain(MARKED, None));

@@ -70,15 +70,20 @@ impl Packet {
         } else {
             [203, 0, 114, 1].into()
         };
-        let (source, destination) = ((ip, 45678).into(), (ip, 443).into());
-        let (input, output, protocol) = (None, Some("eth0".into()), "tcp");
+        let source = (ip, 45678).into();
+        let destination = (ip, 443).into();
+        let input = None;
+        let output = Some("eth0".into());
+        let protocol = "tcp";
         Self { input, output, protocol, source, destination, is_translated: false, is_reply: false }
     }
 
     /// The packet that answers this one.
     pub fn reply(&self) -> Self {
-        let (input, output) = (self.output.clone(), self.input.clone());
-        let (source, destination) = (self.destination, self.source);
+        let input = self.output.clone();
+        let output = self.input.clone();
+        let source = self.destination;
+        let destination = self.source;
         Self { input, output, source, destination, is_reply: true, ..*self }
     }
 

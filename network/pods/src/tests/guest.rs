@@ -122,13 +122,15 @@ fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
     if skipped(ROOT) {
         return;
     }
-    let (([node, peer], configs), pod) = (pair(24), Sandbox::start());
+    let ([node, peer], configs) = pair(24);
+    let pod = Sandbox::start();
     node.ip("address add 192.0.2.9/24 dev eth0");
     bring_up(&node, &configs[0], &configs, &pod);
     let port = node.enter(|| std::net::UdpSocket::bind("0.0.0.0:8472").unwrap());
     port.set_read_timeout(Some(scaled(Duration::from_secs(60)))).unwrap();
     // Ours is followed by the header of another program's VXLAN, which always passes.
-    let (pod, peer) = (pod.namespace.udp_client(), peer.udp_client());
+    let pod = pod.namespace.udp_client();
+    let peer = peer.udp_client();
     for (client, to, first) in
         [(&pod, "192.0.2.1", 1), (&peer, "192.0.2.9", 1), (&peer, "192.0.2.1", 115)]
     {
@@ -243,7 +245,8 @@ fn a_kill_switch_binds_pods_and_a_host_firewall_does_not() {
         ("ip filter", docker("drop;", "oifname eth0 tcp dport 25 drop;"), true, true),
         ("ip filter", docker("oifname eth0 return; oifname != wg0 drop;", ""), true, true),
     ];
-    let (([node, peer], configs), pod) = (pair(24), Sandbox::start());
+    let ([node, peer], configs) = pair(24);
+    let pod = Sandbox::start();
     let cluster = configs[0].cluster_cidr;
     peer.serve("peer", 80);
     bring_up(&node, &configs[0], &configs[..1], &pod);

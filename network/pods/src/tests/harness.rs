@@ -145,10 +145,13 @@ impl Kept {
         configs: &[Config],
         sandbox: &Sandbox,
     ) -> Self {
-        let (own, nodes, pid) = (own.clone(), list_of(configs), sandbox.pid());
+        let own = own.clone();
+        let nodes = list_of(configs);
+        let pid = sandbox.pid();
         let cancel = CancellationToken::new();
         let (pod_tx, pod_rx) = std::sync::mpsc::channel();
-        let (there, child) = (Arc::clone(node), cancel.clone());
+        let there = Arc::clone(node);
+        let child = cancel.clone();
         let work = move || async move {
             let network = PodNetwork::open(own).await.unwrap();
             pod_tx.send(network.attach("pod", pid, &[]).await.unwrap().primary()).unwrap();
@@ -189,10 +192,13 @@ pub(super) fn bring_up(
     configs: &[Config],
     sandbox: &Sandbox,
 ) -> IpAddr {
-    let (own, configs, pid) = (own.clone(), configs.to_vec(), sandbox.pid());
+    let own = own.clone();
+    let configs = configs.to_vec();
+    let pid = sandbox.pid();
     node.block_on(move || async move {
         let network = PodNetwork::open(own).await.unwrap();
-        let (mut view, mut nodes) = (NodeView::default(), list_of(&configs));
+        let mut view = NodeView::default();
+        let mut nodes = list_of(&configs);
         while !view.observe(nodes.next().await) {}
         network.sync_routes(&view, &mut Routing::new(network.config.node_ips)).await.unwrap();
         network.attach("pod", pid, &[]).await.unwrap().primary()

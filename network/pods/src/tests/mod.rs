@@ -23,7 +23,8 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     // The rules of a Docker host, abridged.
     node.nft(
@@ -40,8 +41,10 @@ fn pods_of_one_node_connect_and_teardown_restores_the_host() {
     call(&node, IpAddr::from([192, 0, 2, 1])).unwrap_err();
     let before = dump(&node);
 
-    let (a, b) = (Sandbox::start(), Sandbox::start());
-    let (a_pid, b_pid) = (a.pid(), b.pid());
+    let a = Sandbox::start();
+    let b = Sandbox::start();
+    let a_pid = a.pid();
+    let b_pid = b.pid();
     let (a_ip, b_ip) = node.block_on(move || async move {
         let network = PodNetwork::open(config([192, 0, 2, 10], "10.244.1.0/24")).await.unwrap();
         let a_ip = network.attach("a", a_pid, &[]).await.unwrap().primary();
@@ -97,7 +100,8 @@ fn veth_pairs_are_deleted_in_batches() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     let sandboxes: Vec<Sandbox> = (0..12).map(|_| Sandbox::start()).collect();
     let pids: Vec<u32> = sandboxes.iter().map(Sandbox::pid).collect();
@@ -106,7 +110,8 @@ fn veth_pairs_are_deleted_in_batches() {
         links.lines().filter(|line| line.contains(": skiff")).count()
     };
     let names: Vec<String> = (0..12).map(|number| format!("pod-{number}")).collect();
-    let (own, plugged) = (config([192, 0, 2, 10], "10.244.1.0/24"), names.clone());
+    let own = config([192, 0, 2, 10], "10.244.1.0/24");
+    let plugged = names.clone();
     node.block_on(move || async move {
         let network = PodNetwork::open(own).await.unwrap();
         for (name, pid) in plugged.iter().zip(pids) {
@@ -132,10 +137,13 @@ fn host_ports_lead_to_their_pods() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
-    let (a, b) = (Sandbox::start(), Sandbox::start());
-    let (a_pid, b_pid) = (a.pid(), b.pid());
+    let a = Sandbox::start();
+    let b = Sandbox::start();
+    let a_pid = a.pid();
+    let b_pid = b.pid();
     let own = || config([192, 0, 2, 10], "10.244.1.0/24");
     // The port that `call` uses, on all addresses or on one.
     let port = |address: Option<[u8; 4]>| HostPort {
@@ -144,7 +152,8 @@ fn host_ports_lead_to_their_pods() {
         protocol: "tcp",
         pod_port: 8080,
     };
-    let (a_port, b_port) = (port(None), port(Some([192, 0, 2, 10])));
+    let a_port = port(None);
+    let b_port = port(Some([192, 0, 2, 10]));
     let (a_ip, b_ip) = node.block_on(move || async move {
         let network = PodNetwork::open(own()).await.unwrap();
         let a_ip = network.attach("a", a_pid, &[a_port]).await.unwrap().primary();
@@ -181,11 +190,13 @@ fn nodes_on_one_switch_route_directly() {
     if skipped(ROOT) {
         return;
     }
-    let (one, two) = (Namespace::new(), Namespace::new());
+    let one = Namespace::new();
+    let two = Namespace::new();
     one.join(("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([192, 0, 2, 12], "10.244.2.0/24")];
-    let (a, b) = (Sandbox::start(), Sandbox::start());
+    let a = Sandbox::start();
+    let b = Sandbox::start();
     let a_ip = bring_up(&one, &configs[0], &configs, &a);
     let b_ip = bring_up(&two, &configs[1], &configs, &b);
     serve(&b.namespace, b_ip);
@@ -201,7 +212,9 @@ fn nodes_behind_a_router_use_the_tunnel() {
     if skipped(ROOT) {
         return;
     }
-    let (one, router, two) = (Namespace::new(), Namespace::new(), Namespace::new());
+    let one = Namespace::new();
+    let router = Namespace::new();
+    let two = Namespace::new();
     one.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
     two.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
     router.exec("sysctl -q -w net.ipv4.ip_forward=1");
@@ -213,7 +226,8 @@ fn nodes_behind_a_router_use_the_tunnel() {
     let before = dump(&one);
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([198, 51, 100, 12], "10.244.2.0/24")];
-    let (a, b) = (Sandbox::start(), Sandbox::start());
+    let a = Sandbox::start();
+    let b = Sandbox::start();
     let a_ip = bring_up(&one, &configs[0], &configs, &a);
     let b_ip = bring_up(&two, &configs[1], &configs, &b);
     serve(&b.namespace, b_ip);
@@ -243,14 +257,16 @@ fn removed_routes_and_rules_are_restored() {
     if skipped(ROOT) {
         return;
     }
-    let (one, two, outside) =
-        (Arc::new(Namespace::new()), Arc::new(Namespace::new()), Namespace::new());
+    let one = Arc::new(Namespace::new());
+    let two = Arc::new(Namespace::new());
+    let outside = Namespace::new();
     one.join(("eth0", "192.0.2.11/24"), &two, ("eth0", "192.0.2.12/24"));
     one.join(("uplink", "198.51.100.11/24"), &outside, ("eth0", "198.51.100.1/24"));
     one.ip("route add default via 198.51.100.1");
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([192, 0, 2, 12], "10.244.2.0/24")];
-    let (a, b) = (Sandbox::start(), Sandbox::start());
+    let a = Sandbox::start();
+    let b = Sandbox::start();
     let near = Kept::start(&one, &configs[0], &configs, &a);
     let far = Kept::start(&two, &configs[1], &configs, &b);
     serve(&b.namespace, far.pod);
@@ -303,8 +319,9 @@ fn a_changed_tunnel_is_repaired() {
     if skipped(ROOT) {
         return;
     }
-    let (one, router, two) =
-        (Arc::new(Namespace::new()), Namespace::new(), Arc::new(Namespace::new()));
+    let one = Arc::new(Namespace::new());
+    let router = Namespace::new();
+    let two = Arc::new(Namespace::new());
     one.join(("eth0", "192.0.2.11/24"), &router, ("left", "192.0.2.1/24"));
     two.join(("eth0", "198.51.100.12/24"), &router, ("right", "198.51.100.1/24"));
     router.exec("sysctl -q -w net.ipv4.ip_forward=1");
@@ -312,7 +329,8 @@ fn a_changed_tunnel_is_repaired() {
     two.ip("route add default via 198.51.100.1");
     let configs =
         [config([192, 0, 2, 11], "10.244.1.0/24"), config([198, 51, 100, 12], "10.244.2.0/24")];
-    let (a, b) = (Sandbox::start(), Sandbox::start());
+    let a = Sandbox::start();
+    let b = Sandbox::start();
     let near = Kept::start(&one, &configs[0], &configs, &a);
     let far = Kept::start(&two, &configs[1], &configs, &b);
     serve(&b.namespace, far.pod);
@@ -336,7 +354,8 @@ fn a_firewall_that_drops_lets_pods_reach_the_node_s_loopback_only() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Arc::new(Namespace::new()), Namespace::new());
+    let node = Arc::new(Namespace::new());
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     // As the proxy translates cluster DNS.
     node.nft(
@@ -386,7 +405,8 @@ fn udp_clients_of_a_host_port_reach_the_next_pod() {
     if skipped(ROOT) {
         return;
     }
-    let (node, outside) = (Namespace::new(), Namespace::new());
+    let node = Namespace::new();
+    let outside = Namespace::new();
     node.join(("eth0", "192.0.2.10/24"), &outside, ("eth0", "192.0.2.1/24"));
     let client = outside.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     client.set_read_timeout(Some(scaled(Duration::from_secs(3)))).unwrap();

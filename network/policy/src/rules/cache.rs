@@ -39,7 +39,9 @@ pub(crate) fn sets() -> impl Iterator<Item = (String, Family, Protocol)> {
 pub(crate) fn plan_add() -> String {
     let mut script = String::new();
     for (set, family, protocol) in sets() {
-        let (ip, address, l4) = (family.nft(), family.nft_address(), protocol.keyword());
+        let ip = family.nft();
+        let address = family.nft_address();
+        let l4 = protocol.keyword();
         // Nothing expires. The time-out flag only allows a long interval, without which
         // the kernel would walk the set every second.
         let (links, size) = family.pick(("ifname . ifname", SIZE), ("ifname", 2 * SIZE));

@@ -22,7 +22,8 @@ use skiff_ip::Family;
 pub(super) fn plan_matches(nodes: &BTreeSet<IpAddr>) -> Vec<String> {
     let mut matches = vec!["ct state established,related ct mark & 0x8000 != 0".to_owned()];
     for family in Family::ALL {
-        let (ip, ttl) = (family.nft(), family.pick("ttl", "hoplimit"));
+        let ip = family.nft();
+        let ttl = family.pick("ttl", "hoplimit");
         let nodes = nodes.iter().filter(|node| Family::of(**node) == family);
         let nodes = Vec::from_iter(nodes.map(IpAddr::to_string)).join(", ");
         let direct = (!nodes.is_empty()).then(|| format!("{ip} saddr {{ {nodes} }}"));

@@ -137,7 +137,8 @@ impl Planner<'_> {
     /// Decides on cluster DNS in advance, because the proxy translates it to an address
     /// and port of the node that no policy names.
     fn dns_rule(&self, pod: &Pod, protocol: Protocol, policies: &[(&Name, &Policy)]) -> String {
-        let (direction, peer_address) = (Direction::Egress, self.node.cluster_dns);
+        let direction = Direction::Egress;
+        let peer_address = self.node.cluster_dns;
         let dns = Pod::cluster_dns();
         let query =
             Connection { pod, direction, peer_address, peer: Some(&dns), protocol, port: 53 };
@@ -198,7 +199,8 @@ impl Planner<'_> {
             // The proxy leads to an API server on this node through the loopback, which
             // stands for the node's address here. So does the offline address, which stays when
             // a network returns.
-            let (loopback, offline) = (loopback(family).trunc(), family.offline());
+            let loopback = loopback(family).trunc();
+            let offline = family.offline();
             matches.push(format!("{peer} {ranges} {peer} != {loopback} {peer} != {offline}"));
             let mut own = self.node.addresses.iter().filter(|own| Family::of(**own) == family);
             if own.any(|own| peers.blocks.contains_node(*own)) {

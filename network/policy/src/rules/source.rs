@@ -38,7 +38,8 @@ impl Sources {
         })?;
         // The first route to a destination wins: a local one, then that with the lowest metric.
         let local = listed.iter().filter(|route| route::is_local(route));
-        let (mut routes, mut names) = (BTreeMap::new(), BTreeMap::new());
+        let mut routes = BTreeMap::new();
+        let mut names = BTreeMap::new();
         for route in local.chain(listed.iter().filter(|route| route::is_main(route))) {
             let link = route::output_interface(route).filter(|_| route::is_unicast(route));
             let pod =

@@ -21,8 +21,10 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         return;
     }
     for (name, family) in [(NODES[0], 0), (NODES[0], 1)] {
-        let (router, hosts) = (Namespace::router(), [(); 3].map(|()| Namespace::new()));
-        let (mut table, mut view) = (Table::new(node(name)), View::default());
+        let router = Namespace::router();
+        let hosts = [(); 3].map(|()| Namespace::new());
+        let mut table = Table::new(node(name));
+        let mut view = View::default();
         for (host, namespace) in hosts.iter().enumerate() {
             router.connect(&format!("skiff{host}"), namespace, &[host]);
             view.put(Kind::Pod, &pod(name, host, host == FRIEND));
@@ -86,7 +88,8 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
 }
 
 fn pod(node: &str, host: usize, is_friend: bool) -> Value {
-    let (name, labels) = (host.to_string(), json!({"friend": is_friend.to_string()}));
+    let name = host.to_string();
+    let labels = json!({"friend": is_friend.to_string()});
     json!({
         "metadata": {"namespace": "a", "name": name, "uid": name, "labels": labels},
         "spec": {"nodeName": node},

@@ -24,7 +24,8 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     if skipped(ROOT) {
         return;
     }
-    let (router, outside) = (Namespace::router(), Namespace::new());
+    let router = Namespace::router();
+    let outside = Namespace::new();
     router.connect("uplink", &outside, &[0]);
     let [allowed, forbidden] =
         [ALLOWED, FORBIDDEN].map(|port| UdpSocket::bind(("::", port)).unwrap());
@@ -32,7 +33,8 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     forbidden.set_nonblocking(true).unwrap();
     let (server, gate) = Server::start(false);
     for batch in 0..20 {
-        let (namespace, hosts) = (format!("batch-{batch}"), batch * 50 + 1..=batch * 50 + 50);
+        let namespace = format!("batch-{batch}");
+        let hosts = batch * 50 + 1..=batch * 50 + 50;
         // Connected in advance, so that only the policies decide, not the source check.
         let sandboxes = Vec::from_iter(hosts.clone().map(|host| {
             let sandbox = Namespace::new();
@@ -70,7 +72,9 @@ async fn a_pod_sends_only_from_the_addresses_that_are_routed_to_it() {
     if skipped(ROOT) {
         return;
     }
-    let (router, sandbox, outside) = (Namespace::router(), Namespace::new(), Namespace::new());
+    let router = Namespace::router();
+    let sandbox = Namespace::new();
+    let outside = Namespace::new();
     router.connect("uplink", &outside, &[0]);
     let server = UdpSocket::bind(("::", ALLOWED)).unwrap();
     server.set_read_timeout(Some(scaled(Duration::from_millis(100)))).unwrap();
@@ -82,7 +86,8 @@ async fn a_pod_sends_only_from_the_addresses_that_are_routed_to_it() {
         server.recv(&mut [0]).is_ok()
     };
     router.enter();
-    let ((api, gate), pod) = (Server::start(false), pod("a", 1));
+    let (api, gate) = Server::start(false);
+    let pod = pod("a", 1);
     api.isolate("a");
     gate.before_attach(&pod).await.unwrap();
     router.connect("skiff1", &sandbox, &[1]);
@@ -168,7 +173,8 @@ impl Server {
         let server = Arc::new(Self { is_old, ..Self::default() });
         let shared = Arc::clone(&server);
         let service = tower::service_fn(move |request: http::Request<Body>| {
-            let (server, uri) = (Arc::clone(&shared), request.uri().clone());
+            let server = Arc::clone(&shared);
+            let uri = request.uri().clone();
             async move {
                 let (code, text) = server.answer(&uri).await;
                 let response = http::Response::builder().status(code);

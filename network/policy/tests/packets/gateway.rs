@@ -17,7 +17,8 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
         return;
     }
     let [pod, direct, tunnelled, stranger] = [0, 1, 2, 3];
-    let (router, hosts) = (Namespace::router(), [(); 4].map(|()| Namespace::new()));
+    let router = Namespace::router();
+    let hosts = [(); 4].map(|()| Namespace::new());
     for (host, interface) in ["skiff0", "eth1", "skiffvx0", "eth3"].into_iter().enumerate() {
         router.connect(interface, &hosts[host], &[host]);
     }
@@ -31,7 +32,8 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
     let from = json!([{"namespaceSelector": {}, "podSelector": {"matchLabels": labels}}]);
     let ingress = json!([{"from": from, "ports": [{"protocol": "UDP", "port": 7}]}]);
     let spec = json!({"nodeName": NODES[0], "policyTypes": ["Ingress"], "ingress": ingress});
-    let (mut table, mut view) = (Table::new(node(NODES[0])), View::default());
+    let mut table = Table::new(node(NODES[0]));
+    let mut view = View::default();
     router.enter();
     for (kind, object) in [
         (Kind::Namespace, json!({"metadata": {"name": "kube-system"}})),
@@ -55,9 +57,11 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
             socket
         };
         // Each port is bound once: a child process of another test can keep a closed socket open.
-        let (server, stranger) = (bind(pod, 7, 64), bind(stranger, 1, 255));
+        let server = bind(pod, 7, 64);
+        let stranger = bind(stranger, 1, 255);
         for host in [direct, tunnelled] {
-            let (neighbour, gateway) = (bind(host, 1, 254), bind(host, 2, 255));
+            let neighbour = bind(host, 1, 254);
+            let gateway = bind(host, 2, 255);
             // In the second round a cached flow would admit the others.
             for _ in 0..2 {
                 for client in [&neighbour, &stranger, &gateway] {

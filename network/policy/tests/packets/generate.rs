@@ -96,7 +96,8 @@ impl Generator {
     }
 
     fn port(&mut self) -> Value {
-        let (protocol, port) = (self.pick(PROTOCOLS), self.pick(PORTS));
+        let protocol = self.pick(PROTOCOLS);
+        let port = self.pick(PORTS);
         match self.below(4) {
             0 => json!({"protocol": protocol}),
             1 => json!({"protocol": protocol, "port": port}),
@@ -106,7 +107,8 @@ impl Generator {
     }
 
     fn selector(&mut self) -> Value {
-        let (key, value) = (self.pick(KEYS), self.pick(VALUES));
+        let key = self.pick(KEYS);
+        let value = self.pick(VALUES);
         let expression =
             match self.pick(["", "", "labels", "In", "NotIn", "Exists", "DoesNotExist"]) {
                 "" => return json!({}),

@@ -32,7 +32,8 @@ async fn packets_follow_the_specification() {
         pods: (0..PODS).map(|host| random.pod(host)).collect(),
         policies: Vec::new(),
     };
-    let (mut allowed, mut all) = (0, 0);
+    let mut allowed = 0;
+    let mut all = 0;
     for set in 0..search_size(20, 200) {
         let old = std::mem::replace(&mut cluster.policies, random.policies());
         for view in &mut views {
@@ -86,7 +87,8 @@ fn build_network() -> ([Namespace; 3], Vec<Host>) {
         routers[2].connect(name, &routers[index], &Vec::from_iter((index..PODS).step_by(2)));
     }
     let hosts = (0..=PODS).map(|host| {
-        let (namespace, router) = (Namespace::new(), if host < PODS { host % 2 } else { 2 });
+        let namespace = Namespace::new();
+        let router = if host < PODS { host % 2 } else { 2 };
         routers[router].connect(&format!("skiff{host}"), &namespace, &[host]);
         Host { namespace, sockets: addresses(host).map(Sockets::open) }
     });
@@ -106,7 +108,8 @@ fn decide(view: &View, pods: &[Pod], probe: Probe) -> bool {
     let sides = [(Direction::Egress, from, to), (Direction::Ingress, to, from)];
     sides.into_iter().all(|(direction, own, other)| {
         let Some(pod) = pods.get(own) else { return true };
-        let (peer, peer_address) = (pods.get(other), addresses(other)[family]);
+        let peer = pods.get(other);
+        let peer_address = addresses(other)[family];
         let connection = Connection { pod, direction, peer, peer_address, protocol, port };
         !matches!(view.decide(&connection), Verdict::Denied(_))
     })
@@ -177,7 +180,8 @@ fn send(hosts: &[Host], probes: &[Probe], expected: &BTreeSet<Probe>) -> BTreeSe
         Some((buffer[length - 1], from))
     };
     let probe = |index: u8| probes[usize::from(index)];
-    let (mut passed, began) = (BTreeSet::new(), Instant::now());
+    let mut passed = BTreeSet::new();
+    let began = Instant::now();
     loop {
         for server in hosts.iter().map(|host| &host.sockets[family]) {
             server.tcp.iter().for_each(|listener| while listener.accept().is_ok() {});

@@ -14,7 +14,8 @@ pub(super) const WRONG_FORMAT: &str = "Build the image for the node's architectu
 
 impl Subject<'_> {
     pub(super) fn exit(&self, ended: &StateDetails) -> Step {
-        let (step, name) = (self.step(Stage::Container), &self.spec.name);
+        let step = self.step(Stage::Container);
+        let name = &self.spec.name;
         if ended.reason == reasons::START_ERROR {
             return self.not_started(&ended.message);
         }

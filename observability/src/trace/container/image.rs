@@ -20,7 +20,9 @@ const NO_IMAGE: &[&str] = &[
 
 impl Subject<'_> {
     pub(super) fn image(&self) -> Step {
-        let (step, image, state) = (self.step(Stage::Image), &self.spec.image, &self.status.state);
+        let step = self.step(Stage::Image);
+        let image = &self.spec.image;
+        let state = &self.status.state;
         if let Some(waiting) = self.obstacle().filter(|it| NO_IMAGE.contains(&it.reason.as_str())) {
             let event = self.event(reasons::FAILED, &messages::pull_failed(image));
             let message = event.map_or(&waiting.message, |event| &event.message);

@@ -88,7 +88,8 @@ impl Subject<'_> {
     /// Errors whose cause is in the cluster's objects.
     fn lasting_error(&self, line: &str) -> Option<Finding> {
         let has = |parts: &[&str]| has_any(line, parts);
-        let (spec, namespace) = (&self.pod.spec, &self.pod.metadata.namespace);
+        let spec = &self.pod.spec;
+        let namespace = &self.pod.metadata.namespace;
         let mount = paths(line).find_map(|path| self.mount_of(path));
         let user = self.spec.security_context.run_as_user.or(spec.security_context.run_as_user);
         let account = format!("system:serviceaccount:{namespace}:{}", spec.service_account_name);

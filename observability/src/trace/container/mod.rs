@@ -40,8 +40,8 @@ pub(super) fn steps(
     let path = format!("{{{}}}", spec.name);
     let events =
         events.iter().copied().filter(|event| event.involved_object.field_path.ends_with(&path));
-    let (log, is_previous) =
-        (logs::log_of(answers, pod, &spec.name), logs::reads_previous(pod, status));
+    let log = logs::log_of(answers, pod, &spec.name);
+    let is_previous = logs::reads_previous(pod, status);
     let container =
         Subject { cluster, answers, pod, spec, status, log, is_previous, events: events.collect() };
     let mut image = container.image();
@@ -80,7 +80,9 @@ struct Subject<'a> {
 
 impl Subject<'_> {
     fn start(&self, must_end: bool) -> Step {
-        let (step, name, status) = (self.step(Stage::Container), &self.spec.name, self.status);
+        let step = self.step(Stage::Container);
+        let name = &self.spec.name;
+        let status = self.status;
         if let Some(running) = &status.state.running {
             let step = step.at(self.start_mark(), running.started_at);
             return match status.restart_count {
@@ -144,11 +146,12 @@ impl Subject<'_> {
     fn earlier_exit(&self) -> Option<Step> {
         self.events.first().filter(|_| self.uptime() < Some(RECENT_SECONDS))?;
         // The log of the running instance says nothing about that exit.
-        let (log, events) = (self.log.filter(|_| self.is_previous), self.events.clone());
+        let log = self.log.filter(|_| self.is_previous);
+        let events = self.events.clone();
         let earlier = Subject { log, is_previous: true, events, ..*self };
         let step = earlier.exit(self.status.last_state.terminated.as_ref()?);
-        let (id, message) =
-            (format!("{}/earlier", step.id), format!("Before the restart: {}", step.message));
+        let id = format!("{}/earlier", step.id);
+        let message = format!("Before the restart: {}", step.message);
         Some(Step { id, message, state: State::Warning, ..step })
     }
 

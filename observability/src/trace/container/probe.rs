@@ -16,7 +16,8 @@ const LONG_DELAY_SECONDS: i64 = 600;
 impl Subject<'_> {
     /// The probe that keeps a running container from being ready, or is going to restart it.
     pub(super) fn probes(&self) -> Option<Step> {
-        let (step, name) = (self.step(Stage::Probe), &self.spec.name);
+        let step = self.step(Stage::Probe);
+        let name = &self.spec.name;
         if self.status.ready {
             let probe = self.spec.liveness_probe.as_ref()?;
             let Some(found) = target(probe).and_then(|to| self.misdirected("livenessProbe", to))
@@ -77,7 +78,8 @@ impl Subject<'_> {
 
     fn failed_probe(&self, word: &str, probe: &Probe) -> Option<Step> {
         let event = self.event(reasons::UNHEALTHY, word)?;
-        let (step, field) = (self.step(Stage::Probe).at_creation(event), field(word));
+        let step = self.step(Stage::Probe).at_creation(event);
+        let field = field(word);
         let has = |parts: &[&str]| has_any(&event.message, parts);
         let longer = format!(
             "Raise {field}.timeoutSeconds above {}, or make the check faster.",
@@ -110,7 +112,8 @@ impl Subject<'_> {
         if let Some(found) = self.misdirected(&field, to) {
             return Some(found.explains(step, message));
         }
-        let (path, status) = (&to.path, messages::http_status_in(&event.message));
+        let path = &to.path;
+        let status = messages::http_status_in(&event.message);
         let remedy = if matches!(status, Some(404 | 405)) {
             format!("Set {field}.httpGet.path to a path that the program serves; it has no {path}.")
         } else if matches!(status, Some(401 | 403)) {
@@ -182,7 +185,8 @@ impl Subject<'_> {
 
     /// For a refused connection while no socket shows a better port.
     fn closed_port_remedy(&self, word: &str, to: &ProbeTarget) -> String {
-        let (port, field) = (self.port(to).unwrap_or_default(), field(word));
+        let port = self.port(to).unwrap_or_default();
+        let field = field(word);
         let declared = Vec::from_iter(self.spec.ports.iter().map(|one| one.container_port));
         if !declared.is_empty() && !declared.contains(&port) {
             return format!(

@@ -46,8 +46,9 @@ impl Subject<'_> {
         let env = &self.spec.env;
         env.iter().enumerate().find_map(|(index, variable)| {
             let name = &variable.name;
-            let (right, plain, braced) =
-                (format!("$({name})"), format!("${name}"), format!("${{{name}}}"));
+            let right = format!("$({name})");
+            let plain = format!("${name}");
+            let braced = format!("${{{name}}}");
             if let Some(user) =
                 env[..index].iter().find(|one| one.value.replace("$$", "").contains(&right))
             {

@@ -13,8 +13,8 @@ use crate::object::{Object, items};
 /// The step of an ExternalName Service.
 pub(super) fn alias(scope: &Scope<'_>, service: &Object) -> Step {
     let step = Step::new(Stage::Endpoint, service, "");
-    let (name, own) =
-        (service.spec.external_name.trim_end_matches('.'), &service.metadata.namespace);
+    let name = service.spec.external_name.trim_end_matches('.');
+    let own = &service.metadata.namespace;
     let exists = |name| scope.cluster.find(Kind::Service, own, name).is_some();
     let partial = format!("Its externalName {name} is incomplete: DNS adds no search domain to it");
     match Vec::from_iter(name.split('.'))[..] {

@@ -62,8 +62,8 @@ pub(super) fn parent_names(route: &Object) -> impl Iterator<Item = &str> {
 
 /// A fault of the Gateway itself, or of a listener that the route may use.
 fn of_gateway(route: &Object, gateway: &Object) -> Option<Step> {
-    let (step, class) =
-        (Step::new(Stage::Route, gateway, route.name()), &gateway.spec.gateway_class_name);
+    let step = Step::new(Stage::Route, gateway, route.name());
+    let class = &gateway.spec.gateway_class_name;
     let is_ignored = gateway.condition("Accepted").is_none_or(|it| it.status == "Unknown");
     if is_ignored && !class.is_empty() && class != CLASS {
         return Some(step.failed(

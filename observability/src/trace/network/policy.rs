@@ -51,7 +51,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
 
 /// Warns of a policy that was probably meant to restrict the pod, and does not.
 fn without_effect(scope: &Scope<'_>, policy: &Object, pod: &Object) -> Option<Step> {
-    let (step, selector) = (Step::new(Stage::Rule, policy, pod.name()), &policy.spec.pod_selector);
+    let step = Step::new(Stage::Rule, policy, pod.name());
+    let selector = &policy.spec.pod_selector;
     if selects(selector, &pod.metadata.labels) {
         let is_ignored = |it: &_| !has_type(policy, *it) && !rules(policy, *it).is_empty();
         let direction = [Ingress, Egress].into_iter().find(is_ignored)?;
@@ -104,7 +105,9 @@ impl Check<'_> {
     }
 
     fn ingress(&self) -> Option<Step> {
-        let (step, pod, names) = (self.begin("ingress"), self.pod.name(), self.names());
+        let step = self.begin("ingress");
+        let pod = self.pod.name();
+        let names = self.names();
         let services = Vec::from_iter(self.scope.services.iter().filter(|it| it.selects(self.pod)));
         services.first()?;
         let ports =
@@ -134,8 +137,10 @@ impl Check<'_> {
 
     /// The reason why no client may use a port, with advice.
     fn closed(&self, port: &Port) -> Option<(String, String)> {
-        let (number, protocol) = (target(port, self.pod)?, port.protocol());
-        let (pod, rules) = (self.pod.name(), self.opening(self.pod, port, number));
+        let number = target(port, self.pod)?;
+        let protocol = port.protocol();
+        let pod = self.pod.name();
+        let rules = self.opening(self.pod, port, number);
         if rules.is_empty() {
             let names = self.names();
             let advice = if self.opening(self.pod, port, port.port).is_empty() {
@@ -157,7 +162,8 @@ impl Check<'_> {
 
     /// The reason why a port that is published outside the cluster admits only pods, with advice.
     fn inner(&self, service: &Object, port: &Port) -> Option<(String, String)> {
-        let (number, kind) = (target(port, self.pod)?, &*service.spec.r#type);
+        let number = target(port, self.pod)?;
+        let kind = &*service.spec.r#type;
         let is_published = matches!(kind, "NodePort" | "LoadBalancer")
             && route::leading_to(self.scope, service, port).next().is_none();
         let admits_addresses = self.opening(self.pod, port, number).iter().any(|rule| {
@@ -209,7 +215,9 @@ impl Check<'_> {
         if matches!(&*self.pod.spec.dns_policy, "Default" | "None") {
             return None;
         }
-        let (step, pod, names) = (self.begin("dns"), self.pod.name(), self.names());
+        let step = self.begin("dns");
+        let pod = self.pod.name();
+        let names = self.names();
         let labels = &[("k8s-app".into(), "kube-dns".into())].into();
         let peer = Peer { namespace: "kube-system", labels, address: answers.dns };
         let allows = |protocol, name: &str| {
@@ -250,7 +258,8 @@ impl Check<'_> {
         };
         all(self.scope, Kind::Service).filter(may_be_meant).find_map(|service| {
             let server = selected(self.scope, service).next()?;
-            let (namespace, labels) = (&server.metadata.namespace, &server.metadata.labels);
+            let namespace = &server.metadata.namespace;
+            let labels = &server.metadata.labels;
             let peer = Peer { namespace, labels, address: None };
             service.spec.ports.iter().find_map(|port| {
                 let number = target(port, server)?;

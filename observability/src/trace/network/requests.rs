@@ -23,8 +23,8 @@ pub(super) fn step(
     is_explained: bool,
 ) -> Option<Step> {
     let step = Step::new(Stage::Packets, route, "");
-    let (key, since) =
-        ((route.kind.name(), &*route.metadata.namespace, route.name()), changed(scope, route));
+    let key = (route.kind.name(), &*route.metadata.namespace, route.name());
+    let since = changed(scope, route);
     let recent = traffic::recent(reports, key, since);
     let Some((all, failed)) = traffic::requests(reports).remove(&key) else {
         let is_asked = route::is_of_gateway(route) && reports.values().any(Result::is_ok);

@@ -118,7 +118,8 @@ fn backends<'a>(
 }
 
 fn backend(step: Step, route: &Object, service: &Object, wanted: &Value) -> Step {
-    let (name, ports) = (service.name(), &service.spec.ports);
+    let name = service.name();
+    let ports = &service.spec.ports;
     let protocol = if route.kind == Kind::UDPRoute { "UDP" } else { "TCP" };
     let found = Vec::from_iter(ports.iter().filter(|port| is_port(route, service, wanted, port)));
     let is_usable = found.iter().any(|port| port.protocol() == protocol);

@@ -93,7 +93,8 @@ fn similarity(wanted: &Strings, pod: &Object) -> usize {
 pub(super) fn mixed(scope: &Scope<'_>, service: &Object, pods: &[&Object]) -> Option<Step> {
     let first = pods.iter().find(|pod| scope.cluster.top(pod).name() == service.name());
     let first = first.or(pods.first())?;
-    let (its_owner, its_programs) = (scope.cluster.top(first).title(), programs(first));
+    let its_owner = scope.cluster.top(first).title();
+    let its_programs = programs(first);
     let (others, own): (Vec<&Object>, Vec<&Object>) = pods.iter().partition(|pod| {
         scope.cluster.top(pod).title() != its_owner && programs(pod).is_disjoint(&its_programs)
     });

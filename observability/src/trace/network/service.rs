@@ -14,7 +14,8 @@ use crate::traffic::{self, Flows, Report, Reports, Revisions, Rules};
 const LISTED_ENDPOINTS: usize = 4;
 
 pub(super) fn steps(scope: &Scope<'_>, service: &Object, answers: &Answers) -> Vec<Step> {
-    let (mut steps, reports) = (Vec::new(), &answers.reports);
+    let mut steps = Vec::new();
+    let reports = &answers.reports;
     // A Service that came after its pods explains why their endpoints are late.
     let is_later = |pod: &Object| {
         pod.marks

@@ -65,7 +65,8 @@ impl Check<'_> {
         if numbered().next().is_none() {
             return self.unknown_name(pods);
         }
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut unknown = Vec::new();
         for (pod, number) in numbered().filter(|(pod, _)| pod.is("Ready")) {
             match self.answers.facts.sockets(pod) {
                 _ if protocol == "SCTP" => unknown.push((pod, number, "SCTP sockets are not read")),
@@ -102,7 +103,8 @@ impl Check<'_> {
     }
 
     fn unknown_name(&self, pods: &[&Object]) -> Option<Step> {
-        let (name, protocol) = (self.port.target_port.as_str()?, self.port.protocol());
+        let name = self.port.target_port.as_str()?;
+        let protocol = self.port.protocol();
         let step = self.begin(Stage::Endpoint);
         let ports = || pods.iter().flat_map(|pod| declared(pod)).filter(|it| !it.name.is_empty());
         if let Some(other) = ports().find(|port| port.name == name).map(Port::protocol) {
@@ -120,7 +122,8 @@ impl Check<'_> {
     }
 
     fn unchecked(&self, pod: &Object, number: i64, reason: &str, open: usize) -> Step {
-        let (step, name) = (self.begin(Stage::Socket), pod.name());
+        let step = self.begin(Stage::Socket);
+        let name = pod.name();
         if self.answers.is_pending {
             return step.waiting(&format!("Asking whether pod {name} listens on {number}"));
         }
@@ -138,8 +141,9 @@ impl Check<'_> {
     }
 
     fn accepted(&self, open: &[&Target<'_>]) -> Option<Step> {
-        let (step, port, protocol) =
-            (self.begin(Stage::Socket), self.port.port, self.port.protocol());
+        let step = self.begin(Stage::Socket);
+        let port = self.port.port;
+        let protocol = self.port.protocol();
         let &&Target { pod, number, sockets, .. } = open.first()?;
         // Only the gateway translates the ports of a headless Service.
         if self.is_only_a_name() && sockets.reach(protocol, port, &pod.status.pod_ip) != Reach::Open
@@ -170,13 +174,15 @@ impl Check<'_> {
     }
 
     fn refused(&self, worst: &Target<'_>, closed: &[&Target<'_>], open: &[&Target<'_>]) -> Step {
-        let (mut step, Target { pod, number, sockets, reach }) = (self.begin(Stage::Socket), worst);
+        let mut step = self.begin(Stage::Socket);
+        let Target { pod, number, sockets, reach } = worst;
         if self.is_starting(worst) {
             return step.waiting(&format!("Pod {} does not listen on {number} yet", pod.name()));
         }
         let finding = sockets.describe(self.port.protocol(), *number, *reach);
         let mut message = format!("Pod {} {finding}", pod.name());
-        let (all, mut port) = (open.len() + closed.len(), self.port.port.to_string());
+        let all = open.len() + closed.len();
+        let mut port = self.port.port.to_string();
         if self.is_fault_of_workload(worst, closed, open) {
             step = step.about(self.scope.cluster.top(pod));
             port += &format!(" of Service {}", self.service.name());
@@ -240,7 +246,8 @@ impl Check<'_> {
     }
 
     fn remedy_for_all(&self, worst: &Target<'_>) -> String {
-        let (Target { pod, number, sockets, reach }, protocol) = (worst, self.port.protocol());
+        let Target { pod, number, sockets, reach } = worst;
+        let protocol = self.port.protocol();
         let ports = || self.service.spec.ports.iter();
         let is_taken = |number: i64, has_protocol: bool| {
             ports().any(|it| {

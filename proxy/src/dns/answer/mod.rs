@@ -235,9 +235,11 @@ fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: 
 fn ports_answer(name: &Name, at: &ObjectName, targets: &[Target<'_>], zone: &Zone) -> Answer {
     let count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
     let weight = u16::try_from(100 / count).unwrap_or(0).max(1);
-    let (mut answers, mut additionals) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut additionals = Vec::new();
     // A pod with a host name has an endpoint for each family, and may be in several slices.
-    let (mut seen_ports, mut seen_ips) = (HashSet::new(), HashSet::new());
+    let mut seen_ports = HashSet::new();
+    let mut seen_ips = HashSet::new();
     for Target { host, ip, ports } in targets {
         let full = zone.service_name(host.as_deref(), at);
         for (_, _, port) in ports {

@@ -6,7 +6,8 @@ use super::*;
 use crate::view::{ServicePort, Slice};
 
 fn zone() -> Zone {
-    let (pods, services) = ("10.244.0.0/16".parse().unwrap(), "10.96.0.0/16".parse().unwrap());
+    let pods = "10.244.0.0/16".parse().unwrap();
+    let services = "10.96.0.0/16".parse().unwrap();
     Zone::new("cluster.local", [10, 96, 0, 10].into(), pods, services)
 }
 

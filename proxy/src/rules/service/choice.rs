@@ -56,7 +56,8 @@ pub(super) fn choose(
     port: &ServicePort,
     node: &NodeContext,
 ) -> Choice {
-    let (mut ready, mut leaving) = (Candidates::new(), Candidates::new());
+    let mut ready = Candidates::new();
+    let mut leaving = Candidates::new();
     for slice in entry.slices.values() {
         let Some(number) = slice.ports.get(&(port.name.clone(), port.protocol)) else { continue };
         for endpoint in &slice.endpoints {

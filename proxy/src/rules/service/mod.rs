@@ -223,7 +223,8 @@ impl Offer {
     fn add_frontend(&self, fragment: &mut Fragment, key: Key, policy: Policy) {
         let scope = key.scope();
         let frontends = MapName::Frontends(scope);
-        let (local, all) = (Choice::span(&self.choice.local), Choice::span(&self.choice.all));
+        let local = Choice::span(&self.choice.local);
+        let all = Choice::span(&self.choice.all);
         let usable = match policy {
             Policy::InternalLocal => local.count,
             Policy::Internal | Policy::External | Policy::ExternalLocal => all.count,

@@ -68,7 +68,8 @@ fn hints_narrow_the_endpoints_of_cluster_policies() {
         let hints = Hints { zones: names(zones), nodes: names(nodes) };
         Endpoint { hints: Some(Box::new(hints)), ..endpoint(last, on, READY) }
     };
-    let (near, far) = (|| hinted(2, "near", "a", "near"), || hinted(3, "far", "b", "far"));
+    let near = || hinted(2, "near", "a", "near");
+    let far = || hinted(3, "far", "b", "far");
     // Endpoints; those for the policies `Cluster` and `Local`.
     let cases = [
         ("this node", vec![hinted(1, "here", "a", "here"), near(), far()], vec![1], vec![1]),

@@ -101,8 +101,8 @@ impl Scheduler {
     fn check_choice(&mut self, kind: usize, priority: i32) {
         let pod = pending("next", Some(&format!("app-{kind}")), spec(kind, priority));
         let pod = Arc::new(PodInfo::of(&typed(pod)).unwrap());
-        let (placed, fitting) =
-            (self.placer.place(&pod, None, &self.cluster), fitting(&pod, &self.cluster));
+        let placed = self.placer.place(&pod, None, &self.cluster);
+        let fitting = fitting(&pod, &self.cluster);
         assert_eq!(placed, Placer::default().place(&pod, None, &self.cluster));
         assert_eq!(placed.as_ref().map_or(0, |placed| placed.fitting), fitting.len().min(ENOUGH));
         assert!(placed.iter().all(|placed| fitting.contains(&placed.node.as_str())));
@@ -113,10 +113,12 @@ impl Scheduler {
 type Step = (usize, usize, i32);
 
 async fn play(nodes: usize, steps: Vec<Step>) {
-    let (mut scheduler, mut pods) = (full_cluster(nodes), Vec::<String>::new());
+    let mut scheduler = full_cluster(nodes);
+    let mut pods = Vec::<String>::new();
     for (action, number, priority) in steps {
         // Half of the changes concern the node that some pods select.
-        let (index, kind) = (if number < 500 { 0 } else { number % nodes }, number % SPECS);
+        let index = if number < 500 { 0 } else { number % nodes };
+        let kind = number % SPECS;
         match action {
             0 => scheduler.see_small_node(index, priority == 0),
             1 => scheduler.see_ending(index),
@@ -129,7 +131,8 @@ async fn play(nodes: usize, steps: Vec<Step>) {
             }
             _ => {
                 for _ in 0..=number % 5 {
-                    let (name, app) = (format!("new-{}", pods.len()), format!("app-{kind}"));
+                    let name = format!("new-{}", pods.len());
+                    let app = format!("app-{kind}");
                     scheduler.see_pod(&name, Some(&app), spec(kind, priority));
                     pods.push(name);
                 }

@@ -311,7 +311,8 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
 
 #[tokio::test]
 async fn a_new_list_of_pods_waits_for_bindings() {
-    let (mut scheduler, quarantine) = (full().await, Quarantine::default());
+    let mut scheduler = full().await;
+    let quarantine = Quarantine::default();
     let list = || Update::Pod(Box::new(Change::Listing));
     assert!(matches!(scheduler.handle_guarded(list(), &quarantine), Err(Rebuild::AfterWrites)));
     scheduler.see_bound("low", "a", 0);
@@ -379,7 +380,8 @@ async fn a_pod_gets_the_room_of_a_node_that_was_full_when_it_was_uncordoned() {
 
 #[tokio::test]
 async fn a_pod_preempts_once_its_affinity_is_met() {
-    let (mut scheduler, mut spec) = (full().await, wants_all(10));
+    let mut scheduler = full().await;
+    let mut spec = wants_all(10);
     spec["affinity"] = near("cache")["affinity"].take();
     scheduler.see_pod("web", None, spec);
     scheduler.settle().await;

@@ -49,7 +49,8 @@ fn raft_alone_lets_an_earlier_copy_diverge() {
     cluster.cut.clear();
     cluster.tick(3 * SECOND);
     plant(None);
-    let (copy, real) = (cluster.core(1), cluster.core(2));
+    let copy = cluster.core(1);
+    let real = cluster.core(2);
     assert_eq!(copy.applied.position, real.applied.position);
     assert_ne!(copy.machine.digest(), real.machine.digest());
 }

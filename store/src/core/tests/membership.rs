@@ -60,7 +60,8 @@ fn slow_members_catch_up_from_the_log() {
         let slow = if leader == 1 { 2 } else { 1 };
         let write = |cluster: &mut Cluster, bytes: u64| {
             let log = cluster.core(leader).node.log();
-            let (mut index, mut written) = (log.last_index(), 0);
+            let mut index = log.last_index();
+            let mut written = 0;
             while written < bytes {
                 cluster.put(leader, "a", vec![]);
                 cluster.settle();
@@ -265,7 +266,8 @@ fn a_change_that_would_leave_no_quorum_is_refused() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.elect();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let (living, dead) = (others[0], others[1]);
+    let living = others[0];
+    let dead = others[1];
     cluster.tick(SECOND);
     cluster.members.remove(&dead);
     cluster.tick(3 * SECOND);

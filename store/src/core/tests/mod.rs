@@ -188,11 +188,13 @@ fn requests_fail_early_after_a_long_time_without_a_leader() {
         cluster.tick(1);
     }
     // An election may still succeed.
-    let (waits, asks) = (cluster.put(leader, "a", vec![]), cluster.read(leader));
+    let waits = cluster.put(leader, "a", vec![]);
+    let asks = cluster.read(leader);
     cluster.tick(SECOND);
     assert_eq!((cluster.answer(leader, waits), cluster.answer(leader, asks)), (None, None));
     cluster.tick(2 * SECOND);
-    let (late, too) = (cluster.put(leader, "b", vec![]), cluster.read(leader));
+    let late = cluster.put(leader, "b", vec![]);
+    let too = cluster.read(leader);
     cluster.tick(1);
     for ticket in [waits, asks, late, too] {
         let answer = cluster.answer(leader, ticket);

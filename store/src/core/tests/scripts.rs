@@ -59,7 +59,8 @@ fn scripts_match_their_output() {
 
 /// Number of the first line that differs, with both versions.
 fn first_difference(expected: &str, observed: &str) -> Option<String> {
-    let (mut expected, mut observed) = (expected.lines(), observed.lines());
+    let mut expected = expected.lines();
+    let mut observed = observed.lines();
     for number in 1.. {
         match (expected.next(), observed.next()) {
             (None, None) => break,
@@ -271,7 +272,8 @@ impl Runner {
     /// Reports changes of term, leader and applied entries.
     fn report(&mut self, id: u64) {
         let core = &self.members[&id].core;
-        let (log, leadership) = (core.node.log(), core.node.leadership());
+        let log = core.node.log();
+        let leadership = core.node.leadership();
         let known = self.reported.get(&id).cloned();
         let before = known.clone().unwrap_or_default();
         let now = Reported {
@@ -319,7 +321,8 @@ impl Runner {
                 None => "without a leader".to_owned(),
             };
             let log = core.node.log();
-            let (first, last) = (log.truncated().index + 1, log.last_index());
+            let first = log.truncated().index + 1;
+            let last = log.last_index();
             let entries = if first > last {
                 Vec::new()
             } else {
@@ -370,7 +373,8 @@ fn describe(message: &PeerMessage) -> Option<String> {
         PeerMessage::MembershipQuery => return Some("asks whether it is still a member".into()),
         PeerMessage::Removed { .. } => return Some("answers that it was removed".into()),
     };
-    let (term, granted) = (message.term, if message.reject { "refuses" } else { "grants" });
+    let term = message.term;
+    let granted = if message.reject { "refuses" } else { "grants" };
     let for_read = !message.context.is_empty();
     Some(match message.get_msg_type() {
         MessageType::MsgRequestPreVote => format!("asks for a pre-vote for term {term}"),
@@ -379,8 +383,8 @@ fn describe(message: &PeerMessage) -> Option<String> {
         MessageType::MsgRequestVoteResponse => format!("{granted} the vote in term {term}"),
         MessageType::MsgAppend => {
             let entries: Vec<_> = message.entries.iter().map(describe_entry).collect();
-            let (after, commit) =
-                (format!("{}@{}", message.index, message.log_term), message.commit);
+            let after = format!("{}@{}", message.index, message.log_term);
+            let commit = message.commit;
             if entries.is_empty() {
                 format!("announces commit {commit} after {after}")
             } else {

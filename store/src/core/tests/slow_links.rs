@@ -17,7 +17,9 @@ fn a_snapshot_crosses_a_narrow_link_once() {
         let mut leader = cluster.members.remove(&1).unwrap();
         let mut learner = member(2, &Members::default());
         // The leader's messages wait in one stream; the answers arrive at once.
-        let (mut stream, mut credit, mut chunks) = (VecDeque::new(), 0, Vec::new());
+        let mut stream = VecDeque::new();
+        let mut credit = 0;
+        let mut chunks = Vec::new();
         while learner.core.machine.digest() != leader.core.machine.digest() {
             assert!(leader.core.ticks < 6_000_000 / bytes_per_tick as u64 + 50, "too slow");
             for member in [&mut leader, &mut learner] {

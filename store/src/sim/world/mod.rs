@@ -231,7 +231,8 @@ impl World {
                     return Ok(());
                 }
                 let Some(process) = &mut member.process else { return Ok(()) };
-                let (next, paused_until) = (self.now + member.tick, member.paused_until);
+                let next = self.now + member.tick;
+                let paused_until = member.paused_until;
                 if paused_until > self.now {
                     self.at(paused_until, Event::Tick { member: id, incarnation });
                     return Ok(());
@@ -310,11 +311,13 @@ impl World {
         let dialed = self.members.get(&from).and_then(|member| member.dial(from, to));
         let Some((address, greeting)) = dialed else { return };
         let times = if !self.calm && self.rng.random_bool(self.plan.repeat) { 2 } else { 1 };
-        let (sent, message) = (self.occupy_link(from, to, message), message.encode());
+        let sent = self.occupy_link(from, to, message);
+        let message = message.encode();
         for _ in 0..times {
             // Each copy has its own delay, so that messages are reordered. A narrow link is a
             // queue, and keeps their order.
-            let (address, greeting) = (address.clone(), greeting.clone());
+            let address = address.clone();
+            let greeting = greeting.clone();
             let message = message.clone();
             let least = if self.plan.value_millis > 0 { self.plan.delay } else { 1 };
             let time = sent + self.rng.random_range(least..=self.plan.delay);

@@ -44,8 +44,10 @@ impl World {
             None => format!("member {id}: no process, ended: {}\n", member.ended),
             Some(process) => {
                 let view = process.shared.view.read();
-                let (leadership, applied) = (*process.shared.leadership_tx.borrow(), &view.applied);
-                let (core, published) = (&process.core, view.snapshot.revision());
+                let leadership = *process.shared.leadership_tx.borrow();
+                let applied = &view.applied;
+                let core = &process.core;
+                let published = view.snapshot.revision();
                 format!("member {id}: {leadership:?}, {applied:?}, {published:?}, {core:?}\n")
             }
         };

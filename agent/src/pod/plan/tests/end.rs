@@ -73,7 +73,8 @@ fn the_grace_period_counts_by_the_nodes_clock() {
 
 #[test]
 fn a_stop_continues_when_the_clock_is_set_back() {
-    let (mut pod, mut observed) = (pod(one()), running_one());
+    let mut pod = pod(one());
+    let mut observed = running_one();
     pod.metadata.deletion_grace_period_seconds = Some(30);
     observed.busy.insert("a".into(), Work::Stopping(at(5030)));
     observed.shift_stops(at(1000).duration_since(at(5000)));
@@ -95,7 +96,8 @@ fn ready_pods_keep_serving_briefly_after_deletion() {
     let mut ended = observed(vec![sandbox(0, true), container("a", 0, exited(0, 999))]);
     (ended.ending_since, ended.served) = (Some(at(1000)), true);
     let unserved = Observed { served: false, ..running(at(1000)) };
-    let (until, over) = (at(1000) + SETTLE, at(1000) - SETTLE);
+    let until = at(1000) + SETTLE;
+    let over = at(1000) - SETTLE;
     let cases = vec![
         ("just asked", "True", 30, false, running(at(1000)), vec![], Some(until)),
         ("settled", "True", 30, false, running(over), vec!["stop a 29s"], None),

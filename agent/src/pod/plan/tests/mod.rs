@@ -480,7 +480,8 @@ fn init_containers_run_once_in_each_sandbox() {
         let inits = json!([{"name": "i", "restartPolicy": "Never"}, {"name": "j", "image": "new"}]);
         json!({"initContainers": inits, "containers": [{"name": "a"}], "restartPolicy": policy})
     };
-    let (done, runs) = (|| container("i", 0, exited(0, 900)), || container("j", 0, RUN));
+    let done = || container("i", 0, exited(0, 900));
+    let runs = || container("j", 0, RUN);
     let cases: [(_, _, _, &[&str]); 5] = [
         ("rebooted", "Always", vec![sandbox(1, true), done()], &["start i 1 0"]),
         ("the first was pruned", "Always", vec![sandbox(0, true), runs()], &[]),

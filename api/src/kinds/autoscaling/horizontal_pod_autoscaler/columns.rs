@@ -50,8 +50,8 @@ fn metric(spec: &Value, observed: Option<&Value>) -> String {
         "External" => "external",
         _ => return "<unknown type>".to_owned(),
     };
-    let (target, current) =
-        (&spec[source]["target"], observed.map_or(&Value::Null, |o| &o[source]["current"]));
+    let target = &spec[source]["target"];
+    let current = observed.map_or(&Value::Null, |o| &o[source]["current"]);
     let label = table::text_or(&spec[source]["name"], "");
     let label = if label.is_empty() { String::new() } else { format!("{label}: ") };
     let reading = |value: &Value, field: &str| match &value[field] {

@@ -117,7 +117,8 @@ impl Validate for Job {
         Self::validate(errors, new);
         let was_suspended = old.spec.as_ref().is_some_and(|spec| spec.suspend == Some(true));
         let started = old.status.as_ref().is_some_and(|status| status.start_time.is_some());
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
 
         // An indexed job may grow or shrink, pods and indexes together.
         let path = SPEC.child("completions");
@@ -201,7 +202,8 @@ fn generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
     let (Some(selector), Some(uid)) = (&spec.selector, &job.metadata.uid) else { return };
     let generated = generated_labels(text(&job.metadata.name), uid);
     let meta = or_default(&spec.template.metadata);
-    let (labels, path) = (or_default(&meta.labels), SPEC.child("template.metadata.labels"));
+    let labels = or_default(&meta.labels);
+    let path = SPEC.child("template.metadata.labels");
     for (key, value) in generated {
         match labels.get(key) {
             Some(given) if given == value => {}

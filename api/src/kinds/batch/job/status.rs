@@ -16,7 +16,8 @@ use crate::indexes::{self, Indexes};
 /// Checks an update of the status.
 pub(super) fn validate_update(errors: &mut Errors, job: &Job, old_job: &Job) {
     let path = Path::root("status");
-    let (new, old) = (&*or_default(&job.status), &*or_default(&old_job.status));
+    let new = &*or_default(&job.status);
+    let old = &*or_default(&old_job.status);
     errors.counts(
         &path,
         &[
@@ -159,7 +160,8 @@ fn counters(errors: &mut Errors, job: &Job, new: &JobStatus, old: &JobStatus, pa
             errors.invalid(&path.child(field), new.unwrap_or_default(), detail);
         }
     }
-    let (ready, active) = (new.ready.unwrap_or_default(), new.active.unwrap_or_default());
+    let ready = new.ready.unwrap_or_default();
+    let active = new.active.unwrap_or_default();
     if ready > active && (new.ready != old.ready || new.active != old.active) {
         errors.invalid(&path.child("ready"), ready, "cannot set more ready pods than active");
     }
@@ -173,7 +175,8 @@ fn listed_indexes(
     path: &Path<'_>,
 ) {
     let spec = or_default(&job.spec);
-    let (completed, failed) = (text(&new.completed_indexes), text(&new.failed_indexes));
+    let completed = text(&new.completed_indexes);
+    let failed = text(&new.failed_indexes);
     let completes = completed != text(&old.completed_indexes);
     let fails = new.failed_indexes != old.failed_indexes;
     let completed_path = path.child("completedIndexes");

@@ -150,7 +150,8 @@ fn policies() {
 #[test]
 fn status_updates() {
     let is = |type_: &str| json!({"type": type_, "status": "True"});
-    let (start, end) = (json!("2026-01-01T00:00:00Z"), json!("2026-01-01T00:01:00Z"));
+    let start = json!("2026-01-01T00:00:00Z");
+    let end = json!("2026-01-01T00:01:00Z");
     let running = [("/status", json!({"startTime": start, "active": 1, "ready": 1, "failed": 1}))];
     let status = |status| ("/status", status);
     let from = |old: &[(&str, serde_json::Value)], cases: &[(serde_json::Value, &[&str])]| {

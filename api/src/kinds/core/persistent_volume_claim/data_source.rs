@@ -49,7 +49,8 @@ pub(super) fn validate(errors: &mut Errors, spec: &PersistentVolumeClaimSpec, pa
     let newer = spec.data_source_ref.as_ref().map(local);
     for (field, source) in [("dataSource", &spec.data_source), ("dataSourceRef", &newer)] {
         let Some(source) = source else { continue };
-        let (path, group) = (path.child(field), text(&source.api_group));
+        let path = path.child(field);
+        let group = text(&source.api_group);
         errors.non_empty(&source.name, &path.child("name"));
         errors.non_empty(&source.kind, &path.child("kind"));
         errors.optional_format(&path.child("apiGroup"), group, names::dns1123_subdomain);

@@ -133,7 +133,8 @@ static PRINTER: Printer = Printer {
         Column::wide("VolumeMode", "File system or block device."),
     ],
     row: |object, now| {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let bound = !table::text_or(&spec["volumeName"], "").is_empty();
         let (capacity, modes) = if bound {
             (

@@ -104,10 +104,12 @@ pub(super) fn match_fields(
             format!("{what} {part} in annotation and field must match"),
         );
     };
-    let (pod, at) = (or_default(&spec.security_context), "securityContext.seccompProfile");
+    let pod = or_default(&spec.security_context);
+    let at = "securityContext.seccompProfile";
     compare("seccomp", POD_SECCOMP, seccomp(&pod.seccomp_profile), &path.child(at));
     each_container(spec, path, |container, path| {
-        let (own, name) = (or_default(&container.security_context), &container.name);
+        let own = or_default(&container.security_context);
+        let name = &container.name;
         compare(
             "seccomp",
             &format!("{SECCOMP}{name}"),

@@ -62,7 +62,8 @@ impl<'a> Summary<'a> {
 }
 
 fn summarize(pod: &Value) -> Summary<'_> {
-    let (spec, status) = (&pod["spec"], &pod["status"]);
+    let spec = &pod["spec"];
+    let status = &pod["status"];
     let mut summary = Summary {
         containers: items(&spec["containers"]).len()
             + items(&spec["initContainers"])
@@ -104,7 +105,8 @@ fn init_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) -> bool {
     for (index, status) in items(&pod["status"]["initContainerStatuses"]).iter().enumerate() {
         summary.count_restarts(status);
         let sidecar = specs.iter().any(|spec| spec["name"] == status["name"] && is_sidecar(spec));
-        let (terminated, waiting) = (&status["state"]["terminated"], &status["state"]["waiting"]);
+        let terminated = &status["state"]["terminated"];
+        let waiting = &status["state"]["waiting"];
         if !terminated.is_null() && table::number(&terminated["exitCode"]) == 0 {
             continue;
         }
@@ -138,7 +140,8 @@ fn main_containers<'a>(pod: &'a Value, summary: &mut Summary<'a>) {
     // Backwards, so that the first container has the last word.
     for status in items(&pod["status"]["containerStatuses"]).iter().rev() {
         summary.count_restarts(status);
-        let (terminated, waiting) = (&status["state"]["terminated"], &status["state"]["waiting"]);
+        let terminated = &status["state"]["terminated"];
+        let waiting = &status["state"]["waiting"];
         if let Some(reason) = waiting["reason"].as_str().filter(|reason| !reason.is_empty()) {
             summary.reason = reason.to_owned();
         } else if !terminated.is_null() {

@@ -251,7 +251,8 @@ fn ports(errors: &mut Errors, ports: &[ContainerPort], pod: &PodContext<'_>, pat
             }
             errors.invalid_each(&path.child("name"), name, messages);
         }
-        let (number, host) = (port.container_port, port.host_port.unwrap_or_default());
+        let number = port.container_port;
+        let host = port.host_port.unwrap_or_default();
         if number == 0 {
             errors.required(&path.child("containerPort"), "");
         } else {
@@ -300,7 +301,8 @@ fn resize_policies(
 ) {
     let mut seen = HashSet::new();
     for (index, policy) in policies.iter().enumerate() {
-        let (name, restart) = (policy.resource_name.as_str(), policy.restart_policy.as_str());
+        let name = policy.resource_name.as_str();
+        let restart = policy.restart_policy.as_str();
         errors.required_one_of(path, Some(name), &["cpu", "memory"]);
         errors.required_one_of(path, Some(restart), &["NotRequired", "RestartContainer"]);
         if !seen.insert(name) {

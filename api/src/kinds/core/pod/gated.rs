@@ -36,7 +36,8 @@ pub(super) fn narrower(errors: &mut Errors, rest: &mut PodSpec, old: &PodSpec, p
         }
         rest.node_selector.clone_from(&old.node_selector);
     }
-    let (new_affinity, old_affinity) = (node_affinity(rest).cloned(), node_affinity(old));
+    let new_affinity = node_affinity(rest).cloned();
+    let old_affinity = node_affinity(old);
     if new_affinity.as_ref() != old_affinity {
         if let Some(old) = old_affinity {
             let path = path.child("affinity.nodeAffinity");

@@ -155,11 +155,13 @@ impl Validate for Pod {
 
     /// Checks an update of a Pod or of the part that a subresource edits.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
-        let (new_spec, old_spec) = (&*or_default(&new.spec), &*or_default(&old.spec));
+        let new_spec = &*or_default(&new.spec);
+        let old_spec = &*or_default(&old.spec);
         annotations::kept(errors, &new.metadata, &old.metadata);
         if part == Part::Status && new_spec == old_spec {
             annotations::validate(errors, &new.metadata, new_spec, &annotations::PATH);
-            let (new, old) = (or_default(&new.status), or_default(&old.status));
+            let new = or_default(&new.status);
+            let old = or_default(&old.status);
             return status::validate(errors, &new, &old, old_spec);
         }
         // Also without a change: that is how the errors of a stored pod are found and excused.
@@ -167,7 +169,8 @@ impl Validate for Pod {
         if new_spec == old_spec {
             return;
         }
-        let (is_mirror, root) = (annotations::is_mirror(&old.metadata), Path::root(""));
+        let is_mirror = annotations::is_mirror(&old.metadata);
+        let root = Path::root("");
         match part {
             Part::Status => {
                 errors.forbidden(&Path::root("status.nodeName"), "may not be changed directly")

@@ -43,7 +43,8 @@ pub(super) fn volume_mounts(
 }
 
 fn mount_options(errors: &mut Errors, container: &Container, mount: &VolumeMount, path: &Path<'_>) {
-    let (sub_path, expression) = (text(&mount.sub_path), text(&mount.sub_path_expr));
+    let sub_path = text(&mount.sub_path);
+    let expression = text(&mount.sub_path_expr);
     descending_path(errors, sub_path, &path.child("subPath"));
     descending_path(errors, expression, &path.child("subPathExpr"));
     if !sub_path.is_empty() && !expression.is_empty() {
@@ -81,7 +82,8 @@ pub(super) fn volume_devices(
 ) {
     let mounts = list(&container.volume_mounts).iter();
     let mounted: HashSet<&str> = mounts.map(|mount| mount.mount_path.as_str()).collect();
-    let (mut names, mut paths) = (HashSet::new(), HashSet::new());
+    let mut names = HashSet::new();
+    let mut paths = HashSet::new();
     for (index, device) in list(&container.volume_devices).iter().enumerate() {
         let path = path.index(index);
         let name_path = path.child("name");

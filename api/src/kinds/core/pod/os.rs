@@ -53,7 +53,8 @@ fn windows_options(errors: &mut Errors, spec: &PodSpec, path: &Path<'_>) {
     let pod = spec.security_context.as_ref().and_then(|context| context.windows_options.as_ref());
     account(errors, pod, &path.child(FIELD));
     let of_pod = pod.and_then(|pod| pod.host_process);
-    let (mut any, mut all) = (false, true);
+    let mut any = false;
+    let mut all = true;
     each_container(spec, path, |container, path| {
         let path = path.child(FIELD);
         let own = container.security_context.as_ref().and_then(|own| own.windows_options.as_ref());

@@ -21,7 +21,8 @@ pub(super) fn default(spec: &mut PodSpec) {
     if !is_set(spec) {
         return;
     }
-    let (requested, limited) = (total(spec, |own| &own.requests), total(spec, |own| &own.limits));
+    let requested = total(spec, |own| &own.requests);
+    let limited = total(spec, |own| &own.limits);
     let pod = spec.resources.get_or_insert_default();
     let requests = pod.requests.get_or_insert_default();
     for (name, amount) in limited {

@@ -9,7 +9,8 @@ use crate::field::{Errors, Path, list, or_default};
 pub(super) fn validate(errors: &mut Errors, new: &PodSpec, old: &PodSpec) {
     let path = Path::root("spec");
     let all = same_containers(errors, &new.containers, &old.containers, "containers");
-    let (new_init, old_init) = (list(&new.init_containers), list(&old.init_containers));
+    let new_init = list(&new.init_containers);
+    let old_init = list(&old.init_containers);
     if !same_containers(errors, new_init, old_init, "initContainers") || !all {
         return;
     }
@@ -68,7 +69,8 @@ fn same_containers(errors: &mut Errors, new: &[Container], old: &[Container], wh
 /// Refuses to remove requests and limits. They can be changed and added, but not
 /// every runtime can remove a limit.
 fn kept(errors: &mut Errors, new: &Container, old: &Container, path: &Path<'_>) {
-    let (new, old) = (or_default(&new.resources), or_default(&old.resources));
+    let new = or_default(&new.resources);
+    let old = or_default(&old.resources);
     let lists = [("limits", &new.limits, &old.limits), ("requests", &new.requests, &old.requests)];
     for (what, new, old) in lists {
         let gone = old.iter().flat_map(|old| old.keys()).any(|name| {

@@ -140,7 +140,8 @@ pub(super) fn requirements(
         let path = claims.index(index);
         errors.portability(|errors| {
             // No request means all requests of the claim.
-            let (request, earlier) = (text(&claim.request), seen.entry(&claim.name).or_default());
+            let request = text(&claim.request);
+            let earlier = seen.entry(&claim.name).or_default();
             errors.optional_format(&path.child("request"), request, names::dns1123_label);
             if !earlier.insert(request) || (earlier.len() > 1 && earlier.contains("")) {
                 errors.duplicate(&path, claim.name.as_str());
@@ -190,9 +191,10 @@ fn amounts(errors: &mut Errors, set: &ResourceRequirements, path: &Path<'_>) {
 
 /// Checks requests against limits.
 fn consistent(errors: &mut Errors, requirements: &ResourceRequirements, path: &Path<'_>) {
-    let (limits, requests) =
-        (&*or_default(&requirements.limits), &*or_default(&requirements.requests));
-    let (limits_path, requests_path) = (path.child("limits"), path.child("requests"));
+    let limits = &*or_default(&requirements.limits);
+    let requests = &*or_default(&requirements.requests);
+    let limits_path = path.child("limits");
+    let requests_path = path.child("requests");
     for (name, request) in requests {
         let overcommits = overcommits(name);
         let Some(limit) = limits.get(name) else {

@@ -148,7 +148,8 @@ fn pod_affinity_term(errors: &mut Errors, term: &PodAffinityTerm, path: &Path<'_
     for name in list(&term.namespaces) {
         errors.format(&path.child("namespace"), name, names::dns1123_label);
     }
-    let (equal, unequal) = (list(&term.match_label_keys), list(&term.mismatch_label_keys));
+    let equal = list(&term.match_label_keys);
+    let unequal = list(&term.mismatch_label_keys);
     errors.portability(|errors| {
         label_keys(errors, equal, unequal, term.label_selector.as_ref(), path)
     });
@@ -164,8 +165,10 @@ pub(crate) fn tolerations(errors: &mut Errors, tolerations: &[Toleration], path:
 }
 
 fn toleration_rules(errors: &mut Errors, toleration: &Toleration, path: &Path<'_>) {
-    let (key, operator) = (text(&toleration.key), text(&toleration.operator));
-    let (value, effect) = (text(&toleration.value), text(&toleration.effect));
+    let key = text(&toleration.key);
+    let operator = text(&toleration.operator);
+    let value = text(&toleration.value);
+    let effect = text(&toleration.effect);
     if !key.is_empty() {
         meta::label_key(errors, key, &path.child("key"));
     } else if operator != "Exists" {

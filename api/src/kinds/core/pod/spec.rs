@@ -17,7 +17,8 @@ const INT32_MAX: i64 = i32::MAX as i64;
 pub(crate) fn validate_template(errors: &mut Errors, template: &PodTemplateSpec, path: &Path<'_>) {
     // Upstream leaves `metadata` out of these paths.
     meta::template_meta(errors, template.metadata.as_ref(), path);
-    let (annotations, path) = (path.child("annotations"), path.child("spec"));
+    let annotations = path.child("annotations");
+    let path = path.child("spec");
     let spec = &*or_default(&template.spec);
     validate(errors, spec, &path);
     errors.portability(|errors| {

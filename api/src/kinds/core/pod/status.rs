@@ -27,7 +27,8 @@ pub(crate) fn prepare(new: &mut Value, old: &Value) {
             new.put(&[field], value.clone());
         }
     };
-    let (new, old) = (new.place(&["status"]), &old["status"]);
+    let new = new.place(&["status"]);
+    let old = &old["status"];
     keep(new, old, "qosClass");
     keep(new, old, "observedGeneration");
     let known: HashMap<_, _> =
@@ -123,7 +124,8 @@ fn addresses(errors: &mut Errors, status: &PodStatus) {
 
 fn claims(errors: &mut Errors, status: &PodStatus, spec: &PodSpec) {
     let known: HashSet<_> = list(&spec.resource_claims).iter().map(|claim| &claim.name).collect();
-    let (path, mut seen) = (STATUS.child("resourceClaimStatuses"), HashSet::new());
+    let path = STATUS.child("resourceClaimStatuses");
+    let mut seen = HashSet::new();
     for (index, claim) in list(&status.resource_claim_statuses).iter().enumerate() {
         let path = path.index(index);
         let path = path.child("name");

@@ -32,8 +32,8 @@ pub(super) fn main(errors: &mut Errors, new_spec: &PodSpec, old_spec: &PodSpec) 
     if errors.len() > before {
         return;
     }
-    let (new_tolerations, old_tolerations) =
-        (list(&new_spec.tolerations), list(&old_spec.tolerations));
+    let new_tolerations = list(&new_spec.tolerations);
+    let old_tolerations = list(&old_spec.tolerations);
     added_tolerations(errors, new_tolerations, old_tolerations, &path.child("tolerations"));
     gated::gates(errors, new_spec, old_spec, &path);
 
@@ -93,9 +93,11 @@ fn added_tolerations(errors: &mut Errors, new: &[Toleration], old: &[Toleration]
 
 /// Fields in which two specifications differ, each with both values.
 fn difference(new: &PodSpec, old: &PodSpec) -> String {
-    let (new, old) = (json(new), json(old));
+    let new = json(new);
+    let old = json(old);
     let empty = serde_json::Map::new();
-    let (new, old) = (new.as_object().unwrap_or(&empty), old.as_object().unwrap_or(&empty));
+    let new = new.as_object().unwrap_or(&empty);
+    let old = old.as_object().unwrap_or(&empty);
     let mut lines = Vec::new();
     for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(*name))) {
         if new.get(name) == old.get(name) {

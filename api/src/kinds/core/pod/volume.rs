@@ -35,7 +35,8 @@ pub(super) fn volumes(errors: &mut Errors, volumes: &[Volume], path: &Path<'_>) 
 
 /// Checks the rules that need a pod, which templates may break.
 pub(super) fn in_pod(errors: &mut Errors, pod: &str, spec: &PodSpec) {
-    let (volumes, path) = (list(&spec.volumes), Path::root("spec.volumes"));
+    let volumes = list(&spec.volumes);
+    let path = Path::root("spec.volumes");
     let claim_of =
         |volume: &Volume| volume.ephemeral.as_ref().map(|_| format!("{pod}-{}", volume.name));
     let created: HashSet<String> = volumes.iter().filter_map(claim_of).collect();

@@ -145,18 +145,21 @@ impl Validate for Service {
             return;
         }
         Self::validate(errors, new);
-        let (new, old) = (or_default(&new.spec), or_default(&old.spec));
-        let (had, has) = (has_address(&old), has_address(&new));
+        let new = or_default(&new.spec);
+        let old = or_default(&old.spec);
+        let had = has_address(&old);
+        let has = has_address(&new);
         if had && has {
-            let (new_ip, old_ip) = (text(&new.cluster_ip), text(&old.cluster_ip));
+            let new_ip = text(&new.cluster_ip);
+            let old_ip = text(&old.cluster_ip);
             if !old_ip.is_empty() && new_ip != old_ip {
                 // Upstream reports the list first, then the field that mirrors it.
                 let path = SPEC.child("clusterIPs");
                 errors.invalid(&path.index(0), json(list(&new.cluster_ips)), IMMUTABLE_IP);
                 errors.invalid(&SPEC.child("clusterIP"), new_ip, IMMUTABLE_IP);
             }
-            let (new_family, old_family) =
-                (list(&new.ip_families).first(), list(&old.ip_families).first());
+            let new_family = list(&new.ip_families).first();
+            let old_family = list(&old.ip_families).first();
             if !matches!(old_ip, "" | "None") && old_family.is_some() && new_family != old_family {
                 let path = SPEC.child("ipFamilies");
                 let detail = "may not change once set";
@@ -164,7 +167,8 @@ impl Validate for Service {
             }
         }
         if text(&old.type_) == "LoadBalancer" && text(&new.type_) == "LoadBalancer" {
-            let (new, old) = (&new.load_balancer_class, &old.load_balancer_class);
+            let new = &new.load_balancer_class;
+            let old = &old.load_balancer_class;
             if new != old {
                 let detail = "may not change once set";
                 errors.invalid(&SPEC.child("loadBalancerClass"), text(new), detail);
@@ -197,7 +201,8 @@ fn annotations(errors: &mut Errors, service: &Service) {
     const MODE: &str = "service.kubernetes.io/topology-mode";
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
     const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-    let (all, spec) = (or_default(&service.metadata.annotations), or_default(&service.spec));
+    let all = or_default(&service.metadata.annotations);
+    let spec = or_default(&service.spec);
     let path = Path::root("metadata.annotations");
     if let (Some(mode), Some(hints)) = (all.get(MODE), all.get(HINTS))
         && mode != hints

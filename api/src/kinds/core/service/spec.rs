@@ -73,7 +73,8 @@ fn ports(errors: &mut Errors, spec: &ServiceSpec) {
         errors.required(&path, "");
     }
     let mut port_names = BTreeSet::new();
-    let (mut numbers, mut node_ports) = (HashSet::new(), HashSet::new());
+    let mut numbers = HashSet::new();
+    let mut node_ports = HashSet::new();
     for (index, port) in ports.iter().enumerate() {
         let item = path.index(index);
         port_rules(errors, port, ports.len() > 1, &mut port_names, spec, &item);

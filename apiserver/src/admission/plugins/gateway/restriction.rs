@@ -29,7 +29,8 @@ impl Plugin for GatewayRestriction {
             return Ok(());
         }
         let info = request.info;
-        let (old, new) = (request.metadata(request.old_or_null())?, request.metadata(object)?);
+        let old = request.metadata(request.old_or_null())?;
+        let new = request.metadata(object)?;
         let is_marked = |key| {
             label(&new, key) == Some(NAME)
                 && (request.old.is_none() || label(&old, key) == Some(NAME))
@@ -119,7 +120,9 @@ fn fits_frontend(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiE
 
 /// Finds the Gateway or IngressClass whose Service has this name.
 fn frontend(request: &Attributes<'_>, service: &ObjectMeta) -> Result<Option<Frontend>, ApiError> {
-    let (objects, namespace, name) = (request.objects, &request.info.namespace, &request.info.name);
+    let objects = request.objects;
+    let namespace = &request.info.namespace;
+    let name = &request.info.name;
     if namespace == NAMESPACE && name == INGRESS_SERVICE {
         // Ingresses are served without the class, too.
         let class = objects.get("networking.k8s.io", "ingressclasses", "", CLASS);

@@ -22,8 +22,9 @@ impl Plugin for RouteWarnings {
 }
 
 fn missing(request: &Attributes<'_>, target: &Value) -> Option<String> {
-    let (namespace, kind, name) =
-        (request.namespace(), text(&target["kind"]), text(&target["name"]));
+    let namespace = request.namespace();
+    let kind = text(&target["kind"]);
+    let name = text(&target["name"]);
     let (group, resource) = match kind {
         "Namespace" => {
             let advice = format!("name {namespace}, or create the policy in {name}");

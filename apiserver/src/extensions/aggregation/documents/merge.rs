@@ -181,9 +181,11 @@ mod tests {
             r#"{"definitions": {"a": 1}, "resources": [{"name": "a", "verbs": "get"}]}"#,
             r#"{"paths": {"apis/b.example/v1": "x"}, "resources": [7]}"#,
         ];
-        let (remote, own) = (remote("b.example", "v1"), json!({"definitions": {}, "paths": {}}));
+        let remote = remote("b.example", "v1");
+        let own = json!({"definitions": {}, "paths": {}});
         for answer in answers {
-            let (mut merged, mut protobuf) = (own.clone(), Vec::new());
+            let mut merged = own.clone();
+            let mut protobuf = Vec::new();
             merge_v2(&mut merged, answer.as_bytes());
             merge_v3(&mut merged, &remote, answer.as_bytes());
             merge_v2_protobuf(&mut protobuf, answer.as_bytes());

@@ -45,7 +45,8 @@ fn judge(
     key: Option<&str>,
     now: Timestamp,
 ) -> Vec<Finding> {
-    let (mut found, mut keyless) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut keyless = Vec::new();
     for (place, Report { name, backups, volume_backups, .. }) in reports.iter().enumerate() {
         for (kind, backups) in [("objects", backups), ("volumes", volume_backups)] {
             let Some(backups) = backups else { continue };
@@ -171,8 +172,8 @@ mod tests {
             (json!({"name": "a", "volumeBackups": {"error": "full"}}), Some("1"), &[Error]),
             (json!({"name": "b", "backups": made}), Some("1"), &[Ok, Error]),
         ] {
-            let (reports, events) =
-                ([from_value(report).unwrap()], [from_value(failure.clone()).unwrap()]);
+            let reports = [from_value(report).unwrap()];
+            let events = [from_value(failure.clone()).unwrap()];
             let found = judge(&reports, &events, key, Timestamp::now());
             assert_eq!(Vec::from_iter(found.iter().map(|it| it.level)), expected, "{found:?}");
         }

@@ -179,7 +179,8 @@ fn nodes(cluster: &Cluster) -> Vec<Finding> {
         let renewed = lease.and_then(|lease| Some(lease.spec.as_ref()?.renew_time.as_ref()?.0));
         let ahead = renewed.map(|renewed| renewed.duration_since(cluster.now).as_secs());
         if let Some(ahead) = ahead.filter(|ahead| ahead.abs() > CLOCK_SECONDS) {
-            let (by, direction) = (ahead.abs(), if ahead > 0 { "ahead" } else { "behind" });
+            let by = ahead.abs();
+            let direction = if ahead > 0 { "ahead" } else { "behind" };
             found.push(Finding::warning(
                 &subject,
                 format!("its clock is about {by}s {direction}"),
@@ -195,7 +196,8 @@ fn shared_addresses(nodes: &[Node]) -> Vec<Finding> {
     let mut owners = HashMap::new();
     let running = nodes.iter().filter(|node| is_ready(node) && !is_hollow(node));
     let found = running.filter_map(|node| {
-        let (name, address) = (node.metadata.name.as_ref()?, internal_ips(node)?.primary());
+        let name = node.metadata.name.as_ref()?;
+        let address = internal_ips(node)?.primary();
         let message = format!("has the address {address}, like {}", owners.insert(address, name)?);
         let fix = "give each the address that other machines reach with --node-ip";
         Some(Finding::error(format!("node {name}"), message, fix))
@@ -265,7 +267,8 @@ fn recent_crash(container: &ContainerStatus, now: Timestamp) -> Option<String> {
     /// Seconds that an exit may take to reach the pod's status.
     const DELAY: i64 = 5;
     let ContainerStatus { name, restart_count, state, last_state, .. } = container;
-    let (state, last) = (state.as_ref()?, last_state.as_ref()?.terminated.as_ref()?);
+    let state = state.as_ref()?;
+    let last = last_state.as_ref()?.terminated.as_ref()?;
     let ran = last.finished_at.as_ref()?.0.duration_since(last.started_at.as_ref()?.0).as_secs();
     let may_repeat = match &state.running {
         Some(run) => now.duration_since(run.started_at.as_ref()?.0).as_secs() <= ran + DELAY,

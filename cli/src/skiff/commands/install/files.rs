@@ -278,7 +278,8 @@ mod tests {
 
     #[test]
     fn a_removal_leaves_what_was_there_before() {
-        let (programs, prefix) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let programs = tempfile::tempdir().unwrap();
+        let prefix = tempfile::tempdir().unwrap();
         let program = programs.path().join("skiff");
         fs::write(&program, "program").unwrap();
         let prefix = prefix.path();
@@ -305,7 +306,8 @@ mod tests {
     #[test]
     fn an_upgrade_and_a_first_installation_can_be_undone() {
         let dir = tempfile::tempdir().unwrap();
-        let (program, prefix) = (dir.path().join("skiff"), dir.path().join("prefix"));
+        let program = dir.path().join("skiff");
+        let prefix = dir.path().join("prefix");
         let files = plan_files(&prefix, &program).unwrap();
         let [first, upgrade] = ["old", "newer"].map(|version| {
             fs::write(&program, version).unwrap();

@@ -272,9 +272,11 @@ async fn ensure_services(
         systemd::reload().await?;
     }
     let had_service = Service::ALL.iter().any(|service| service.settings().exists());
-    let (mut acted, mut touched) = (false, Vec::new());
+    let mut acted = false;
+    let mut touched = Vec::new();
     for service in Service::ALL {
-        let (is_wanted, unit) = (wanted == Some(service), service.unit());
+        let is_wanted = wanted == Some(service);
+        let unit = service.unit();
         if is_wanted || service.settings().exists() {
             warn_of_other_copy(service, own).await;
         }
@@ -284,7 +286,8 @@ async fn ensure_services(
         if is_wanted && systemd::unit_path(service).await?.is_empty() {
             bail!("systemd does not find {unit}; run `skiff install --prefix {LOCAL}` first");
         }
-        let (settings, state) = (read_settings(service)?, systemd::state(service).await?);
+        let settings = read_settings(service)?;
+        let state = systemd::state(service).await?;
         let is_first = settings.is_none() && !state.active;
         let agent = if is_wanted { promotion::predecessor(service).await? } else { None };
         let mut joining = None;
@@ -374,7 +377,9 @@ async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
 async fn warn_of_other_copy(service: Service, own: &Path) {
     let Some(other) = systemd::prefix_of(service).await else { return };
     if !skiff_files::is_same_place(&other, own) {
-        let (unit, quoted, other) = (service.unit(), skiff_advice::quote(&other), other.display());
+        let unit = service.unit();
+        let quoted = skiff_advice::quote(&other);
+        let other = other.display();
         let fix = match own == Path::new(PACKAGED) {
             true => format!(
                 "`{} uninstall --prefix {quoted} --keep-data` hands it to the package",

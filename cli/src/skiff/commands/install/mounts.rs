@@ -17,7 +17,8 @@ use crate::skiff::args::DATA_DIR;
 /// whether it has changed.
 pub(super) fn ensure(service: Service, data_dir: Option<&Path>) -> anyhow::Result<bool> {
     let dir = Path::new("/etc/systemd/system").join(format!("{}.d", service.unit()));
-    let (path, desired) = (dir.join("skiff-mounts.conf"), data_dir.and_then(drop_in));
+    let path = dir.join("skiff-mounts.conf");
+    let desired = data_dir.and_then(drop_in);
     if fs::read_to_string(&path).ok() == desired {
         return Ok(false);
     }

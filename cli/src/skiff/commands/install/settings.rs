@@ -37,7 +37,8 @@ pub(super) fn unset(
     all: &ArgMatches,
     text: &str,
 ) -> anyhow::Result<Vec<String>> {
-    let (mut variables, mut rest) = (Vec::new(), text.to_owned());
+    let mut variables = Vec::new();
+    let mut rest = text.to_owned();
     for name in all.get_many::<String>(UNSET).into_iter().flatten() {
         let name = name.trim_start_matches('-');
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));

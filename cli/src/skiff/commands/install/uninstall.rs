@@ -22,7 +22,8 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
         prefix.filter(|dir| !is_same_place(dir, Path::new(PACKAGED)) || files::has_record(dir));
     let is_named = args.prefix.is_some() || prefix.is_none();
     let own = prefix.clone().unwrap_or_else(|| PACKAGED.into());
-    let (mut found, mut handed_over) = (false, Vec::new());
+    let mut found = false;
+    let mut handed_over = Vec::new();
     for service in Service::ALL.into_iter().filter(|service| service.settings().exists()) {
         preflight::need_root("skiff uninstall")?;
         let has_unit = |dir: &Path| dir.join("lib/systemd/system").join(service.unit()).exists();
@@ -74,8 +75,8 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let has_service = Service::ALL.iter().any(|service| service.settings().exists());
     if !args.keep_data && !has_service && preflight::is_data_dir(Path::new(DATA_DIR)) {
         let first = if own_program()?.exists() { "" } else { "with another copy of Skiff, " };
-        let (skiff, flag) =
-            (crate::advice::skiff(), skiff_advice::DATA_DIR.with(Path::new(DATA_DIR)));
+        let skiff = crate::advice::skiff();
+        let flag = skiff_advice::DATA_DIR.with(Path::new(DATA_DIR));
         println!(
             "skiff: {DATA_DIR} remains; {first}`{skiff} down --purge{flag}` erases it, with its volumes"
         );

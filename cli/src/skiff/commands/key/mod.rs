@@ -85,7 +85,9 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
 
 /// Gives the key in `file` to the master in `dir`, or to all masters of a lab. They need not run.
 fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()> {
-    let (keys, masters, shown) = (access::keys(dir)?, master_dirs(dir)?, file.display());
+    let keys = access::keys(dir)?;
+    let masters = master_dirs(dir)?;
+    let shown = file.display();
     let (key, verb) = match file.exists() {
         true => (adopt(file, &keys)?, "read"),
         false => {

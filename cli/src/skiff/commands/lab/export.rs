@@ -196,7 +196,8 @@ fn portable(mut object: Value) -> Option<Value> {
     let kind = &*object["kind"].as_str()?.to_owned();
     let meta = object.place(&["metadata"]).take();
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
-    let (name, namespace) = (text("name"), text("namespace"));
+    let name = text("name");
+    let namespace = text("namespace");
     let secret_type = object["type"].as_str().unwrap_or_default();
     let is_made = meta["ownerReferences"].is_array()
         || namespace.starts_with("kube-")

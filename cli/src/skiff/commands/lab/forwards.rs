@@ -39,7 +39,8 @@ pub(super) fn of_ingress(ingress: &Value) -> Vec<Forward> {
 /// `routes` are the HTTPRoutes of all namespaces.
 pub(super) fn of_gateway(gateway: &Value, routes: &[Value]) -> Vec<Forward> {
     let [namespace, name] = ["namespace", "name"].map(|field| text(&gateway["metadata"][field]));
-    let (service, mut forwards) = (service_name(name), Vec::new());
+    let service = service_name(name);
+    let mut forwards = Vec::new();
     for listener in items(&gateway["spec"]["listeners"]) {
         let Some(Ok(port)) = listener["port"].as_u64().map(u16::try_from) else { continue };
         let is_attached = |route: &&Value| {

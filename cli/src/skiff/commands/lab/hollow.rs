@@ -35,8 +35,8 @@ pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
 /// Waits until this many hollow nodes take pods.
 pub(super) async fn ready(client: Client, count: u32) -> anyhow::Result<()> {
     let hollow = Config::default().labels(HOLLOW);
-    let (mut nodes, mut ready) =
-        (Reflector::new(Api::<Node>::all(client), hollow), BTreeSet::new());
+    let mut nodes = Reflector::new(Api::<Node>::all(client), hollow);
+    let mut ready = BTreeSet::new();
     while ready.len() < count as usize {
         if let Change::Put(node) = nodes.next().await
             && is_ready(&node)

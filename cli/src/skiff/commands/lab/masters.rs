@@ -68,7 +68,8 @@ pub(super) async fn need_api(lab: &Lab) -> anyhow::Result<Client> {
 
 /// This program as `skiffctl`, for the lab's administrator.
 pub(super) fn skiffctl(lab: &Lab) -> anyhow::Result<Command> {
-    let (admin, own) = (access::read(&lab.plan.dir)?, lab.plan.dir.join("internal.kubeconfig"));
+    let admin = access::read(&lab.plan.dir)?;
+    let own = lab.plan.dir.join("internal.kubeconfig");
     let text = render(&admin.server, &admin.ca_pem, ADMIN, &admin.identity)?;
     skiff_files::ensure(&own, text.as_bytes(), skiff_files::Access::Private)
         .with_context(|| format!("cannot write {}", own.display()))?;
@@ -83,7 +84,8 @@ pub(super) fn balancer(dir: PathBuf, masters: Vec<SocketAddr>) -> LoadBalancer {
     // because the lab may have been recreated with other keys.
     let clients: Arc<Mutex<HashMap<SocketAddr, Client>>> = Arc::default();
     LoadBalancer::with_health_check(masters, move |master| {
-        let (dir, clients) = (dir.clone(), Arc::clone(&clients));
+        let dir = dir.clone();
+        let clients = Arc::clone(&clients);
         Box::pin(async move {
             let known = clients.lock().get(&master).cloned();
             let client =

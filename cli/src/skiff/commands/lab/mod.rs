@@ -168,7 +168,8 @@ async fn clean(lab: &Lab, node: &Machine) -> anyhow::Result<()> {
     let own = skiff_lab::netns::path(&node.namespace);
     let is_inside = skiff_files::is_same_place(&own, Path::new("/proc/self/ns/net"));
     anyhow::ensure!(is_inside, "this command is for {}'s own network namespace", node.name);
-    let (data_dir, docker_socket) = (lab.plan.data_dir(node), lab.plan.docker_socket(node));
+    let data_dir = lab.plan.data_dir(node);
+    let docker_socket = lab.plan.docker_socket(node);
     super::down::run_with(DownArgs { data_dir, docker_socket, purge: false }, true).await
 }
 

@@ -107,7 +107,8 @@ async fn open_ports(
     objects: Vec<Object>,
     mut wanted: Option<u16>,
 ) -> anyhow::Result<Vec<Vec<String>>> {
-    let (mut rows, is_alone) = (Vec::new(), objects.len() == 1);
+    let mut rows = Vec::new();
+    let is_alone = objects.len() == 1;
     for Object { kind, namespace, name, forwards } in objects {
         let mut row =
             |label, url| rows.push(vec![namespace.clone(), format!("{kind}/{name}"), label, url]);
@@ -172,7 +173,8 @@ fn choose(mut all: Vec<Object>, wanted: &str, namespace: Option<&str>) -> anyhow
 }
 
 async fn objects(client: &Client) -> anyhow::Result<Vec<Object>> {
-    let (routes, mut objects) = (list(client, ROUTES).await?, Vec::new());
+    let routes = list(client, ROUTES).await?;
+    let mut objects = Vec::new();
     for ([kind, ..], path) in KINDS {
         for object in list(client, path).await? {
             let has = |pointer| object.pointer(pointer).is_some();

@@ -121,7 +121,8 @@ async fn confirm_loss(client: &Client, machines: &[Machine]) -> anyhow::Result<(
 }
 
 fn need_no_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
-    let (name, volumes) = (&machine.name, Vec::from_iter(power::volumes(lab, machine)));
+    let name = &machine.name;
+    let volumes = Vec::from_iter(power::volumes(lab, machine));
     ensure!(
         volumes.is_empty(),
         "{name} has the files of the volumes {}; move them with `skiffctl volume move --from {name}`, or lose them with --force",
@@ -174,7 +175,8 @@ async fn follow_masters(lab: &Lab) -> anyhow::Result<()> {
 
 /// Drains a machine that works as a node.
 async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<()> {
-    let (api, name) = (Api::<Node>::all(client.clone()), &machine.name);
+    let api = Api::<Node>::all(client.clone());
+    let name = &machine.name;
     let runs_pods = lab.is_node(machine) && lab.pid(machine).is_some();
     if runs_pods && api.get_opt(name).await?.as_ref().is_some_and(is_ready) {
         let runs = slow::mode(lab).await.paused.is_empty();
@@ -196,7 +198,9 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
 
 /// Deletes a machine's Nodes and their pods.
 async fn delete_nodes(client: &Client, machine: &Machine) -> anyhow::Result<()> {
-    let (api, name, all) = (Api::<Node>::all(client.clone()), &machine.name, ListParams::default());
+    let api = Api::<Node>::all(client.clone());
+    let name = &machine.name;
+    let all = ListParams::default();
     let mut nodes = api.list(&all).await?;
     nodes.retain(
         |it| if machine.role == Role::Hollow { is_hollow(it) } else { it.name_any() == *name },
@@ -219,7 +223,8 @@ async fn delete_nodes(client: &Client, machine: &Machine) -> anyhow::Result<()> 
 fn warn_if_even(lab: &Lab) {
     let masters = lab.plan.size().masters;
     if masters.is_multiple_of(2) {
-        let (quorum, fewer) = (masters / 2 + 1, masters - 1);
+        let quorum = masters / 2 + 1;
+        let fewer = masters - 1;
         eprintln!(
             "skiff: {masters} masters need {quorum} for a quorum, so they are no safer than {fewer}"
         );

@@ -32,7 +32,9 @@ use crate::skiffctl::shared::output::columns;
 const PODS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Result<()> {
-    let (states, name, began) = (States::of(lab, lock), &args.state.name, Instant::now());
+    let states = States::of(lab, lock);
+    let name = &args.state.name;
+    let began = Instant::now();
     let dir = &lab.plan.dir;
     if args.list {
         let mut rows = vec![vec!["NAME".to_owned(), "AGE".to_owned()]];
@@ -65,7 +67,8 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
 }
 
 pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<()> {
-    let (states, began) = (States::of(lab, lock), Instant::now());
+    let states = States::of(lab, lock);
+    let began = Instant::now();
     up::need_docker(lab)?;
     // A router that does not start must fail the reset before it begins.
     lab.connect(&[])?;

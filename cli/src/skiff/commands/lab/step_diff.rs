@@ -135,7 +135,8 @@ fn summary(lines: &[Line<'_>]) -> Vec<String> {
 fn parse(diff: &[String]) -> Vec<Line<'_>> {
     // The keys above the line, with their columns.
     let mut open: Vec<(usize, &str)> = Vec::new();
-    let (mut lines, mut item) = (Vec::new(), 0);
+    let mut lines = Vec::new();
+    let mut item = 0;
     for text in diff {
         let yaml = text.get(2..).unwrap_or_default();
         let entry = yaml.trim_start();

@@ -90,7 +90,8 @@ impl Layout {
     fn saw(self, saw: &[String]) -> Vec<String> {
         let mut lines = Vec::new();
         for (index, entry) in saw.iter().enumerate() {
-            let (entry, left) = (self.wrap(entry, WIDTH - LABEL, 2), saw.len() - index);
+            let entry = self.wrap(entry, WIDTH - LABEL, 2);
+            let left = saw.len() - index;
             // Unless this entry is the last, one line is kept for the number of the others.
             if !self.is_full && lines.len() + entry.len() + usize::from(left > 1) > SAW_LINES {
                 lines.push(format!("… and {left} more"));
@@ -125,7 +126,8 @@ impl Layout {
 
     /// Breaks a text between words into at `most` lines. Later ones are indented.
     fn wrap(self, text: &str, width: usize, most: usize) -> Vec<String> {
-        let (mut lines, mut line) = (Vec::new(), String::new());
+        let mut lines = Vec::new();
+        let mut line = String::new();
         for word in text.split(' ') {
             let fits = line.chars().count() + word.chars().count() < width;
             if line.is_empty() {
@@ -193,7 +195,8 @@ mod tests {
     #[test]
     fn a_report_is_brief_unless_it_is_the_schedulers() {
         let diff = vec!["  status:".into(), "+   phase: Running".into()];
-        let (actor, action) = ("agent".into(), "reports".into());
+        let actor = "agent".into();
+        let action = "reports".into();
         let step = Step { number: 3, actor, action, diff, ..long_step() };
         assert_eq!(SHORT.step(&step), ["Step 3: agent reports: phase=Running"]);
         assert!(FULL.step(&step).len() > 2);

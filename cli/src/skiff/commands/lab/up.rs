@@ -282,7 +282,8 @@ async fn forget(dir: &Path, master: &Machine) -> anyhow::Result<()> {
 
 /// Merges the administrator into the lab's kubeconfig. The lab works without that file.
 fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
-    let (admin, path) = (access::read(&lab.plan.dir)?, lab.kubeconfig());
+    let admin = access::read(&lab.plan.dir)?;
+    let path = lab.kubeconfig();
     let login = Login::Renewal(&admin.identity);
     let own = Entries { server: &admin.server, server_name: None, ca_pem: &admin.ca_pem, login };
     if let Err(error) = own.merge_into(&path) {

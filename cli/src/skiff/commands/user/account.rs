@@ -62,7 +62,8 @@ pub(super) async fn add(client: &Client, user: &str, changes: &Changes) -> anyho
     for object in &objects::of_user(user) {
         create(client, object).await?;
     }
-    let (params, mut hard) = (PatchParams::default(), Map::new());
+    let params = PatchParams::default();
+    let mut hard = Map::new();
     if let Some(pods) = changes.pods {
         let quota = quotas(client, user).get(NAME).await?;
         hard = objects::plan_growth(&json!(quota.spec.and_then(|spec| spec.hard)), pods);
@@ -149,7 +150,8 @@ pub(super) async fn remove(
 /// Takes back the rights that a user has passed on, such as to an account whose token the user
 /// holds. Deleting would not do: a binding with a finalizer stays in force.
 async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
-    let (api, nobody) = (bindings(client, user), Patch::Merge(json!({"subjects": null})));
+    let api = bindings(client, user);
+    let nobody = Patch::Merge(json!({"subjects": null}));
     for _ in 0..PASSES {
         let mut granting = api.list(&ListParams::default()).await?;
         granting.retain(|binding| binding.subjects.iter().flatten().next().is_some());
@@ -166,8 +168,8 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
                     subject.kind, subject.name
                 );
                 if let Some(home) = &subject.namespace {
-                    let (account, binding) =
-                        (format!("{home}:{}", subject.name), format!("{user}/{name}"));
+                    let account = format!("{home}:{}", subject.name);
+                    let binding = format!("{user}/{name}");
                     eprintln!(
                         "warning: pods of {account:?} lose the rights of {binding:?}; adding {user} again does not restore them"
                     );

@@ -120,9 +120,11 @@ async fn run_in(dir: &Path, action: Action) -> anyhow::Result<()> {
 }
 
 async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
-    let (ca_pem, users) = (access::read(dir)?.ca_pem, expand(&args.names, args.count)?);
+    let ca_pem = access::read(dir)?.ca_pem;
+    let users = expand(&args.names, args.count)?;
     // Check all names before the first change.
-    let (mut files, mut known) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut known = 0;
     std::fs::create_dir_all(&args.output)
         .with_context(|| format!("cannot make the directory {}", args.output.display()))?;
     for user in &users {
@@ -145,7 +147,8 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
         .chain([(objects::DISK, args.ephemeral_storage)])
         .filter_map(|(resource, amount)| Some((resource.to_owned(), Value::from(amount?))))
         .collect();
-    let (changes, days) = (&Changes { hard, pods: args.pods, revoke: args.revoke }, args.days);
+    let changes = &Changes { hard, pods: args.pods, revoke: args.revoke };
+    let days = args.days;
 
     let grants = Grants::read(client).await?;
     users.iter().for_each(|user| grants.warn_at_addition(user));

@@ -127,7 +127,8 @@ pub(super) fn with_disk_defaults(mut limits: Value) -> Value {
 
 /// The limits among `observed` that have to rise, so that a user can run this many pods.
 pub(super) fn plan_growth(observed: &Value, pods: u32) -> Map<String, Value> {
-    let (observed, mut desired) = (quota::parse(observed), quota::parse(&room_for(pods).into()));
+    let observed = quota::parse(observed);
+    let mut desired = quota::parse(&room_for(pods).into());
     desired
         .retain(|name, amount| pods > PODS && observed.get(name).is_some_and(|it| *it < *amount));
     desired.into_iter().map(|(name, amount)| (name, Value::from(amount.to_string()))).collect()
@@ -135,7 +136,8 @@ pub(super) fn plan_growth(observed: &Value, pods: u32) -> Map<String, Value> {
 
 /// The limits on objects and disk space that suit a number of pods.
 fn room_for(pods: u32) -> Map<String, Value> {
-    let (times, mut hard) = (u64::from(pods.div_ceil(PODS)), Map::new());
+    let times = u64::from(pods.div_ceil(PODS));
+    let mut hard = Map::new();
     for (group, count, plurals) in COUNTS {
         for plural in plurals.split(' ') {
             hard.insert(format!("count/{plural}{group}"), (count * times).to_string().into());

@@ -86,7 +86,8 @@ async fn apply_all(session: &Session, text: &str) -> anyhow::Result<Value> {
     let mut results = Vec::new();
     for manifest in objects {
         let object = &manifest.object;
-        let (api_version, kind) = (object["apiVersion"].clone(), object["kind"].clone());
+        let api_version = object["apiVersion"].clone();
+        let kind = object["kind"].clone();
         let wanted = object["metadata"].clone();
         let (done, error, metadata) = match apply_one(session, manifest).await {
             Ok((done, live)) => (Some(done), None, live["metadata"].clone()),

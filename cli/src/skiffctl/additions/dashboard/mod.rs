@@ -97,8 +97,8 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
             eprintln!("No browser started ({error}); open the address yourself.")
         })
     });
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let serve = async {
         loop {
             tokio::select! {

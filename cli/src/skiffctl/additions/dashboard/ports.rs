@@ -57,7 +57,8 @@ struct Backend {
 impl Backend {
     async fn serve(self: Rc<Self>, listener: TcpListener) {
         for turn in 0.. {
-            let (stream, backend) = (super::accept(&listener).await, Rc::clone(&self));
+            let stream = super::accept(&listener).await;
+            let backend = Rc::clone(&self);
             let forwarding = async move {
                 if let Err(error) = backend.forward(turn, stream).await {
                     warn(&format!("forwarding to Service {}: {error:#}", backend.service));

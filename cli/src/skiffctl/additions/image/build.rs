@@ -69,7 +69,8 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let query = query(&args)?;
     let (pieces_tx, pieces_rx) = mpsc::channel::<Bytes>(PIECES);
-    let (directory, file) = (args.directory.clone(), args.file.clone());
+    let directory = args.directory.clone();
+    let file = args.file.clone();
     let packing =
         tokio::task::spawn_blocking(move || pack(&directory, file.as_deref(), Sender(pieces_tx)));
     let pieces = futures::stream::unfold(pieces_rx, |mut pieces| async {
@@ -186,7 +187,8 @@ async fn docker(mut request: Request<Body>) -> anyhow::Result<Response<Incoming>
 /// Prints the progress of a build. Returns the ID of the image.
 async fn progress(response: Response<Incoming>) -> anyhow::Result<String> {
     let mut body = response.into_body().into_data_stream();
-    let (mut rest, mut id) = (Vec::new(), String::new());
+    let mut rest = Vec::new();
+    let mut id = String::new();
     let terminal = std::io::stderr().is_terminal();
     while let Some(piece) = body.next().await {
         rest.extend_from_slice(&piece?);
@@ -240,8 +242,10 @@ async fn distribute(
     id: &str,
 ) -> anyhow::Result<()> {
     let nodes = nodes(session, wanted).await?;
-    let (mut missing, mut outdated) = (Vec::new(), Vec::new());
-    let (mut failures, mut is_on_a_node) = (Failures::default(), false);
+    let mut missing = Vec::new();
+    let mut outdated = Vec::new();
+    let mut failures = Failures::default();
+    let mut is_on_a_node = false;
     for node in &nodes {
         let listed = session.get(&format!("/api/v1/nodes/{}/proxy/images", encode(node))).await;
         let listed = listed.map_err(|error| failures.add(format!("node {node}"), &error));

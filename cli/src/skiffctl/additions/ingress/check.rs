@@ -56,7 +56,8 @@ pub(super) async fn run(session: &Session, args: CheckArgs) -> anyhow::Result<Ex
 }
 
 async fn perform(session: &Session, mut args: CheckArgs) -> anyhow::Result<ExitCode> {
-    let (mut input, mut files) = (Input::default(), HashMap::new());
+    let mut input = Input::default();
+    let mut files = HashMap::new();
     input.now = jiff::Timestamp::now().as_second();
     input.nginx_defaults = args.ingress_nginx_defaults;
     input.config_map = args.configmap.as_deref().map(|path| {

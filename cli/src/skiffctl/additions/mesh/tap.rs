@@ -108,7 +108,8 @@ fn describe(event: &Event, asked: &str) -> String {
     let stream = if event.error { "TCP refused" } else { "TCP" };
     let what = event.http.as_ref().map_or(stream.into(), |it| {
         let grpc = it.grpc_status.map(|status| format!(" grpc={status}")).unwrap_or_default();
-        let (time, bytes) = (latency(it.latency_millis), it.response_bytes);
+        let time = latency(it.latency_millis);
+        let bytes = it.response_bytes;
         format!("{} {}{} {}{grpc} {time} {bytes}B", it.method, it.host, it.path, it.status)
     });
     format!(

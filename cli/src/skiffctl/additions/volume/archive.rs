@@ -60,7 +60,8 @@ pub(super) struct ImportArgs {
 }
 
 pub(super) async fn export(session: &Session, args: ExportArgs) -> anyhow::Result<()> {
-    let (client, volume) = (session.client()?, find(session, &args.claim).await?);
+    let client = session.client()?;
+    let volume = find(session, &args.claim).await?;
     let agent = Agent::new(client, home_among(&volume, &volumes::nodes(client).await?)?, &volume)?;
     if check_unused(client, &volume).await.is_err() {
         warn(&format!(
@@ -153,7 +154,8 @@ pub(super) async fn import(session: &Session, args: ImportArgs) -> anyhow::Resul
         return Err(error.context(format!("cannot import into {}", shown(&volume))));
     }
     let home = living_home(client, &volume, &nodes, args.node.as_deref().unwrap_or("NODE")).await?;
-    let (shown, node) = (shown(&volume), home.name_any());
+    let shown = shown(&volume);
+    let node = home.name_any();
     let is_as_asked = args.node.as_ref().is_none_or(|asked| *asked == node);
     ensure!(is_as_asked, "{shown} is on node {node}; move it first, or leave out --node");
     let agent = Agent::new(client, home, &volume)?;

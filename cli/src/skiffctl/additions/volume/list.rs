@@ -25,7 +25,8 @@ pub(super) struct ListArgs {
 
 pub(super) async fn run(session: &Session, args: ListArgs) -> anyhow::Result<()> {
     let client = session.client()?;
-    let (mut found, nodes) = (volumes::list(client).await?, volumes::nodes(client).await?);
+    let mut found = volumes::list(client).await?;
+    let nodes = volumes::nodes(client).await?;
     if let Some(name) = &args.node {
         let node = node_named(&nodes, name)?;
         warn_of_orphans(client, node, &found).await;

@@ -105,7 +105,8 @@ mod tests {
     fn the_last_attempt_alone_can_finish() {
         let to =
             |node: &str, attempt: &str| Transfer::Move { to: node.into(), attempt: attempt.into() };
-        let (seen, mut volume) = (PersistentVolume::default(), PersistentVolume::default());
+        let seen = PersistentVolume::default();
+        let mut volume = PersistentVolume::default();
         let attempts = [to("a", "1"), to("b", "2"), to("b", "3")];
         for attempt in &attempts {
             mark(&mut volume, &seen, attempt).unwrap();

@@ -79,7 +79,8 @@ async fn volume_name(session: &Session, named: &str) -> anyhow::Result<Option<St
     if let Some(("pv" | "persistentvolume", name)) = named.split_once('/') {
         return Ok(Some(name.to_owned()));
     }
-    let (namespace, name) = (encode(&session.namespace), claim_name(named));
+    let namespace = encode(&session.namespace);
+    let name = claim_name(named);
     check_name(name)?;
     let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{}", encode(name));
     Ok(bound_volume(&session.get(&path).await?))

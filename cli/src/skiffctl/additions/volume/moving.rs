@@ -45,7 +45,8 @@ pub(super) struct MoveArgs {
 pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()> {
     let client = session.client()?;
     let nodes = volumes::nodes(client).await?;
-    let (mut moving, mut failures) = (Vec::<PersistentVolume>::new(), Failures::default());
+    let mut moving = Vec::<PersistentVolume>::new();
+    let mut failures = Failures::default();
     for claim in &args.claims {
         let volume = super::find(session, claim).await?;
         if !moving.contains(&volume) {
@@ -137,7 +138,8 @@ async fn move_one(
     nodes: &[Node],
     is_named: bool,
 ) -> anyhow::Result<()> {
-    let (name, to) = (volume.name_any(), target.name_any());
+    let name = volume.name_any();
+    let to = target.name_any();
     let unfinished = Transfer::of(volume);
     if unfinished == Some(Transfer::Restore) {
         let newer = holders(client, volume, nodes).await;
@@ -163,7 +165,8 @@ async fn move_one(
         return Ok(());
     }
     let home = living_home(client, volume, nodes, &to).await?;
-    let (old, new) = (Agent::new(client, home, volume)?, Agent::new(client, target, volume)?);
+    let old = Agent::new(client, home, volume)?;
+    let new = Agent::new(client, target, volume)?;
     let look =
         futures::future::try_join3(old.has_files(), new.has_files(), check_unused(client, volume));
     let (has_files, is_there, ()) = until_ctrl_c(Box::pin(look)).await?;
@@ -176,7 +179,8 @@ async fn move_one(
     // Fails for a lost volume.
     let total = until_ctrl_c(Box::pin(old.usage())).await?;
     check_room(client, target, &name, size_limit(volume).unwrap_or(total)).await?;
-    let (pods, only) = (pods_of(client, volume).await?, std::slice::from_ref(target));
+    let pods = pods_of(client, volume).await?;
+    let only = std::slice::from_ref(target);
     if !is_shared(volume) && targets(client, only, &[class(volume)], &pods).await?.is_empty() {
         warn(&format!(
             "pods may wait: node {to} is cordoned, tainted, not among their nodes or outside the \
@@ -233,7 +237,8 @@ async fn redirect_restore(
 
 /// Switches the object to a node that has the files, as after the restore of an older backup.
 async fn adopt(client: &Client, volume: &PersistentVolume, target: &Node) -> anyhow::Result<()> {
-    let (name, to) = (volume.name_any(), target.name_any());
+    let name = volume.name_any();
+    let to = target.name_any();
     // The mark of a move would list these files as a spare copy.
     let transfer = Transfer::Import { attempt: attempt() };
     let switch = |now: &mut PersistentVolume| {

@@ -47,7 +47,8 @@ mod tests {
             ("volumes/", "", false),
             ("./monday", "skiff-backup 1\n", false),
         ] {
-            let (plain, mut zipped) = (format!("{name:\0<512}{content:\0<9000}"), Vec::new());
+            let plain = format!("{name:\0<512}{content:\0<9000}");
+            let mut zipped = Vec::new();
             GzEncoder::new(plain.as_bytes(), Compression::none()).read_to_end(&mut zipped).unwrap();
             for sent in [plain.into_bytes(), zipped] {
                 let mut archive: Archive = Box::new(Cursor::new(sent));

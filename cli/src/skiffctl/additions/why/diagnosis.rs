@@ -18,7 +18,8 @@ pub(crate) async fn trace(session: &Session, kind: &Kind, name: &str) -> anyhow:
         "{} has no diagnosis; ask about a pod or workload that belongs to it",
         kind.named(name)
     );
-    let (namespace, name) = (encode(&session.namespace), encode(name));
+    let namespace = encode(&session.namespace);
+    let name = encode(name);
     let path = format!("/skiff/trace?kind={}&namespace={namespace}&name={name}", kind.kind);
     Ok(serde_json::from_value(session.get(&path).await?)?)
 }
@@ -36,7 +37,8 @@ pub(crate) fn pod(trace: &Trace) -> Option<&str> {
 
 pub(crate) fn render(diagnosis: &Diagnosis) -> String {
     let Diagnosis { trace, logs, .. } = diagnosis;
-    let (mut text, mut printed) = (String::new(), BTreeSet::new());
+    let mut text = String::new();
+    let mut printed = BTreeSet::new();
     let open = trace.steps.iter().rev().filter(|step| step.state != State::Done && !step.is_idle());
     // Replicas share their causes.
     for step in open.filter(|step| printed.insert(&step.message)) {

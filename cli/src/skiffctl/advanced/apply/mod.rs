@@ -197,7 +197,8 @@ async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Loaded> {
     let selector = args.selector.labels()?;
     session.kinds().await?;
     // An object goes last if its definition may still follow.
-    let (mut first, mut last) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut last = Vec::new();
     for manifest in manifests {
         if manifest.matches(&selector)? {
             match session.kind_of(&manifest.object, false).await {
@@ -206,7 +207,8 @@ async fn load(session: &Session, args: &ApplyArgs) -> anyhow::Result<Loaded> {
             }
         }
     }
-    let (mut planned, mut unknown) = (Vec::new(), Vec::new());
+    let mut planned = Vec::new();
+    let mut unknown = Vec::new();
     for manifest in first.into_iter().chain(last) {
         let kind = manifest.kind(session, false).await;
         let manifest::Manifest { source, object, origin } = manifest;
@@ -340,7 +342,8 @@ fn drop_nulls(value: &mut Value) {
 fn last_applied(args: &ApplyArgs, kind: &Kind, live: &Value) -> anyhow::Result<Value> {
     let text = live["metadata"]["annotations"][LAST_APPLIED].as_str();
     if text.is_none() && args.write.dry_run == DryRun::None {
-        let (plural, name) = (&kind.plural, skiff_api::meta::name(live));
+        let plural = &kind.plural;
+        let name = skiff_api::meta::name(live);
         warn(&format!(
             "resource {plural}/{name} is missing the {LAST_APPLIED} annotation which is required by skiffctl apply. skiffctl apply should only be used on resources created declaratively by either skiffctl create --save-config or skiffctl apply. The missing annotation will be patched automatically."
         ));

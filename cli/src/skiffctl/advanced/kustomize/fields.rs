@@ -101,7 +101,8 @@ fn check_below(path: &str, place: &str, mapping: &Value, content: &str) -> anyho
     let known = supported(path);
     for (field, value) in mapping.as_object().into_iter().flatten() {
         let is_in = |fields: &str| known.is_some() && fields.split(' ').any(|one| one == field);
-        let (name, place) = (format!("{path}{field}"), format!("{place}.{field}"));
+        let name = format!("{path}{field}");
+        let place = format!("{place}.{field}");
         if !known.is_none_or(is_in) {
             if is_default(field, value) {
                 continue;

@@ -105,7 +105,8 @@ fn targets(patch: &Value, target: &Value, resources: &[Resource]) -> anyhow::Res
         if !patch.is_object() {
             bail!("a list of operations needs a target");
         }
-        let (kind, name) = (text(&patch["kind"]), text(&patch["metadata"]["name"]));
+        let kind = text(&patch["kind"]);
+        let name = text(&patch["metadata"]["name"]);
         let missing =
             || format!("no object matches the patch for {kind} {name:?} and its namespace");
         return Ok(vec![find(resources, patch)?.with_context(missing)?]);
@@ -114,7 +115,8 @@ fn targets(patch: &Value, target: &Value, resources: &[Resource]) -> anyhow::Res
     for (field, wanted) in target {
         let Some(wanted) = given(wanted) else { continue };
         if field.ends_with("Selector") {
-            let (selector, map) = (LabelSelector::parse(wanted)?, field.replace("Selector", "s"));
+            let selector = LabelSelector::parse(wanted)?;
+            let map = field.replace("Selector", "s");
             places.retain(|place| {
                 let pairs = &resources[*place].object["metadata"][&map];
                 selector.matches(|key| pairs[key].as_str())

@@ -15,7 +15,8 @@ use super::resource::{Resource, group_and_version};
 pub(super) fn follow(resources: &mut [Resource]) -> anyhow::Result<()> {
     for place in 0..resources.len() {
         let referrer = &resources[place];
-        let (mut object, mut unclear) = (referrer.object.clone(), None);
+        let mut object = referrer.object.clone();
+        let mut unclear = None;
         for_each_reference(&mut object, &mut |kind, reference| {
             let found = candidates(resources, referrer, kind, reference);
             let mut results: Vec<_> = found.iter().map(|one| pointed_at(reference, one)).collect();
@@ -92,7 +93,8 @@ fn is_meant(object: &Value, kind: &str) -> bool {
 
 /// Whether their namespaces allow one resource to refer to the other.
 fn reaches(referrer: &Resource, other: &Resource) -> bool {
-    let (from, to) = (referrer.id(), other.id());
+    let from = referrer.id();
+    let to = other.id();
     let has_subject_there = || {
         let namespace = text(&other.object["metadata"]["namespace"]);
         items(&referrer.object["subjects"]).iter().any(|subject| subject["namespace"] == namespace)

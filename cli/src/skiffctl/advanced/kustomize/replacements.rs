@@ -160,7 +160,8 @@ fn descend<'a>(
     step: &str,
     create: bool,
 ) -> anyhow::Result<Vec<&'a mut Value>> {
-    let (condition, index) = (condition(step), step.parse::<usize>().ok());
+    let condition = condition(step);
+    let index = step.parse::<usize>().ok();
     let is_list = condition.is_some() || index.is_some() || step == "*";
     if create && value.is_null() {
         *value = if is_list { json!([]) } else { json!({}) };

@@ -38,7 +38,8 @@ pub(super) struct Id {
 
 impl Id {
     fn of(object: &Value) -> Self {
-        let (kind, metadata) = (text(&object["kind"]), &object["metadata"]);
+        let kind = text(&object["kind"]);
+        let metadata = &object["metadata"];
         // All versions of a kind have the same scope.
         let known = Outline::find_kind(group_and_version(object).0, "v1", kind);
         let namespace = match known {

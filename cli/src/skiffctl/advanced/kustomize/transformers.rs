@@ -87,7 +87,8 @@ pub(super) fn label(object: &mut Value, kustomization: &Value) {
 
 /// Applies an entry of `replicas`.
 pub(super) fn set_replicas(resources: &mut [Resource], wanted: &Value) -> anyhow::Result<()> {
-    let (name, mut found) = (text(&wanted["name"]), false);
+    let name = text(&wanted["name"]);
+    let mut found = false;
     for resource in resources {
         if is_one_of(&resource.object, places::SCALABLE) && resource.was_ever(|id| id.name == name)
         {

@@ -117,7 +117,8 @@ fn name_of(path: &Path) -> anyhow::Result<String> {
 
 /// Text stays readable in a ConfigMap, other data is encoded.
 pub(crate) fn config_map(values: Vec<(String, Vec<u8>)>) -> Value {
-    let (mut data, mut binary) = (Map::new(), Map::new());
+    let mut data = Map::new();
+    let mut binary = Map::new();
     for (key, value) in values {
         match String::from_utf8(value) {
             Ok(text) => data.insert(key, text.into()),

@@ -164,7 +164,8 @@ async fn from_files(session: &Session, args: &CreateArgs) -> anyhow::Result<()> 
     let report = Report::new(&args.write)?;
     let mut failures = Failures::default();
     for manifest in manifest::load(session, &args.files).await? {
-        let (object, local) = (&manifest.object, args.write.dry_run == DryRun::Client);
+        let object = &manifest.object;
+        let local = args.write.dry_run == DryRun::Client;
         let kind = match Kind::built_in(text(&object["apiVersion"]), text(&object["kind"])) {
             Some(kind) if local => kind,
             _ => manifest.kind(session, false).await?,

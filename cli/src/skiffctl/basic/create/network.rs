@@ -175,7 +175,8 @@ impl Generator for Ingress {
                 "not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)"
             );
         }
-        let (mut rules, mut certificates): (Vec<Value>, Vec<Value>) = (Vec::new(), Vec::new());
+        let mut rules: Vec<Value> = Vec::new();
+        let mut certificates: Vec<Value> = Vec::new();
         for text in &self.rule {
             let wrong = || {
                 format!(

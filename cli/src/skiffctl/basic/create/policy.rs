@@ -126,7 +126,8 @@ pub(super) struct DisruptionBudget {
 
 /// The object form of a label selector.
 fn selector(text: &str) -> anyhow::Result<Value> {
-    let (mut selector, mut expressions) = (json!({}), Vec::new());
+    let mut selector = json!({});
+    let mut expressions = Vec::new();
     for Requirement { key, operator } in LabelSelector::parse(text)?.requirements {
         let (operator, values) = match operator {
             Operator::In(values)

@@ -79,7 +79,8 @@ async fn list(
         if *changes != Changes::default() {
             edit(&mut found.object, &args.containers, changes, args.overwrite)?;
         }
-        let (kind, name) = (found.kind.kind.clone(), found.name().to_owned());
+        let kind = found.kind.kind.clone();
+        let name = found.name().to_owned();
         for container in containers(pod_spec(&mut found.object)?, &args.containers) {
             println!("# {kind} {name}, container {}", text(&container["name"]));
             for variable in container["env"].as_array().into_iter().flatten() {

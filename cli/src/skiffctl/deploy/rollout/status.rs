@@ -66,7 +66,8 @@ async fn follow(
 
 /// Describes the progress of a rollout, and whether it is complete.
 fn progress(workload: Workload, object: &Value) -> anyhow::Result<(String, bool)> {
-    let (spec, status) = (&object["spec"], &object["status"]);
+    let spec = &object["spec"];
+    let status = &object["status"];
     let number = |value: &Value| value.as_i64().unwrap_or(0);
     let strategy = &spec["updateStrategy"];
     if workload != Workload::Deployment && strategy["type"] == "OnDelete" {
@@ -87,11 +88,9 @@ fn progress(workload: Workload, object: &Value) -> anyhow::Result<(String, bool)
         Workload::Deployment => return deployment(name, spec, status),
         Workload::DaemonSet => {
             let waiting = format!("Waiting for daemon set {name:?} rollout to finish:");
-            let (wanted, updated, available) = (
-                number(&status["desiredNumberScheduled"]),
-                number(&status["updatedNumberScheduled"]),
-                number(&status["numberAvailable"]),
-            );
+            let wanted = number(&status["desiredNumberScheduled"]);
+            let updated = number(&status["updatedNumberScheduled"]);
+            let available = number(&status["numberAvailable"]);
             if updated < wanted {
                 (
                     format!("{waiting} {updated} out of {wanted} new pods have been updated..."),
@@ -105,8 +104,8 @@ fn progress(workload: Workload, object: &Value) -> anyhow::Result<(String, bool)
         }
         Workload::StatefulSet => {
             let wanted = spec["replicas"].as_i64().unwrap_or(1);
-            let (ready, updated) =
-                (number(&status["readyReplicas"]), number(&status["updatedReplicas"]));
+            let ready = number(&status["readyReplicas"]);
+            let updated = number(&status["updatedReplicas"]);
             let partition = strategy["rollingUpdate"]["partition"].as_i64();
             if ready < wanted {
                 (format!("Waiting for {} pods to be ready...", wanted - ready), false)
@@ -123,8 +122,8 @@ fn progress(workload: Workload, object: &Value) -> anyhow::Result<(String, bool)
                 };
                 (message, updated >= wanted)
             } else {
-                let (current, next) =
-                    (text(&status["currentRevision"]), text(&status["updateRevision"]));
+                let current = text(&status["currentRevision"]);
+                let next = text(&status["updateRevision"]);
                 let message = if current == next {
                     let pods = number(&status["currentReplicas"]);
                     format!(
@@ -148,11 +147,9 @@ fn deployment(name: &str, spec: &Value, status: &Value) -> anyhow::Result<(Strin
         bail!("deployment {name:?} exceeded its progress deadline");
     }
     let wanted = spec["replicas"].as_i64().unwrap_or(1);
-    let (updated, total, available) = (
-        number(&status["updatedReplicas"]),
-        number(&status["replicas"]),
-        number(&status["availableReplicas"]),
-    );
+    let updated = number(&status["updatedReplicas"]);
+    let total = number(&status["replicas"]);
+    let available = number(&status["availableReplicas"]);
     let waiting = format!("Waiting for deployment {name:?} rollout to finish:");
     Ok(if updated < wanted {
         (format!("{waiting} {updated} out of {wanted} new replicas have been updated..."), false)

@@ -495,7 +495,8 @@ fn view(
         ];
         for (list, name) in keep {
             list.retain(&mut merged, |other| *other == name);
-            let (name, kind) = (name.as_str().unwrap_or_default(), list.kind);
+            let name = name.as_str().unwrap_or_default();
+            let kind = list.kind;
             if list.entries(&merged).is_empty() && !name.is_empty() {
                 bail!("cannot locate {kind} {name}; `skiffctl config get-{kind}s` lists them");
             }

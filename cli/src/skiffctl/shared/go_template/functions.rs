@@ -127,7 +127,8 @@ fn printf(format: &str, values: &[Value]) -> String {
     while let Some((before, after)) = rest.split_once('%') {
         text.push_str(before);
         let end = after.find(|c: char| !"-+ #0123456789.".contains(c)).unwrap_or(after.len());
-        let (options, verb) = (&after[..end], after[end..].chars().next());
+        let options = &after[..end];
+        let verb = after[end..].chars().next();
         let Some(verb) = verb else {
             text.push_str("%!(NOVERB)");
             return text;

@@ -23,7 +23,8 @@ pub(super) enum Piece {
 /// Splits a template into text and actions, and applies trim markers.
 pub(super) fn actions(text: &str) -> anyhow::Result<Vec<Piece>> {
     let mut pieces = Vec::new();
-    let (mut rest, mut trims) = (text, false);
+    let mut rest = text;
+    let mut trims = false;
     loop {
         let (before, after) = match rest.split_once("{{") {
             Some((before, after)) => (before, Some(after)),

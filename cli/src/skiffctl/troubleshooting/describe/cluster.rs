@@ -155,7 +155,8 @@ pub(super) fn role(page: &mut Page, role: &Value) {
 pub(crate) fn rules(rules: &[Value]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for rule in rules {
-        let (names, verbs) = (words(&rule["resourceNames"]), words(&rule["verbs"]));
+        let names = words(&rule["resourceNames"]);
+        let verbs = words(&rule["verbs"]);
         for url in items(&rule["nonResourceURLs"]) {
             rows.push(vec![String::new(), format!("[{}]", text(url)), "[]".into(), verbs.clone()]);
         }
@@ -186,7 +187,8 @@ pub(super) fn binding(page: &mut Page, binding: &Value) {
     put!(page, 0, "Subjects:");
     page.header(1, "Kind\tName\tNamespace");
     for subject in items(&binding["subjects"]) {
-        let (kind, name) = (text(&subject["kind"]), text(&subject["name"]));
+        let kind = text(&subject["kind"]);
+        let name = text(&subject["name"]);
         put!(page, 1, "{kind}\t{name}\t{}", text(&subject["namespace"]));
     }
 }

@@ -31,7 +31,8 @@ pub(super) async fn service(page: &mut Page, service: &Value, related: &Related<
     }
     let slices = slices(related, &text(&service["metadata"]["name"])).await;
     for port in items(&spec["ports"]) {
-        let (name, protocol) = (text_or(&port["name"], "<unset>"), text(&port["protocol"]));
+        let name = text_or(&port["name"], "<unset>");
+        let protocol = text(&port["protocol"]);
         put!(page, 0, "Port:\t{name}\t{}/{protocol}", text(&port["port"]));
         put!(page, 0, "TargetPort:\t{}/{protocol}", text(&port["targetPort"]));
         if let Some(node_port @ 1..) = port["nodePort"].as_i64() {

@@ -50,7 +50,8 @@ fn ports(page: &mut Page, ports: &[Value]) {
         put!(page, 2, "To Port: <any> (traffic allowed to all ports)");
     }
     for port in ports {
-        let (first, protocol) = (text_or(&port["port"], "<nil>"), text(&port["protocol"]));
+        let first = text_or(&port["port"], "<nil>");
+        let protocol = text(&port["protocol"]);
         match port["endPort"].as_i64() {
             Some(last) => put!(page, 2, "To Port Range: {first}-{last}/{protocol}"),
             None => put!(page, 2, "To Port: {first}/{protocol}"),

@@ -14,7 +14,9 @@ const ROLE: &str = "node-role.kubernetes.io/";
 const ROLE_LABEL: &str = "kubernetes.io/role";
 
 pub(super) async fn node(page: &mut Page, node: &Value, related: &Related<'_>) {
-    let (metadata, spec, status) = (&node["metadata"], &node["spec"], &node["status"]);
+    let metadata = &node["metadata"];
+    let spec = &node["spec"];
+    let status = &node["status"];
     page.name(node);
     let mut roles: Vec<String> = fields(&metadata["labels"])
         .into_iter()
@@ -109,7 +111,8 @@ fn demand(pod: &Value, list_name: &str, resource: &str) -> Quantity {
     }
     let mut running: Quantity =
         items(&spec["containers"]).iter().map(of).fold(Quantity::ZERO, |sum, one| sum + one);
-    let (mut sidecars, mut starting) = (Quantity::ZERO, Quantity::ZERO);
+    let mut sidecars = Quantity::ZERO;
+    let mut starting = Quantity::ZERO;
     for container in items(&spec["initContainers"]) {
         if container["restartPolicy"] == "Always" {
             sidecars += of(container);
@@ -161,7 +164,8 @@ fn resources(page: &mut Page, node: &Value, pods: &[Value]) {
                 .map(|pod| demand(pod, list, resource))
                 .fold(Quantity::ZERO, |sum, one| sum + one)
         };
-        let (requests, limits) = (sum("requests"), sum("limits"));
+        let requests = sum("requests");
+        let limits = sum("limits");
         if always.contains(&resource) || resource.starts_with("hugepages-") {
             put!(page, 1, "{resource}\t{}\t{}", part(requests, resource), part(limits, resource));
         } else {

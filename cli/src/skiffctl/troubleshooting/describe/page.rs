@@ -181,7 +181,8 @@ impl Page {
         for event in events {
             let from = event["source"]["component"].as_str().filter(|from| !from.is_empty());
             let from = from.or(event["reportingComponent"].as_str()).unwrap_or_default();
-            let (kind, reason) = (text(&event["type"]), text(&event["reason"]));
+            let kind = text(&event["type"]);
+            let reason = text(&event["reason"]);
             let message = text(&event["message"]).trim().replace('\n', " ");
             put!(self, 1, "{kind}\t{reason}\t{}\t{from}\t{message}", event_age(event));
         }

@@ -7,7 +7,9 @@ use super::page::{Page, put, text, time};
 use super::pod_spec::{containers, reason, seccomp, spread, tolerations, volumes};
 
 pub(super) fn pod(page: &mut Page, pod: &Value) {
-    let (metadata, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
+    let metadata = &pod["metadata"];
+    let spec = &pod["spec"];
+    let status = &pod["status"];
     page.name(pod);
     let optional = [
         ("Priority", "priority"),

@@ -8,7 +8,8 @@ use super::page::{Page, fields, join, put, text, text_or, time, truth};
 
 /// The pod template of a workload.
 pub(super) fn template(page: &mut Page, template: &Value) {
-    let (metadata, spec) = (&template["metadata"], &template["spec"]);
+    let metadata = &template["metadata"];
+    let spec = &template["spec"];
     put!(page, 0, "Pod Template:");
     page.labels("  ", "Labels", &metadata["labels"]);
     if !fields(&metadata["annotations"]).is_empty() {
@@ -148,7 +149,8 @@ fn probe(probe: &Value) -> String {
     let action = if probe["exec"].is_object() {
         format!("exec {}", text(&probe["exec"]["command"]))
     } else if let Some(get) = probe.get("httpGet") {
-        let (host, port) = (text(&get["host"]), text(&get["port"]));
+        let host = text(&get["host"]);
+        let port = text(&get["port"]);
         let scheme = text_or(&get["scheme"], "HTTP").to_lowercase();
         format!("http-get {scheme}://{host}:{port}{}", text(&get["path"]))
     } else if let Some(tcp) = probe.get("tcpSocket") {
@@ -187,7 +189,8 @@ fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
     let variables = items(&container["env"]);
     put!(page, 2, "Environment:{}", if variables.is_empty() { "\t<none>" } else { "" });
     for variable in variables {
-        let (name, from) = (text(&variable["name"]), &variable["valueFrom"]);
+        let name = text(&variable["name"]);
+        let from = &variable["valueFrom"];
         if let Some(field) = from.get("fieldRef") {
             let path = text(&field["fieldPath"]);
             let value = pod.map_or(String::new(), |pod| pod_field(pod, &path));
@@ -199,7 +202,8 @@ fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
             let value = text_or(&container["resources"][list][key], "node allocatable");
             put!(page, 3, "{name}:\t{value} ({resource})");
         } else if let Some(key) = from.get("secretKeyRef") {
-            let (of, in_) = (text(&key["key"]), text(&key["name"]));
+            let of = text(&key["key"]);
+            let in_ = text(&key["name"]);
             let optional = key["optional"] == true;
             put!(
                 page,
@@ -207,7 +211,8 @@ fn environment(page: &mut Page, container: &Value, pod: Option<&Value>) {
                 "{name}:\t<set to the key '{of}' in secret '{in_}'>\tOptional: {optional}"
             );
         } else if let Some(key) = from.get("configMapKeyRef") {
-            let (of, in_) = (text(&key["key"]), text(&key["name"]));
+            let of = text(&key["key"]);
+            let in_ = text(&key["name"]);
             let optional = key["optional"] == true;
             put!(
                 page,
@@ -240,7 +245,8 @@ fn mounts(page: &mut Page, container: &Value) {
         if let Some(path) = mount["subPath"].as_str() {
             flags.push(format!("path={path:?}"));
         }
-        let (path, name) = (text(&mount["mountPath"]), text(&mount["name"]));
+        let path = text(&mount["mountPath"]);
+        let name = text(&mount["name"]);
         put!(page, 3, "{path} from {name} ({})", flags.join(","));
     }
     let devices = items(&container["volumeDevices"]);
@@ -389,8 +395,8 @@ pub(super) fn spread(page: &mut Page, indent: &str, spec: &Value) {
     let lines: Vec<String> = items(&spec["topologySpreadConstraints"])
         .iter()
         .map(|rule| {
-            let (key, unsatisfiable) =
-                (text(&rule["topologyKey"]), text(&rule["whenUnsatisfiable"]));
+            let key = text(&rule["topologyKey"]);
+            let unsatisfiable = text(&rule["whenUnsatisfiable"]);
             let selector = super::page::selector(&rule["labelSelector"]);
             let skew = text(&rule["maxSkew"]);
             format!(

@@ -33,7 +33,8 @@ impl Related<'_> {
     /// Events of the object, oldest first.
     pub(super) async fn events(&self) -> Option<Vec<Value>> {
         let metadata = &self.found.object["metadata"];
-        let (name, uid) = (metadata["name"].as_str()?, metadata["uid"].as_str()?);
+        let name = metadata["name"].as_str()?;
+        let uid = metadata["uid"].as_str()?;
         let kind = self.session.kinds().await.ok()?.find("events.v1").ok()?;
         // Objects without a namespace have their events in `default`.
         let namespace = metadata["namespace"].as_str().unwrap_or("default");

@@ -17,7 +17,8 @@ fn number(value: &Value) -> i64 {
 }
 
 pub(super) async fn deployment(page: &mut Page, deployment: &Value, related: &Related<'_>) {
-    let (spec, status) = (&deployment["spec"], &deployment["status"]);
+    let spec = &deployment["spec"];
+    let status = &deployment["status"];
     page.name(deployment);
     page.created(deployment);
     page.metadata(deployment);
@@ -36,7 +37,8 @@ pub(super) async fn deployment(page: &mut Page, deployment: &Value, related: &Re
     put!(page, 0, "MinReadySeconds:\t{}", number(&spec["minReadySeconds"]));
     let rolling = &spec["strategy"]["rollingUpdate"];
     if rolling.is_object() {
-        let (unavailable, surge) = (text(&rolling["maxUnavailable"]), text(&rolling["maxSurge"]));
+        let unavailable = text(&rolling["maxUnavailable"]);
+        let surge = text(&rolling["maxSurge"]);
         put!(page, 0, "RollingUpdateStrategy:\t{unavailable} max unavailable, {surge} max surge");
     }
     template(page, &spec["template"]);
@@ -63,8 +65,8 @@ fn replica_sets(deployment: &Value, sets: &[Value]) -> (String, String) {
         let shown: Vec<String> = sets
             .into_iter()
             .map(|set| {
-                let (name, made) =
-                    (text(&set["metadata"]["name"]), number(&set["status"]["replicas"]));
+                let name = text(&set["metadata"]["name"]);
+                let made = number(&set["status"]["replicas"]);
                 format!("{name} ({made}/{} replicas created)", number(&set["spec"]["replicas"]))
             })
             .collect();
@@ -100,8 +102,8 @@ pub(super) async fn replica_set(page: &mut Page, set: &Value, related: &Related<
     put!(page, 0, "Selector:\t{}", selector(&set["spec"]["selector"]));
     page.metadata(set);
     page.controller(set);
-    let (current, desired) =
-        (number(&set["status"]["replicas"]), set["spec"]["replicas"].as_i64().unwrap_or(1));
+    let current = number(&set["status"]["replicas"]);
+    let desired = set["spec"]["replicas"].as_i64().unwrap_or(1);
     put!(page, 0, "Replicas:\t{current} current / {desired} desired");
     pods(page, set, related).await;
     template(page, &set["spec"]["template"]);
@@ -138,7 +140,8 @@ pub(super) async fn stateful_set(page: &mut Page, set: &Value, related: &Related
 }
 
 pub(super) async fn daemon_set(page: &mut Page, set: &Value, related: &Related<'_>) {
-    let (spec, status) = (&set["spec"], &set["status"]);
+    let spec = &set["spec"];
+    let status = &set["status"];
     page.name(set);
     put!(page, 0, "Selector:\t{}", selector(&spec["selector"]));
     put!(page, 0, "Node-Selector:\t{}", selector(&spec["template"]["spec"]["nodeSelector"]));
@@ -158,7 +161,8 @@ pub(super) async fn daemon_set(page: &mut Page, set: &Value, related: &Related<'
 }
 
 pub(super) fn job(page: &mut Page, job: &Value) {
-    let (spec, status) = (&job["spec"], &job["status"]);
+    let spec = &job["spec"];
+    let status = &job["status"];
     page.name(job);
     put!(page, 0, "Selector:\t{}", selector(&spec["selector"]));
     page.metadata(job);
@@ -202,7 +206,8 @@ fn seconds_between(start: &Value, end: &Value) -> Option<i64> {
 }
 
 pub(super) fn cron_job(page: &mut Page, job: &Value) {
-    let (spec, status) = (&job["spec"], &job["status"]);
+    let spec = &job["spec"];
+    let status = &job["status"];
     page.name(job);
     page.metadata(job);
     put!(page, 0, "Schedule:\t{}", text(&spec["schedule"]));
@@ -238,7 +243,8 @@ pub(super) fn cron_job(page: &mut Page, job: &Value) {
 }
 
 pub(super) fn disruption_budget(page: &mut Page, budget: &Value) {
-    let (spec, status) = (&budget["spec"], &budget["status"]);
+    let spec = &budget["spec"];
+    let status = &budget["status"];
     page.name(budget);
     for (title, field) in [("Min available", "minAvailable"), ("Max unavailable", "maxUnavailable")]
     {
@@ -258,7 +264,8 @@ pub(super) fn disruption_budget(page: &mut Page, budget: &Value) {
 }
 
 pub(super) fn autoscaler(page: &mut Page, scaler: &Value) {
-    let (spec, status) = (&scaler["spec"], &scaler["status"]);
+    let spec = &scaler["spec"];
+    let status = &scaler["status"];
     page.name(scaler);
     page.metadata(scaler);
     page.created(scaler);
@@ -283,7 +290,8 @@ pub(super) fn autoscaler(page: &mut Page, scaler: &Value) {
         put!(page, 1, "Select Policy: {}", text_or(&rules["selectPolicy"], "Max"));
         put!(page, 1, "Policies:");
         for policy in items(&rules["policies"]) {
-            let (kind, value) = (text(&policy["type"]), text(&policy["value"]));
+            let kind = text(&policy["type"]);
+            let value = text(&policy["value"]);
             put!(
                 page,
                 2,
@@ -293,8 +301,8 @@ pub(super) fn autoscaler(page: &mut Page, scaler: &Value) {
         }
     }
     let kind = text(&target["kind"]);
-    let (current, desired) =
-        (number(&status["currentReplicas"]), number(&status["desiredReplicas"]));
+    let current = number(&status["currentReplicas"]);
+    let desired = number(&status["desiredReplicas"]);
     put!(page, 0, "{kind} pods:\t{current} current / {desired} desired");
     let columns = ["type", "status", "reason", "message"];
     page.conditions(scaler, &columns);
@@ -308,7 +316,8 @@ fn metric_line(metric: &Value, current: &Value) -> (String, String, String) {
         kind[..kind.len().min(1)].to_lowercase(),
         kind.get(1..).unwrap_or_default()
     );
-    let (wanted, now) = (&metric[&field], &current[&field]["current"]);
+    let wanted = &metric[&field];
+    let now = &current[&field]["current"];
     let percent = |value: &Value| value.as_i64().map(|value| format!("{value}%"));
     let value = |value: &Value| {
         let fields = ["averageValue", "value"];

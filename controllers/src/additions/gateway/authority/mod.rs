@@ -45,7 +45,8 @@ impl Authority {
     /// The controller and its queue, which has one key.
     pub(crate) fn new(gateways: &Arc<Gateways>) -> (Arc<Self>, Queue<&'static str>) {
         let own = Self { gateways: Arc::clone(gateways), delay_ms: Arc::default() };
-        let (queue, caches) = (Queue::new(), &gateways.context.caches);
+        let queue = Queue::new();
+        let caches = &gateways.context.caches;
         for (.., cache) in gateways.caches() {
             own.follow(&queue, cache, |old, new| {
                 old.data == new.data && old.metadata.annotations == new.metadata.annotations
@@ -63,7 +64,8 @@ impl Authority {
         cache: &Cache<K>,
         is_same: fn(&K, &K) -> bool,
     ) {
-        let (queue, delay_ms) = (queue.clone(), Arc::clone(&self.delay_ms));
+        let queue = queue.clone();
+        let delay_ms = Arc::clone(&self.delay_ms);
         cache.subscribe(move |old, new| {
             if old.zip(new).is_none_or(|(old, new)| !is_same(old, new)) {
                 queue.add_after(NAME, Duration::from_millis(delay_ms.load(Relaxed)));
@@ -73,7 +75,8 @@ impl Authority {
 
     /// Creates a Secret, or replaces the revision that it names.
     async fn write(&self, secret: &Secret) -> Result<(), Error> {
-        let (name, params) = (meta::name(&secret.metadata), PostParams::default());
+        let name = meta::name(&secret.metadata);
+        let params = PostParams::default();
         let api = self.gateways.context.api_in::<Secret>(NAMESPACE);
         let written = match secret.metadata.resource_version {
             Some(_) => api.replace(name, &params, secret).await,
@@ -133,7 +136,8 @@ impl Controller for Authority {
 
     async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
         self.gateways.synced().await;
-        let (caches, hosts) = (&self.gateways.context.caches, self.gateways.hosts());
+        let caches = &self.gateways.context.caches;
+        let hosts = self.gateways.hosts();
         // Ingresses under a wildcard need no certificate, but each pass reads them.
         let delay_ms = hosts.len() * 2 + self.gateways.ingresses.all().len() / 5;
         self.delay_ms.store(delay_ms.min(5000) as u64, Relaxed);

@@ -230,7 +230,8 @@ mod tests {
             (&other, NOW, false),
         ] {
             let (next, _) = signer.plan_shard("s", &hosts("a *.c"), Some(&first), now).unwrap();
-            let (old, new) = (first.data.as_ref().unwrap(), next.data.unwrap());
+            let old = first.data.as_ref().unwrap();
+            let new = next.data.unwrap();
             assert_eq!(Vec::from_iter(new.keys()), [CHAIN_ENTRY, KEY_ENTRY, "_.c", "a"]);
             assert_eq!(["a", KEY_ENTRY].map(|name| old[name] == new[name]), [stays; 2], "{now}");
         }

@@ -154,12 +154,15 @@ impl Plan {
         let spec = autoscaler.spec.as_ref().unwrap_or(&none);
         let current = replicas_of(scale);
         let observed = scale.status.as_ref().map_or(0, |status| status.replicas);
-        let (replicas, tolerance) = (current, tolerance_of(spec));
+        let replicas = current;
+        let tolerance = tolerance_of(spec);
         let workload = Workload { pods, replicas, observed, tolerance, now: now.wall };
 
         let specs = spec.metrics.as_deref().unwrap_or_default();
-        let (mut best, mut statuses): (Option<(i32, String)>, _) = (None, Vec::new());
-        let (mut first_failure, mut failures) = (None, 0_usize);
+        let mut best: Option<(i32, String)> = None;
+        let mut statuses = Vec::new();
+        let mut first_failure = None;
+        let mut failures = 0_usize;
         for (metric, measured) in specs.iter().zip(measured) {
             match measured.and_then(|measured| propose(metric, measured, workload)) {
                 Ok(proposal) => {

@@ -33,7 +33,9 @@ impl World {
         let mut metadata = testing::meta("tick");
         metadata.creation_timestamp = Some(meta::time(at(START)));
         let cron = CronJob { metadata, spec: typed(with), status: None };
-        let (jobs, started, reasons) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let jobs = Vec::new();
+        let started = BTreeSet::new();
+        let reasons = Vec::new();
         Self { cron, jobs, now: START, started, reasons, made: 0 }
     }
 

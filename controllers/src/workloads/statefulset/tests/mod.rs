@@ -175,7 +175,8 @@ fn updates_replace_pods_from_the_highest_ordinal_down() {
 
 #[test]
 fn an_ordered_set_replaces_an_outdated_pod_that_has_never_run() {
-    let (ready, stuck) = (|at, of| pod(at, of, "ready"), |at, of| pod(at, of, "pending"));
+    let ready = |at, of| pod(at, of, "ready");
+    let stuck = |at, of| pod(at, of, "pending");
     let mut initializing = stuck(1, "typo");
     Arc::make_mut(&mut initializing).status = Some(testing::typed(serde_json::json!({
         "phase": "Pending", "initContainerStatuses": [{"state": {"running": {}}}]})));
@@ -283,7 +284,8 @@ fn claims_are_created_and_change_owners() {
         };
         short(&plan(&View { claim: &claim, ..view(&set, &pods) }).steps)
     };
-    let (first, second) = (pod(0, "new", "ready"), pod(1, "new", "ready"));
+    let first = pod(0, "new", "ready");
+    let second = pod(1, "new", "ready");
     assert_eq!(steps(&[], None), ["+0 new"], "its claim may be there already");
     assert!(steps(&[], Some(&first)).is_empty(), "the claim of the last pod 0 has to go first");
     assert_eq!(steps(&[first, second], None), ["own data-web-1 1", "-1"]);
@@ -298,7 +300,8 @@ fn claims_are_created_and_change_owners() {
 
 #[test]
 fn a_failed_pod_is_replaced_after_its_back_off() {
-    let (set, pods) = (set(1), [(0, pod(0, "new", "failed"))].into());
+    let set = set(1);
+    let pods = [(0, pod(0, "new", "failed"))].into();
     let rest = Some(Duration::from_secs(4));
     let resting = plan(&View { rest: &|_| rest, ..view(&set, &pods) });
     assert_eq!((resting.steps.len(), resting.next), (0, rest));
@@ -354,8 +357,10 @@ fn the_largest_numbers_do_not_overflow() {
 async fn a_failed_pod_is_deleted_though_another_one_is_refused() {
     let (client, asked) = testing::server([403]);
     let (controller, _) = StatefulSets::new(&testing::context(client));
-    let (key, set) = (&Key::new("default", "web"), &set(2));
-    let (spec, current) = (set.spec.as_ref().unwrap(), &ControllerRevision::default());
+    let key = &Key::new("default", "web");
+    let set = &set(2);
+    let spec = set.spec.as_ref().unwrap();
+    let current = &ControllerRevision::default();
     let pods = controller.pods.of(key, set);
     let steps = vec![Step::Replace(0, pod(0, "new", "failed")), Step::Create(1, "new".into())];
     Apply { controller: &controller, key, set, spec, current, pods }.run(steps).await.unwrap_err();

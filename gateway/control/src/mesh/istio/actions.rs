@@ -113,12 +113,14 @@ fn fault(spec: &Value) -> ConfigResult<Value> {
     let percent = |spec: &Value| {
         spec["percentage"]["value"].as_f64().or(spec["percent"].as_f64()).unwrap_or(0.)
     };
-    let (delay, abort) = (&spec["delay"], &spec["abort"]);
+    let delay = &spec["delay"];
+    let abort = &spec["abort"];
     let grpc_status = abort["grpcStatus"].as_str().map(|name| {
         let code = GRPC_STATUSES.split(' ').position(|known| known == name);
         code.ok_or_else(|| invalid!("fault.abort.grpcStatus {name:?} is no name like UNAVAILABLE"))
     });
-    let (status, grpc_status) = (positive(&abort["httpStatus"]), grpc_status.transpose()?);
+    let status = positive(&abort["httpStatus"]);
+    let grpc_status = grpc_status.transpose()?;
     let abort = (status.is_some() || grpc_status.is_some())
         .then(|| json!({"status": status, "grpcStatus": grpc_status, "percent": percent(abort)}));
     let delay = millis(&delay["fixedDelay"])

@@ -30,7 +30,8 @@ const OPERATION: &[Field] = &[
 ];
 
 pub(super) fn plan(reader: &Reader<'_>, object: &Value, report: &mut Report) -> Option<Guard> {
-    let (key, spec) = (reader.subject, &object["spec"]);
+    let key = reader.subject;
+    let spec = &object["spec"];
     let dry_run = object["metadata"]["annotations"]["istio.io/dry-run"].text();
     if dry_run.eq_ignore_ascii_case("true") || spec["action"] == "AUDIT" {
         let field =

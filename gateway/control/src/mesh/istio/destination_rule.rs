@@ -73,7 +73,8 @@ impl<'a> Rules<'a> {
     pub(crate) fn policy(&self, port: u16, subset: &str) -> Option<Arc<Policy>> {
         let mut specs = self.0.iter().map(|(key, rule)| (*key, &rule.spec));
         let general = specs.find(|(_, spec)| !spec["trafficPolicy"].is_null());
-        let (mut name, mut settings) = (None, json!({}));
+        let mut name = None;
+        let mut settings = json!({});
         for (key, spec) in general.into_iter().chain(self.subset(subset)) {
             let policy = &spec["trafficPolicy"];
             let mut ports = policy["portLevelSettings"].list().iter();
@@ -126,7 +127,8 @@ fn check(policy: &Value, path: &str, report: &mut Report) {
 }
 
 fn compile(name: String, settings: &Value) -> Policy {
-    let (tcp, http) = (&settings["connectionPool"]["tcp"], &settings["connectionPool"]["http"]);
+    let tcp = &settings["connectionPool"]["tcp"];
+    let http = &settings["connectionPool"]["http"];
     let pool = settings.get("connectionPool").map(|_| {
         json!({
             "maxConnections": positive(&tcp["maxConnections"]),

@@ -39,7 +39,8 @@ pub(super) fn plan(spec: &Value, position: usize) -> ConfigResult<Vec<Match>> {
         return Ok(Vec::new());
     }
     let Some(method) = spec.get("method") else { return Ok(vec![matched(None)]) };
-    let (wanted, names) = (pattern(method)?, method["exact"].as_str().unwrap_or(METHODS));
+    let wanted = pattern(method)?;
+    let names = method["exact"].as_str().unwrap_or(METHODS);
     let methods = names.split(' ').filter(|name| wanted.is_match(name));
     Ok(methods.filter_map(|name| name.parse::<Method>().ok()).map(Some).map(matched).collect())
 }

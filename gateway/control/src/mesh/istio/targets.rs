@@ -72,7 +72,8 @@ impl Guard {
 
 /// Refuses the clients of a rule, or all.
 fn denial(clients: Option<Rule>) -> Policy {
-    let (mut policy, deny) = (Policy::default(), vec![Rule::All(Vec::from_iter(clients))]);
+    let mut policy = Policy::default();
+    let deny = vec![Rule::All(Vec::from_iter(clients))];
     policy.traffic_mut().access.authorization = Some(Authorization { deny, allow: None });
     policy
 }

@@ -74,7 +74,8 @@ impl Lesson {
     fn verdicts(&self, port: u16, call: &str) -> String {
         let request = (!call.is_empty()).then(|| request(call));
         String::from_iter([A, B, PLAIN].map(|client| {
-            let (from, to) = (client.parse().unwrap(), ([10, 0, 0, 1], port).into());
+            let from = client.parse().unwrap();
+            let to = ([10, 0, 0, 1], port).into();
             if self.0.explainer().admit(from, to, request.as_ref()).unwrap().0 { '+' } else { '-' }
         }))
     }

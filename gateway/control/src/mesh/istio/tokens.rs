@@ -22,7 +22,8 @@ pub(super) fn plan(
     spec: &Value,
     report: &mut Report,
 ) -> Guard {
-    let (mut issuers, mut is_valid) = (Vec::new(), true);
+    let mut issuers = Vec::new();
+    let mut is_valid = true;
     for (index, rule) in spec["jwtRules"].list().iter().enumerate() {
         let path = format!("spec.jwtRules[{index}]");
         report.ignore(&format!("{path}.timeout"));

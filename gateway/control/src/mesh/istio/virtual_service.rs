@@ -70,7 +70,8 @@ impl Translator<'_> {
 
     /// The Services of `hosts`, each with the width of its narrowest host.
     fn services(&mut self) -> BTreeMap<Key, (usize, Value)> {
-        let (reader, own) = (self.reader, &self.reader.subject.namespace);
+        let reader = self.reader;
+        let own = &self.reader.subject.namespace;
         let mut found = BTreeMap::new();
         for name in self.spec["hosts"].list().iter().map(Value::text) {
             if name == "*" {
@@ -250,7 +251,9 @@ impl Translator<'_> {
         spec: &Value,
         dialled: u16,
     ) -> ConfigResult<(Upstream, Option<Arc<Policy>>)> {
-        let (reader, name, subset) = (self.reader, spec["host"].text(), spec["subset"].text());
+        let reader = self.reader;
+        let name = spec["host"].text();
+        let subset = spec["subset"].text();
         let host = Host::parse(name, &reader.subject.namespace).filter(|host| host.width() == 0);
         let service = host.and_then(|host| host.services(reader).pop());
         let service = service.ok_or_else(|| invalid!("the destination {name:?} is no Service"))?;

@@ -35,7 +35,8 @@ pub(super) fn render(address: SocketAddr, sites: &Sites<'_>) -> String {
 
 fn server(rules: &[Rule<'_>]) -> String {
     let is_regex = |rule: &Rule<'_>| rule.get("use-regex").or(rule.get("rewrite-target")).is_some();
-    let (mut text, mut locations) = (String::new(), Vec::new());
+    let mut text = String::new();
+    let mut locations = Vec::new();
     for rule in rules {
         text += &rule.server_lines();
         let is_split = rule.path_type == "Prefix" && rule.path != "/" && !is_regex(rule);
@@ -83,7 +84,8 @@ impl Rule<'_> {
     }
 
     fn server_lines(&self) -> String {
-        let (id, headers) = (self.backend.port(), headers(AUTH_HEADERS));
+        let id = self.backend.port();
+        let headers = headers(AUTH_HEADERS);
         let auth = format!(
             "location = /_auth{id} {{ internal; proxy_pass_request_body off; {headers} set $target %; proxy_pass $target; }}"
         );

@@ -54,7 +54,8 @@ async fn the_gateway_answers_as_nginx_does() {
         });
         (host.as_str(), Vec::from_iter(rules))
     }));
-    let (directory, port) = (tempfile::tempdir().unwrap(), skiff_test_needs::Port::reserve());
+    let directory = tempfile::tempdir().unwrap();
+    let port = skiff_test_needs::Port::reserve();
     let nginx = port.address();
     let _nginx = Nginx::start(directory.path(), nginx, &sites);
     let (_proxy, gateway) = start_gateway(&sites);
@@ -105,8 +106,8 @@ fn start_gateway(sites: &Sites<'_>) -> (Proxy, SocketAddr) {
             );
             let labels =
                 json!({SERVICE_LABEL: name, SLICE_MANAGED_BY: "endpointslice-controller.k8s.io"});
-            let (ports, pods) =
-                (json!([{"port": rule.backend.port()}]), json!([{"addresses": ["127.0.0.1"]}]));
+            let ports = json!([{"port": rule.backend.port()}]);
+            let pods = json!([{"addresses": ["127.0.0.1"]}]);
             put(
                 Kind::EndpointSlice,
                 &name,
@@ -142,8 +143,8 @@ impl Nginx {
             Command::new(program).arg("-p").arg(directory).args(["-c", "nginx.conf"]).spawn()
         };
         let started = start("nginx").or_else(|_| start("/usr/sbin/nginx"));
-        let (mut nginx, since) =
-            (started.map(Self).expect("`make test-deps` installs nginx"), Instant::now());
+        let mut nginx = started.map(Self).expect("`make test-deps` installs nginx");
+        let since = Instant::now();
         while TcpStream::connect(address).is_err() {
             assert!(
                 nginx.0.try_wait().unwrap().is_none() && since.elapsed() < scaled(wire::PATIENCE),

@@ -76,11 +76,10 @@ impl Cache {
             || request.head.headers.contains_key(AUTHORIZATION);
         // Backends build links from these, and a trusted proxy may pass on its client's.
         let forwarded = (&request.forwarded_host, request.port);
-        let (url, scope) = (
-            digest(request.url().as_bytes()),
-            format!("{scope} {authenticated} {forwarded:?} {}", request.head.uri),
-        );
-        let (method, headers) = (&request.head.method, &mut request.head.headers);
+        let url = digest(request.url().as_bytes());
+        let scope = format!("{scope} {authenticated} {forwarded:?} {}", request.head.uri);
+        let method = &request.head.method;
+        let headers = &mut request.head.headers;
         let eligible = matches!(*method, Method::GET | Method::HEAD)
             && body.is_end_stream()
             && ![RANGE, UPGRADE, IF_MATCH, IF_UNMODIFIED_SINCE]

@@ -139,8 +139,10 @@ mod tests {
 
     /// Decodes input that arrives in pieces and then ends. Returns `body|trailers|rest`.
     fn decode(mut decoder: Decoder, text: &str, piece_bytes: usize) -> Option<String> {
-        let (mut pieces, mut input) = (text.as_bytes().chunks(piece_bytes), BytesMut::new());
-        let (mut body, mut trailers) = (Vec::new(), String::new());
+        let mut pieces = text.as_bytes().chunks(piece_bytes);
+        let mut input = BytesMut::new();
+        let mut body = Vec::new();
+        let mut trailers = String::new();
         while !decoder.is_done() {
             match decoder.decode(&mut input).ok()?.map(Frame::into_data) {
                 Some(Ok(data)) => body.extend(data),

@@ -86,7 +86,8 @@ pub(crate) fn content_length(headers: &mut HeaderMap) -> Result<Option<u64>, Mal
         };
         text.trim_ascii().iter().try_fold(0, append).filter(|_| !text.trim_ascii().is_empty())
     };
-    let (mut length, mut repeats) = (None, false);
+    let mut length = None;
+    let mut repeats = false;
     for value in headers.get_all(CONTENT_LENGTH) {
         for item in value.as_bytes().split(|&byte| byte == b',') {
             let item = number(item).filter(|item| length.is_none_or(|first| first == *item));

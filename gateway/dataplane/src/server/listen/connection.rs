@@ -214,7 +214,8 @@ impl Connection {
 
     /// Returns the rest of the client's time-out, which pauses while a request waits for a backend.
     fn time_left(&self) -> Option<Duration> {
-        let (since, limit) = ((*self.last_progress.lock())?, self.shared.options.client_timeout);
+        let since = (*self.last_progress.lock())?;
+        let limit = self.shared.options.client_timeout;
         if self.busy.load(Relaxed) > 0 { Some(limit) } else { limit.checked_sub(since.elapsed()) }
     }
 }

@@ -74,7 +74,8 @@ pub fn edge(data: &[u8]) -> bool {
 /// remains in the target, headers or body of a request after unmasking.
 fn request_lines(input: &[u8]) -> Option<()> {
     let [masked, bytewise] = [usize::MAX, 1].map(|size| {
-        let (mut lines, pieces) = (RequestLines::default(), input.chunks(size));
+        let mut lines = RequestLines::default();
+        let pieces = input.chunks(size);
         Vec::from_iter(pieces.flat_map(|it| lines.mask(it).unwrap_or_else(|| it.to_vec())))
     });
     assert_eq!(masked, bytewise);
@@ -108,7 +109,8 @@ fn path(input: &[u8]) -> Option<()> {
     request.route(&listener).ok().filter(|found| found.route.rule == "/")?;
     let sent = raw_target::wire_target(&request.head).split(|&byte| byte == b'?').next()?;
     assert!(sent != b"/admin" && !sent.starts_with(b"/admin/"));
-    let (decoded, mut segments) = (percent_decode(sent).decode_utf8_lossy(), Vec::new());
+    let decoded = percent_decode(sent).decode_utf8_lossy();
+    let mut segments = Vec::new();
     for segment in decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next()) {
         match segment {
             "" | "." => {}
@@ -151,7 +153,8 @@ fn proxy_header(input: &[u8]) -> Option<()> {
 /// Runs the text after the first line, which is a request's target, for a server and a location.
 fn snippet(input: &[u8]) -> Option<()> {
     let (target, text) = str::from_utf8(input).ok()?.split_once('\n')?;
-    let (mut compiler, mut policy) = (Compiler::default(), Policy::default());
+    let mut compiler = Compiler::default();
+    let mut policy = Policy::default();
     for context in [Context::Server, Context::Location] {
         policy.traffic_mut().edits.snippets.push(Arc::new(compiler.compile_text(text, context)));
     }
@@ -206,7 +209,8 @@ mod tests {
     /// Replaces a few ranges after the first byte with a token, a byte or another range.
     fn damaged(sample: &[u8], random: &mut StdRng) -> Vec<u8> {
         const TOKENS: &str = "|\r\n|\n| |/|/..|%2e|%2f|%5c|%|\\|;|,|\"|<|$|{|}|é|0|-|99999999999";
-        let (mut input, tokens) = (sample.to_vec(), Vec::from_iter(TOKENS.split('|')));
+        let mut input = sample.to_vec();
+        let tokens = Vec::from_iter(TOKENS.split('|'));
         for _ in 0..random.random_range(1..5) {
             let [old, other] = [3_usize, 40].map(|length| {
                 let start = random.random_range(1..=input.len());

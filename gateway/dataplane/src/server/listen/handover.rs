@@ -128,8 +128,8 @@ mod tests {
             bind_or_take(Some("ours"), (address, false), || Ok(first.try_clone()?.into())).unwrap();
         drop(first);
         // Signals interrupt this thread while it waits for the first offer.
-        let (_handler, taker) =
-            (signal(SignalKind::window_change()).unwrap(), nix::unistd::gettid());
+        let _handler = signal(SignalKind::window_change()).unwrap();
+        let taker = nix::unistd::gettid();
         let mut offering = tokio::spawn(async move {
             for _ in 0..10 {
                 tokio::time::sleep(Duration::from_millis(5)).await;

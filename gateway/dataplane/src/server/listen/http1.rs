@@ -28,7 +28,8 @@ const MAX_BUFFER_BYTES: usize = 128 << 10;
 pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) {
     let interim = &Arc::new(Interim::default());
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
-        let (busy, interim) = (Busy::new(connection.clone()), interim.clone());
+        let busy = Busy::new(connection.clone());
+        let interim = interim.clone();
         let (mut head, body) = request.into_parts();
         raw_target::unmask(&mut head);
         let body = Body::limited(body, Limits::default());

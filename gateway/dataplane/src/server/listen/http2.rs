@@ -62,7 +62,8 @@ pub(super) async fn serve(connection: &Arc<Connection>, io: Lingering) -> Result
     // try takes a new connection.
     let closing = connection.hop_session().map(|_| connection.stop.cancelled().fuse());
     let mut closing = pin!(OptionFuture::from(closing));
-    let (mut is_draining, mut hold) = (false, None);
+    let mut is_draining = false;
+    let mut hold = None;
     poll_fn(|cx| {
         if connection.take_shutdown() || closing.as_mut().poll(cx) == Poll::Ready(Some(())) {
             server.graceful_shutdown();
@@ -93,12 +94,14 @@ async fn answer(
     request: Request<RecvStream>,
     mut client: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
-    let ((head, body), interim) = (request.into_parts(), Arc::new(Interim::default()));
+    let (head, body) = request.into_parts();
+    let interim = Arc::new(Interim::default());
     let body = Body::limited(Receiving::new(body, &head.headers), Limits::default());
     let mut expects = !body.is_end_stream()
         && message::text(&head.headers, EXPECT)
             .is_some_and(|it| it.eq_ignore_ascii_case("100-continue"));
-    let (connection, is_grpc) = (busy.connection.clone(), message::is_grpc(&head.headers));
+    let connection = busy.connection.clone();
+    let is_grpc = message::is_grpc(&head.headers);
     let mut serving = pin!(exchange::serve(busy, head, body, Some(interim.clone())));
     let response = poll_fn(|cx| {
         // The exchange goes first, so that an upload passes the client's reset code on.

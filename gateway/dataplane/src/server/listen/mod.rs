@@ -128,7 +128,8 @@ impl Sockets {
             Side::Outbound => crate::socket::tune(&socket)?,
             Side::Inbound { .. } => crate::socket::tune_for_cluster(&socket)?,
         }
-        let (role, stop) = (Role::Hop(listener), self.stop.child_token());
+        let role = Role::Hop(listener);
+        let stop = self.stop.child_token();
         shared.tasks.spawn(accept(shared.clone(), register(socket)?, role, stop.clone()).boxed());
         Ok(Serving { _stop: stop.drop_guard() })
     }
@@ -155,7 +156,8 @@ fn open(shared: &Arc<Shared>, socket: &Socket) -> io::Result<Open> {
     let (port_tx, port_rx) = watch::channel(socket.port.clone());
     let (closed_tx, closed_rx) = mpsc::channel();
     let stop = CancellationToken::new();
-    let (Key { bind, udp, .. }, secret) = (key(socket), shared.options.handover_secret.as_deref());
+    let Key { bind, udp, .. } = key(socket);
+    let secret = shared.options.handover_secret.as_deref();
     let bind_anew = || if udp { bind_udp(bind) } else { listen(bind) };
     let (socket, offering) = handover::bind_or_take(secret, (bind, udp), bind_anew)?;
     let (address, serve) = if udp {

@@ -36,7 +36,9 @@ enum Line {
 impl RequestLines {
     /// Takes the next bytes of the stream, and returns their replacement if they need one.
     pub(super) fn mask(&mut self, input: &[u8]) -> Option<Vec<u8>> {
-        let (mut output, mut copied, mut start) = (Vec::new(), 0, 0);
+        let mut output = Vec::new();
+        let mut copied = 0;
+        let mut start = 0;
         while start < input.len() && self.next != Line::Unknown {
             // Skip body data, and take the next line or the part of it that has arrived.
             let skipped = self.skip.min((input.len() - start) as u64);
@@ -130,7 +132,8 @@ mod tests {
         ] {
             let stream = stream.replace('|', "\r\n");
             for size in 1..=stream.len() {
-                let (mut lines, pieces) = (RequestLines::default(), stream.as_bytes().chunks(size));
+                let mut lines = RequestLines::default();
+                let pieces = stream.as_bytes().chunks(size);
                 let output = pieces.flat_map(|it| lines.mask(it).unwrap_or_else(|| it.to_vec()));
                 let output = String::from_utf8(output.collect()).unwrap();
                 assert_eq!(output, stream.replace('<', "\u{10FE3C}"), "{size}");

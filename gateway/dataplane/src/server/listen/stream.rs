@@ -66,7 +66,8 @@ async fn identify(
     port: &Port,
     stream: &mut TcpStream,
 ) -> io::Result<()> {
-    let (local, proxy) = (stream.local_addr()?, connection.client());
+    let local = stream.local_addr()?;
+    let proxy = connection.client();
     Arc::make_mut(&mut connection.peer).destination = Some(local);
     let has_header = {
         let edge = connection.shared.edge.read();
@@ -95,7 +96,8 @@ async fn open_tls(
     let Some(tls) = &listener.tls else {
         return Ok(Opened { io: Box::new(stream), read, is_http: false });
     };
-    let (issuers, validation) = (listener.issuers(&server_name), tls.validation.clone());
+    let issuers = listener.issuers(&server_name);
+    let validation = tls.validation.clone();
     connection.tls = Some(Handshake { validation, has_asked: !issuers.is_empty() });
     let is_http = matches!(listener.serves, Serves::Http(_));
     if !is_http && stream_route(connection).is_none() {
@@ -111,7 +113,8 @@ async fn open_tls(
 
 /// Returns the route that the newest table allows a connection without HTTP.
 fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
-    let (port, peer) = (connection.port()?, &*connection.peer);
+    let port = connection.port()?;
+    let peer = &*connection.peer;
     let listener = match &port.protocol {
         Protocol::Tcp(route) | Protocol::Udp(route) => {
             return route.admits(peer.address).then(|| route.clone());
@@ -132,7 +135,8 @@ fn stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
 }
 
 async fn forward(connection: &Connection, client: End) -> Option<()> {
-    let (route, mut changes) = (stream_route(connection)?, connection.changes()?);
+    let route = stream_route(connection)?;
+    let mut changes = connection.changes()?;
     let started = Instant::now();
     let backend = Box::pin(connect(&route, connection.client(), &connection.dialler())).await;
     let status = if backend.is_some() { StatusCode::OK } else { StatusCode::BAD_GATEWAY };
@@ -155,7 +159,8 @@ async fn forward(connection: &Connection, client: End) -> Option<()> {
 
 /// Reads the ClientHello, and keeps its bytes for passthrough.
 async fn read_hello(stream: &mut Socket) -> io::Result<(Accepted, Vec<u8>)> {
-    let (mut acceptor, mut read) = (Acceptor::default(), Vec::new());
+    let mut acceptor = Acceptor::default();
+    let mut read = Vec::new();
     while read.len() < MAX_HEAD_BYTES {
         let mut chunk = [0; 2048];
         let length = stream.read(&mut chunk).await?;

@@ -63,7 +63,8 @@ impl Compiler {
     }
 
     fn block(&mut self, directives: &[Directive], depth: u8, is_top: bool) -> Snippet {
-        let (mut snippet, mut lines) = (Snippet::default(), Lines { depth, ..Lines::default() });
+        let mut snippet = Snippet::default();
+        let mut lines = Lines { depth, ..Lines::default() };
         let mut limits = Vec::new();
         for directive in directives.iter().filter(|one| !one.is_needless()) {
             let words = directive.words();

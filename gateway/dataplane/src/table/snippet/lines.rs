@@ -153,8 +153,11 @@ fn more(
     words: &[&str],
     value: &mut dyn FnMut(&str) -> ConfigResult<Text>,
 ) -> ConfigResult<Vec<Header>> {
-    let (mut verb, mut statuses, mut types) = (Verb::Set, Vec::new(), Vec::new());
-    let (mut rest, mut pairs) = (words.iter().copied().skip(1), Vec::new());
+    let mut verb = Verb::Set;
+    let mut statuses = Vec::new();
+    let mut types = Vec::new();
+    let mut rest = words.iter().copied().skip(1);
+    let mut pairs = Vec::new();
     while let Some(word) = rest.next() {
         let mut list = || rest.next().unwrap_or_default().split_whitespace();
         match word {

@@ -47,7 +47,8 @@ impl Directive {
 }
 
 fn block(input: &mut Input<'_>, depth: usize) -> ConfigResult<Vec<Directive>> {
-    let (mut directives, mut words) = (Vec::new(), Vec::<String>::new());
+    let mut directives = Vec::new();
+    let mut words = Vec::<String>::new();
     while let Some(next) = input.next() {
         match next {
             '#' => _ = input.find(|c| *c == '\n'),
@@ -76,7 +77,8 @@ fn block(input: &mut Input<'_>, depth: usize) -> ConfigResult<Vec<Directive>> {
 
 /// Skips a block of Lua, and returns its names and keywords.
 fn lua_names(input: &mut Input<'_>) -> ConfigResult<Vec<String>> {
-    let (mut code, mut depth) = (String::new(), 1_usize);
+    let mut code = String::new();
+    let mut depth = 1_usize;
     while depth > 0 {
         let next = input.next().ok_or("a block of Lua lacks its closing brace")?;
         match next {
@@ -93,7 +95,8 @@ fn lua_names(input: &mut Input<'_>) -> ConfigResult<Vec<String>> {
 
 fn word(first: char, input: &mut Input<'_>) -> ConfigResult<String> {
     let quote = matches!(first, '"' | '\'').then_some(first);
-    let (mut word, mut pending) = (String::new(), quote.is_none().then_some(first));
+    let mut word = String::new();
+    let mut pending = quote.is_none().then_some(first);
     loop {
         // The brace of `${name}` opens no block.
         let ends =

@@ -52,7 +52,8 @@ impl Authorities {
             let end = list.next_update().map_or(i64::MAX, |time| time.timestamp());
             known.next_update = known.next_update.max(end);
         }
-        let (subjects, bundle) = (roots(ca_pem)?.subjects(), certificates(ca_pem)?);
+        let subjects = roots(ca_pem)?.subjects();
+        let bundle = certificates(ca_pem)?;
         let parts = (digest(ca_pem), digest(crl_pem), max_intermediates);
         let id = digest(format!("{parts:?}").as_bytes());
         Ok(Self { id, subjects, bundle, revocations, max_intermediates })
@@ -61,7 +62,8 @@ impl Authorities {
     /// Verifies the chain that a client has sent.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let (der, sent) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let (leaf, seconds) = (parse(der)?, i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+        let leaf = parse(der)?;
+        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let path = self.intermediates(&leaf, sent);
         if chain.iter().any(|der| parse(der).map_or(true, |one| self.is_revoked(&one)))
             || path.iter().any(|one| self.is_revoked(one))

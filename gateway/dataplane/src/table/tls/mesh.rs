@@ -65,7 +65,8 @@ impl MeshIdentity {
         server.send_tls13_tickets = 0;
         // The last two are for the admin port.
         server.alpn_protocols = [MESH_HTTP, MESH_TCP, "h2", "http/1.1"].map(Vec::from).into();
-        let (server, hasher) = (Arc::new(server), RandomState::new());
+        let server = Arc::new(server);
+        let hasher = RandomState::new();
         Arc::new(Self { id: id.into(), keys, client, server, hasher })
     }
 
@@ -86,7 +87,8 @@ impl MeshIdentity {
     /// Settings of a client that accepts only the server `peer_id`.
     pub fn client(&self, peer_id: &str) -> Arc<ClientTls> {
         let verifier = Verifier { keys: self.keys.clone(), expected: Some(peer_id.to_owned()) };
-        let (mut config, fingerprint) = (self.client.clone(), self.hasher.hash_one(peer_id));
+        let mut config = self.client.clone();
+        let fingerprint = self.hasher.hash_one(peer_id);
         config.dangerous().set_certificate_verifier(Arc::new(verifier));
         Arc::new(ClientTls { server_name: None, config, fingerprint })
     }
@@ -104,9 +106,11 @@ impl MeshIdentity {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
             for identity in &all {
-                let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+                let mut params = CertificateParams::default();
+                let key = KeyPair::generate()?;
                 params.subject_alt_names = vec![SanType::URI((*identity.id).try_into()?)];
-                let (chain, key) = (params.signed_by(&key, &authority)?.pem(), key.serialize_pem());
+                let chain = params.signed_by(&key, &authority)?.pem();
+                let key = key.serialize_pem();
                 let certificate = Certificate::from_pem(chain.as_bytes(), key.as_bytes())?;
                 identity.install(certificate, authority.pem().as_bytes())?;
             }
@@ -160,8 +164,8 @@ impl Verifier {
     /// The mesh's certificates serve both ends, so both get a server's check.
     fn verify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
         let (_, roots) = self.keys.0.read().clone().ok_or(CertificateError::UnknownIssuer)?;
-        let (parsed, algorithms) =
-            (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        let algorithms = PROVIDER.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms)?;
         match (spiffe_id(leaf), &self.expected) {
             (None, _) => Err(CertificateError::NotValidForName.into()),

@@ -110,8 +110,8 @@ struct ByHost(HashMap<String, Vec<Certificate>>);
 
 impl ResolvesServerCert for ByHost {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let (host, now) =
-            (hello.server_name().unwrap_or_default(), jiff::Timestamp::now().as_second());
+        let host = hello.server_name().unwrap_or_default();
+        let now = jiff::Timestamp::now().as_second();
         let candidates = host_patterns(host).find_map(|pattern| self.0.get(pattern))?;
         let usable = candidates
             .iter()

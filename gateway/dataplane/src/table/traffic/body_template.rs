@@ -200,7 +200,9 @@ impl Element {
             let rest = node.document().input_text()[start..].chars();
             String::from_iter(rest.take_while(|c| !c.is_ascii_whitespace() && !"=/>".contains(*c)))
         };
-        let (mut each, mut attributes, mut children) = (None, Vec::new(), Vec::new());
+        let mut each = None;
+        let mut attributes = Vec::new();
+        let mut children = Vec::new();
         let parent = node.parent_element();
         for own in node.namespaces() {
             if parent.is_none_or(|parent| parent.namespaces().all(|outer| outer != own)) {

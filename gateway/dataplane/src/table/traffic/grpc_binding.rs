@@ -26,7 +26,8 @@ impl Transcoder {
         {
             return Err(invalid!("the descriptor set has no service {missing}"));
         }
-        let (option, mut bindings) = (pool.get_extension_by_name("google.api.http"), Vec::new());
+        let option = pool.get_extension_by_name("google.api.http");
+        let mut bindings = Vec::new();
         for service in pool
             .services()
             .filter(|s| services.is_empty() || services.iter().any(|name| name == s.full_name()))
@@ -79,7 +80,9 @@ impl Binding {
         else {
             return Ok(None);
         };
-        let (mut expression, mut path_fields, mut literal_bytes) = (String::new(), Vec::new(), 0);
+        let mut expression = String::new();
+        let mut path_fields = Vec::new();
+        let mut literal_bytes = 0;
         let mut glob = |text: &str| {
             literal_bytes += text.bytes().filter(|&byte| byte != b'*').count();
             regex::escape(text).replace(r"\*\*", ".*").replace(r"\*", "[^/]+")
@@ -112,7 +115,8 @@ impl Binding {
 
     /// Builds the request message as JSON. The path has the last word, since routes check it.
     pub(crate) fn input(&self, uri: &Uri, body: &[u8]) -> Result<Value, Malformed> {
-        let (descriptor, mut input) = (self.method.input(), json!({}));
+        let descriptor = self.method.input();
+        let mut input = json!({});
         if !self.body_field.is_empty() && !body.is_empty() {
             let body = serde_json::from_slice(body)
                 .map_err(|err| format!("the body is not JSON: {err}"))?;

@@ -36,8 +36,8 @@ pub(crate) fn verify(keys: &[Key], token: &str) -> Option<Value> {
     let json = |part| serde_json::from_slice(&decode(part)?).ok().filter(Value::is_object);
     let (signed, signature) = token.rsplit_once('.')?;
     let (header, claims) = signed.split_once('.')?;
-    let (header, signature) =
-        (json(header).filter(|header| header.get("crit").is_none())?, decode(signature)?);
+    let header = json(header).filter(|header| header.get("crit").is_none())?;
+    let signature = decode(signature)?;
     let algorithm = header["alg"].as_str()?;
     let fits = |key: &&Key| {
         key.id.as_deref().zip(header["kid"].as_str()).is_none_or(|(own, named)| own == named)
@@ -76,8 +76,8 @@ impl Key {
     }
 
     fn from_jwk(jwk: &Value) -> Option<Self> {
-        let (bytes, text) =
-            (|name| decode(jwk[name].as_str()?), |name| jwk[name].as_str().map(str::to_owned));
+        let bytes = |name| decode(jwk[name].as_str()?);
+        let text = |name| jwk[name].as_str().map(str::to_owned);
         let material = match jwk["kty"].as_str().filter(|_| jwk["use"] != "enc")? {
             "RSA" => rsa(&bytes("n")?, &bytes("e")?),
             "EC" => Material::Ec([vec![4], bytes("x")?, bytes("y")?].concat()),

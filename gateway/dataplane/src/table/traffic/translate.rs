@@ -231,7 +231,8 @@ fn compression(spec: &Value) -> Arc<Compression> {
 }
 
 fn transcoder(spec: &Value, read: Read<'_>) -> ConfigResult<Transcoder> {
-    let (reference, services) = (&spec["configMapRef"], texts(&spec["services"]));
+    let reference = &spec["configMapRef"];
+    let services = texts(&spec["services"]);
     let descriptors = data(read, "ConfigMap", reference)?.remove(text(&reference["key"]));
     let missing = || invalid!("the ConfigMap has no key {}", reference["key"]);
     Transcoder::new(&descriptors.ok_or_else(missing)?, &services)

@@ -62,7 +62,8 @@ async fn with_own(method: &Method, reply: &[u8], sizes: &[usize]) -> Option<Rece
 }
 
 async fn with_hyper(method: &Method, reply: &[u8]) -> Option<Received> {
-    let ((ours, mut theirs), reply) = (tokio::io::duplex(1000), reply.to_vec());
+    let (ours, mut theirs) = tokio::io::duplex(1000);
+    let reply = reply.to_vec();
     // hyper refuses a response that precedes its request.
     tokio::spawn(async move {
         let mut request = Vec::new();
@@ -105,7 +106,8 @@ mod tests {
 
     #[tokio::test]
     async fn damaged_responses_are_read_as_hyper_reads_them() {
-        let (mut random, mut accepted) = (StdRng::seed_from_u64(1), 0);
+        let mut random = StdRng::seed_from_u64(1);
+        let mut accepted = 0;
         let content = |received: Received| (received.status, received.body);
         for case in 0..20_000 {
             let reply = damaged(case, &mut random);

@@ -121,7 +121,8 @@ impl Connection {
         if let Some(origin) = &self.origin {
             *origin.in_flight.lock() = Some(self.reset.clone());
         }
-        let (mut waiting, mut held) = (Some((self, limits)), None);
+        let mut waiting = Some((self, limits));
+        let mut held = None;
         poll_fn(move |cx| {
             let (this, _) = waiting.as_mut().expect("polled after the response");
             let response = match held.take() {

@@ -8,7 +8,8 @@ use crate::message::http1::{Framing, MAX_FIELDS, Verbatim, write_field};
 
 /// The types of `http` admit no line break in any part, and no space in the first line.
 pub(super) fn write_head(output: &mut Vec<u8>, head: &Parts, length: Option<u64>) -> Framing {
-    let (target, form) = (message::raw_target::wire_target(head), head.extensions.get());
+    let target = message::raw_target::wire_target(head);
+    let form = head.extensions.get();
     let protocol = form.filter(|_| length.is_some()).map_or(&b"HTTP/1.1"[..], Verbatim::protocol);
     for part in [head.method.as_str().as_bytes(), b" ", target, b" ", protocol, b"\r\n"] {
         output.extend_from_slice(part);

@@ -93,7 +93,8 @@ impl Connection {
             })
         })
         .await?;
-        let (health, name) = (Arc::new(Health::default()), || "HTTP/2 to a backend".to_owned());
+        let health = Arc::new(Health::default());
+        let name = || "HTTP/2 to a backend".to_owned();
         let pinging = connection.ping_pong().map(|pings| {
             let pinging = guard(Work::Connection, name, health.clone().ping_when_silent(pings));
             AbortOnDropHandle::new(tokio::spawn(pinging))
@@ -148,7 +149,8 @@ impl Health {
                 sleep(PING_DELAY).await;
                 continue;
             }
-            let (answered, stall) = (self.answered.notified(), self.stalls.clone());
+            let answered = self.answered.notified();
+            let stall = self.stalls.clone();
             if pings.ping(Ping::opaque()).await.is_err() {
                 return;
             }

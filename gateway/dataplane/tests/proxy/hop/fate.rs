@@ -45,7 +45,8 @@ impl Scene {
 
     /// Returns client and server after a request and this answer.
     async fn asked(&self, request: &str, answer: &str) -> [TcpStream; 2] {
-        let (mut client, mut server) = (self.client(request).await, self.server().await);
+        let mut client = self.client(request).await;
+        let mut server = self.server().await;
         hear(&mut server, request).await;
         say(&mut server, answer).await;
         hear(&mut client, answer).await;
@@ -118,7 +119,8 @@ async fn a_tied_connection_stays_and_passes_the_last_words_of_its_server() {
 #[tokio::test]
 async fn a_connection_to_a_service_lasts_as_long_as_its_last_pod() {
     let scene = Scene { ends: mesh(echo().await), ..Scene::new(Path::Service).await };
-    let (endpoints, mut client) = (scene.endpoints(), scene.client("").await);
+    let endpoints = scene.endpoints();
+    let mut client = scene.client("").await;
     let pod = endpoints.get().to_vec();
     for _ in 0..2 {
         say(&mut client, "HEAD / HTTP/1.1|Host: a||").await;
@@ -210,7 +212,8 @@ async fn a_new_guard_spares_the_other_streams_of_an_http2_connection() {
         let (response, upload) = sender.send_request(request, false).unwrap();
         (soon(response).await.unwrap().into_body(), upload)
     };
-    let (mut allowed, mut denied) = (open("http://a/").await, open("http://a/admin").await);
+    let mut allowed = open("http://a/").await;
+    let mut denied = open("http://a/admin").await;
     ends[1].guard("authorization: {deny: [{paths: [/admin]}]}");
     assert!(soon(denied.0.data()).await.unwrap().unwrap_err().is_reset());
     allowed.1.send_data("still".into(), true).unwrap();
@@ -239,7 +242,8 @@ async fn an_ended_pod_leaves_no_connection_open() {
 
 #[tokio::test]
 async fn rules_see_the_login_and_only_a_changed_policy_repeats_it() {
-    let (scene, group) = (Scene::new(Path::Outside).await, Arc::new(Mutex::new("staff")));
+    let scene = Scene::new(Path::Outside).await;
+    let group = Arc::new(Mutex::new("staff"));
     let named = group.clone();
     let login = server(move |mut stream| {
         let answer = format!("HTTP/1.0 200 OK|X-Group: {}||", named.lock());
@@ -254,7 +258,8 @@ async fn rules_see_the_login_and_only_a_changed_policy_repeats_it() {
         login.await
     );
     scene.ends[1].guard(&policy);
-    let (mut client, mut server) = (scene.client(GET).await, scene.server().await);
+    let mut client = scene.client(GET).await;
+    let mut server = scene.server().await;
     *group.lock() = "guest";
     hear(&mut scene.client("GET / HTTP/1.1|Host: a|X-Group: staff||").await, "HTTP/1.1 403").await;
     for part in ["HTTP/1.1 200 OK|Transfer-Encoding: chunked||1|a|", "1|b|"] {
@@ -303,7 +308,8 @@ async fn a_response_in_flow_control_holds_the_network_of_its_ended_server() {
     tokio::time::sleep(BRIEF).await;
     assert_eq!(agent.try_read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
 
-    let (mut body, mut length) = (soon(response).await.unwrap().into_body(), 0);
+    let mut body = soon(response).await.unwrap().into_body();
+    let mut length = 0;
     while let Some(data) = soon(body.data()).await.transpose().unwrap() {
         length += data.len();
         body.flow_control().release_capacity(data.len()).unwrap();

@@ -263,7 +263,8 @@ async fn a_reset_is_no_clean_end() {
 async fn a_slow_client_gets_all_of_a_truncated_response() {
     let (_ends, [mut client, mut server]) = converse(GET).await;
     let response = format!("HTTP/1.1 200 OK|Content-Length: 9999999||{}", "a".repeat(6 << 20));
-    let (length, mut got) = (response.replace('|', "\r\n").len(), Vec::new());
+    let length = response.replace('|', "\r\n").len();
+    let mut got = Vec::new();
     tokio::spawn(async move { say(&mut server, &response).await });
     tokio::time::sleep(BRIEF).await;
     assert_eq!(soon(client.read_to_end(&mut got)).await.unwrap(), length);

@@ -67,7 +67,8 @@ pub(super) fn plan(site: &Site) -> Vec<Flow> {
             peers.push(near(*own, 1));
         }
         for (number, peer) in peers.into_iter().enumerate() {
-            let (own, peer) = ((None, *own), (Some(interface.as_str()), peer));
+            let own = (None, *own);
+            let peer = (Some(interface.as_str()), peer);
             if pods == site.cluster.primary() {
                 flows.extend(of_machines(site, own, peer).into_iter().filter(|flow| {
                     match flow.opening {
@@ -125,7 +126,9 @@ pub(super) fn within_cluster(site: &Site, flow: &Flow) -> Option<Opening> {
 
 fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
     let remote_pod = (peer.0, near(site.cluster.primary().network(), 4));
-    let (master, node, gateway) = (site.may_be_master, site.may_be_node, site.has_gateway);
+    let master = site.may_be_master;
+    let node = site.may_be_node;
+    let gateway = site.has_gateway;
     let ports = [
         (master, peer, own, site.api_port, "tcp"),
         (master, remote_pod, own, site.api_port, "tcp"),
@@ -156,7 +159,8 @@ fn of_machines(site: &Site, own: End<'_>, peer: End<'_>) -> Vec<Flow> {
         is_local: false,
     });
     let loopback = local::loopback(site.cluster.family()).addr();
-    let (here, lo) = ((None, loopback), (Some("lo"), loopback));
+    let here = (None, loopback);
+    let lo = (Some("lo"), loopback);
     let inner = [(here, lo), (lo, here)].map(|(from, to)| Flow {
         name: "the loopback".to_owned(),
         packet: packet(from, to, site.api_port, "tcp"),
@@ -182,10 +186,12 @@ fn of_pods(pods: IpNet, own: End<'_>, peer: End<'_>) -> [Flow; 9] {
     let second_pod = (Some("skiff1"), near(pods.network(), 3));
     let remote_pod = (peer.0, near(pods.network(), 4));
     let inner = local::loopback(Family::of(pods));
-    let (loopback, to_loopback) = ((None, inner.addr()), Opening::Between(pods, inner.trunc()));
+    let loopback = (None, inner.addr());
+    let to_loopback = Opening::Between(pods, inner.trunc());
     let tcp = |from, to| packet(from, to, 8080, "tcp");
     let translated = |packet: Packet| Packet { is_translated: true, ..packet };
-    let (from, to) = (Opening::From(pods), Opening::To(pods));
+    let from = Opening::From(pods);
+    let to = Opening::To(pods);
     let flows = [
         ("cluster DNS", translated(packet(pod, loopback, 10053, "udp")), to_loopback, true),
         ("cluster DNS", translated(packet(pod, loopback, 10053, "tcp")), to_loopback, true),

@@ -114,7 +114,8 @@ mod tests {
             has_mesh: false,
             exports_volumes: true,
         });
-        let (port, zone) = ("10250/tcp", "filter_IN_home_allow");
+        let port = "10250/tcp";
+        let zone = "filter_IN_home_allow";
         let cases = [
             (Tool::Owner, "firewalld", zone, port, "--zone=home --add-port=10250/tcp"),
             (

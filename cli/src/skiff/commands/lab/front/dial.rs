@@ -68,7 +68,8 @@ impl Dialler {
 
     /// Tries the nodes one after another. A refusal is the Service's answer, and ends the search.
     pub(super) async fn connect(&self, target: &Target) -> anyhow::Result<TcpStream> {
-        let (found, lab) = (&self.find(target).await?, self.lab()?);
+        let found = &self.find(target).await?;
+        let lab = self.lab()?;
         let mut nodes = Vec::from_iter(lab.nodes());
         nodes.sort_by_cached_key(|it| {
             (lab.pid(it).is_none(), !found.ready_nodes.contains(&it.name), it.role == Role::Master)

@@ -101,12 +101,14 @@ async fn serve(
     api: TcpListener,
     masters: LoadBalancer,
 ) -> anyhow::Result<()> {
-    let (socket, runtime) = (Front(lab.plan.port).socket(), tokio::runtime::Handle::current());
+    let socket = Front(lab.plan.port).socket();
+    let runtime = tokio::runtime::Handle::current();
     let control = netns::socket_in(host.try_clone()?, move || {
         let _entered = runtime.enter();
         UnixListener::bind(socket)
     })?;
-    let (outer, inner) = (masters.listen_on(api)?, masters.listen().await?);
+    let outer = masters.listen_on(api)?;
+    let inner = masters.listen().await?;
     let dialler = Arc::new(Dialler::new(lab.clone(), inner.address));
     let ports = Arc::new(Ports { host, masters, dialler, open: Mutex::default() });
     let kept = std::fs::read(lab.plan.dir.join(FILE)).unwrap_or_default();
@@ -154,7 +156,8 @@ struct Ports {
 
 impl Ports {
     async fn answer(self: Arc<Self>, mut stream: UnixStream) -> anyhow::Result<()> {
-        let (mut text, is_root) = (Vec::new(), stream.peer_cred()?.uid() == 0);
+        let mut text = Vec::new();
+        let is_root = stream.peer_cred()?.uid() == 0;
         tokio::time::timeout(TIMEOUT, (&mut stream).take(4096).read_to_end(&mut text)).await??;
         let done = self.apply(serde_json::from_slice(&text)?, is_root).await;
         let answer: Answer = done.map_err(|error| format!("{error:#}"));
@@ -229,8 +232,10 @@ impl Ports {
         let bind = move || published::listen("127.0.0.1", number);
         let listener = netns::socket_in(self.host.try_clone()?, bind)
             .with_context(|| format!("cannot listen on 127.0.0.1:{number}; try another --port"))?;
-        let (number, listener) = (listener.local_addr()?.port(), TcpListener::from_std(listener)?);
-        let (dialler, target) = (Arc::clone(&self.dialler), target.clone());
+        let number = listener.local_addr()?.port();
+        let listener = TcpListener::from_std(listener)?;
+        let dialler = Arc::clone(&self.dialler);
+        let target = target.clone();
         let serve = move |client| forward(client, Arc::clone(&dialler), target.clone());
         let task =
             tokio::spawn(async move { serve_each(|| listener.accept(), serve).await }.boxed());

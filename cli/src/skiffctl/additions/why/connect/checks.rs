@@ -52,8 +52,8 @@ impl Explainer<'_> {
             port: 53,
         };
         let mut check = self.check(&question, counters);
-        let (policy, servers) =
-            (text(&pod["spec"]["dnsPolicy"]), items(&pod["spec"]["dnsConfig"]["nameservers"]));
+        let policy = text(&pod["spec"]["dnsPolicy"]);
+        let servers = items(&pod["spec"]["dnsConfig"]["nameservers"]);
         if matches!(policy, "Default" | "None")
             && !servers.iter().any(|it| text(it).parse() == Ok(peer_address))
         {
@@ -79,20 +79,24 @@ impl Explainer<'_> {
         if address.ip().is_loopback() {
             return Ok(Endpoint { address, allowed: true, checks: Vec::new(), socket });
         }
-        let (client, dns) = (&self.client, Pod::cluster_dns());
+        let client = &self.client;
+        let dns = Pod::cluster_dns();
         let server =
             if Some(address) == self.dns() { Some(&dns) } else { self.server(address.ip()) };
         let source = client.addresses.iter().find(|own| own.is_ipv4() == address.is_ipv4());
         let source = *source.with_context(|| {
             format!("pod {} has no address of the family of {address}", client.name)
         })?;
-        let (direction, peer_address, port) = (Direction::Egress, address.ip(), address.port());
+        let direction = Direction::Egress;
+        let peer_address = address.ip();
+        let port = address.port();
         let egress =
             Connection { pod: client, direction, peer_address, peer: server, protocol, port };
         let mut checks = vec![self.check(&egress, counters)];
         // Cluster DNS runs in no pod and has no ingress rules.
         if let Some(pod) = server.filter(|pod| !pod.node.is_empty()) {
-            let (direction, peer) = (Direction::Ingress, Some(client));
+            let direction = Direction::Ingress;
+            let peer = Some(client);
             let ingress = Connection { pod, direction, peer_address: source, peer, ..egress };
             checks.push(self.check(&ingress, counters));
             let verdict = self
@@ -199,7 +203,8 @@ impl Explainer<'_> {
 
     pub(super) fn remedies(&self, endpoint: &Endpoint, to: &Destination<'_>) -> Vec<String> {
         let Endpoint { address, checks, socket, .. } = endpoint;
-        let (port, is_translated) = (address.port(), address.port() != to.port);
+        let port = address.port();
+        let is_translated = address.port() != to.port;
         let remark =
             if is_translated { " Policies see the pod's port, not the Service's." } else { "" };
         let own = format!("{}/", self.session.namespace);

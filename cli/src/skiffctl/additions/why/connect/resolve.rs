@@ -64,7 +64,8 @@ impl Explainer<'_> {
         to: &Destination<'_>,
         answer: &mut Answer,
     ) -> anyhow::Result<Found> {
-        let (mut host, mut lookup) = (to.host.to_lowercase(), Lookup::Outside);
+        let mut host = to.host.to_lowercase();
+        let mut lookup = Lookup::Outside;
         for _ in 0..MAX_ALIASES {
             let labels = Vec::from_iter(host.trim_end_matches('.').split('.'));
             if let [address, _, "pod"] | [address, _, "pod", "cluster", "local"] = labels[..]
@@ -109,7 +110,9 @@ impl Explainer<'_> {
         lookup: Lookup,
         answer: &mut Answer,
     ) -> anyhow::Result<Found> {
-        let (host, name, own) = (labels.join("."), labels[0], &*self.session.namespace);
+        let host = labels.join(".");
+        let name = labels[0];
+        let own = &*self.session.namespace;
         let namespace = labels.get(1).copied().unwrap_or(own);
         let pod = self.view.pods().find(|it| it.name.to_string() == format!("{namespace}/{name}"));
         let may_be_pod = labels.len() <= 2
@@ -168,7 +171,8 @@ impl Explainer<'_> {
             answer.routes = routing.rules;
             return Ok(routing.endpoints.into_iter().collect());
         }
-        let (spec, name) = (&service["spec"], meta::name(service));
+        let spec = &service["spec"];
+        let name = meta::name(service);
         if spec["clusterIP"] == "None"
             && port_of(service, to).is_some_and(|it| it["targetPort"] != to.port)
         {
@@ -234,8 +238,8 @@ async fn endpoints_of(
     pod: Option<&str>,
     to: &Destination<'_>,
 ) -> anyhow::Result<Vec<SocketAddr>> {
-    let (namespace, name) =
-        (text(&service["metadata"]["namespace"]), text(&service["metadata"]["name"]));
+    let namespace = text(&service["metadata"]["namespace"]);
+    let name = text(&service["metadata"]["name"]);
     // Clients of a headless Service connect to the pods themselves.
     let port_name = match port_of(service, to) {
         _ if service["spec"]["clusterIP"] == "None" || pod.is_some() => None,

@@ -62,7 +62,8 @@ async fn with_own(input: &[u8], sizes: &[usize], must_read: bool) -> Vec<Taken> 
     let pieces = Vec::from_iter(pieces.take_while(|piece| !piece.is_empty()).map(io::Result::Ok));
     let reader = StreamReader::new(futures::stream::iter(pieces));
     let io: Box<dyn Io> = Box::new(tokio::io::join(reader, tokio::io::sink()));
-    let (mut requests, mut all) = (Requests::new(tokio::io::split(io).0, Vec::new()), Vec::new());
+    let mut requests = Requests::new(tokio::io::split(io).0, Vec::new());
+    let mut all = Vec::new();
     loop {
         let (head, body) = match requests.take(|| must_read) {
             Ok(Some(request)) => request,
@@ -80,12 +81,13 @@ async fn with_own(input: &[u8], sizes: &[usize], must_read: bool) -> Vec<Taken> 
         let Ok(((), (body, trailers))) = tokio::try_join!(requests.finish_upload(), reading) else {
             return all;
         };
-        let (verbatim, mut fields) =
-            (head.extensions.get::<Verbatim>().expect("a form"), Vec::new());
+        let verbatim = head.extensions.get::<Verbatim>().expect("a form");
+        let mut fields = Vec::new();
         verbatim.write(&mut fields, &head.headers, None);
         let lines = fields.iter().filter(|byte| matches!(byte, b'\r' | b'\n')).count() / 2;
         assert_eq!(lines, head.headers.len() + 1, "one line for each field");
-        let (method, target) = (head.method, head.uri.to_string());
+        let method = head.method;
+        let target = head.uri.to_string();
         all.push(Taken { method, target, fields, body, trailers });
     }
 }

@@ -87,7 +87,8 @@ pub(super) async fn serve(
     session: &Session,
     client: End,
 ) -> Option<()> {
-    let ((reader, writer), origin) = (tokio::io::split(client.0), &session.origin);
+    let (reader, writer) = tokio::io::split(client.0);
+    let origin = &session.origin;
     let mut server = Server {
         connection,
         session,
@@ -104,7 +105,8 @@ pub(super) async fn serve(
         session.reset.arm();
         propagate_error(error, origin);
     });
-    let (next, own) = (next.ok()?, origin.own.lock().take());
+    let next = next.ok()?;
+    let own = origin.own.lock().take();
 
     // Close: end the sending side of both connections, and read what the client still sends.
     if next == Next::Close {
@@ -134,7 +136,8 @@ pub(super) async fn serve(
 impl Server<'_> {
     /// Serves requests until the connection has another use.
     async fn run(&mut self) -> io::Result<Next> {
-        let (connection, session) = (self.connection, self.session);
+        let connection = self.connection;
+        let session = self.session;
         let must_read = || session.destination(&connection.peer).reads_requests();
         loop {
             let next = match self.requests.take(must_read) {
@@ -198,7 +201,8 @@ impl Server<'_> {
         };
         let (mut head, reply) = self.response_head(&mut request, head, body).await?.into_parts();
         let (body, exchange) = reply.split();
-        let (origin, loss) = (&self.session.origin, head.extensions.remove::<Loss>());
+        let origin = &self.session.origin;
+        let loss = head.extensions.remove::<Loss>();
 
         // Without a response from the server, the client may meet the same end as without a hop:
         // the server's own bytes, a close or a reset.

@@ -126,7 +126,8 @@ pub(super) async fn serve(
     connection.hop_session = Some(session.clone());
 
     // Serve the connection until it ends, or until the session demands a reset.
-    let (peer, shared) = (connection.peer.clone(), session.clone());
+    let peer = connection.peer.clone();
+    let shared = session.clone();
     let name = || "a connection of a hop".to_owned();
     // A task of its own, so that no request polls the other branch.
     let serving = Box::pin(async move { dispatch(connection, &shared, (io, Vec::new())).await });
@@ -174,7 +175,8 @@ async fn dispatch(mut connection: Connection, session: &Session, mut client: End
 
 /// Reaches a server first: a gRPC client takes the hop's settings for a sign that it is ready.
 async fn serve_http2(connection: &Arc<Connection>, session: &Session, (io, early): End) {
-    let (to, origin) = (session.destination(&connection.peer), &session.origin);
+    let to = session.destination(&connection.peer);
+    let origin = &session.origin;
     let may_pass = Guards(&to.policies).may_admit(&connection.peer.caller()).is_ok();
     if let Some(upstream) =
         to.only_upstream().filter(|_| may_pass && !origin.is_trunk.load(Relaxed))

@@ -68,7 +68,8 @@ impl Requests {
 
         // Parse the head, without consuming it.
         let mut fields = [const { MaybeUninit::uninit() }; MAX_HOP_FIELDS];
-        let (mut parsed, input) = (httparse::Request::new(&mut []), &self.input[..]);
+        let mut parsed = httparse::Request::new(&mut []);
+        let input = &self.input[..];
         let status = ParserConfig::default().parse_request_with_uninit_headers(
             &mut parsed,
             input,
@@ -122,7 +123,8 @@ impl Requests {
             // Wait for room before decoding, so that a cancellation loses no frame.
             let permit = piece_tx.reserve().await.ok();
             let frame = decoder.decode(&mut self.input).map_err(io::Error::other)?;
-            let (is_done, has_frame) = (decoder.is_done(), frame.is_some());
+            let is_done = decoder.is_done();
+            let has_frame = frame.is_some();
             if let Some(permit) = permit.filter(|_| is_done || has_frame) {
                 permit.send((frame, *decoder));
             }

@@ -76,7 +76,8 @@ impl Session {
         reset: Reset,
     ) -> Result<Self, String> {
         changes.mark_unchanged();
-        let (peer, closing) = (&connection.peer, connection.stop.clone());
+        let peer = &connection.peer;
+        let closing = connection.stop.clone();
         let cached = Cached { changes, destination: hop.destination(peer)?, has_pod_ended: false };
         let is_direct = side != Side::Outbound || hop.is_direct(peer);
         // A dialler of its own keeps other clients off its pooled connections.

@@ -26,7 +26,8 @@ pub(super) struct UpstreamConnection {
 
 /// Checks the guards, picks a backend by weight, and connects to one of its endpoints.
 pub(super) async fn dial(connection: &Connection, session: &Session) -> UpstreamConnection {
-    let (to, mut endpoint) = (session.destination(&connection.peer), None);
+    let to = session.destination(&connection.peer);
+    let mut endpoint = None;
     let (source, backends) = match &to.stream {
         Some(route) => (&route.source, &route.backends),
         None => (&to.route.source, &to.route.backends),

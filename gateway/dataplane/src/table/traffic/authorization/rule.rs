@@ -91,7 +91,9 @@ impl Rule {
     }
 
     pub(super) fn one_of(attribute: Attribute, values: &[String]) -> ConfigResult<Self> {
-        let (mut ranges, mut ports, mut texts) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ranges = Vec::new();
+        let mut ports = Vec::new();
+        let mut texts = Vec::new();
         for value in values {
             let is_not = |kind| format!("{value:?} is not {kind}");
             match attribute {

@@ -12,9 +12,11 @@ fn policies(specs: &[&str]) -> Vec<Arc<Policy>> {
 
 /// Judges `NAMESPACE/ACCOUNT` or `plain`, followed for HTTP by method, target and `header=value`s.
 fn judge(specs: &[&str], call: &str) -> Result<(), Denial> {
-    let (policies, words) = (policies(specs), Vec::from_iter(call.split(' ')));
+    let policies = policies(specs);
+    let words = Vec::from_iter(call.split(' '));
     let id = words[0].split_once('/').map(|(of, name)| format!("spiffe://t/ns/{of}/sa/{name}"));
-    let (address, destination) = ("::ffff:10.0.0.1".parse().unwrap(), "10.0.0.2:80".parse().ok());
+    let address = "::ffff:10.0.0.1".parse().unwrap();
+    let destination = "10.0.0.2:80".parse().ok();
     let caller = Caller { identity: id.as_deref(), address, destination };
     let [_, method, target, headers @ ..] = &words[..] else {
         return Guards(&policies).admit_stream(&caller);
@@ -63,9 +65,11 @@ fn rules_match_or_miss_or_are_in_doubt() {
 #[test]
 fn policies_combine_and_name_their_reason() {
     let name = || "TrafficPolicy shop/p".to_owned();
-    let (nobody, all) = ("authorization: {allow: []}", "authorization: {allow: [{}]}");
+    let nobody = "authorization: {allow: []}";
+    let all = "authorization: {allow: [{}]}";
     let deny = "authorization: {deny: [{ports: [1]}, {ports: [80]}]}";
-    let (strict, permissive) = ("mutualTLS: Strict", "mutualTLS: Permissive");
+    let strict = "mutualTLS: Strict";
+    let permissive = "mutualTLS: Permissive";
     for (specs, expected) in [
         ([nobody, all], Ok(())),
         ([nobody, permissive], Err(Denial::NotAllowed(vec![name()]))),

@@ -12,7 +12,8 @@ use crate::table::{ConfigResult, Within as _, invalid};
 impl Authorization {
     pub(crate) fn read(namespace: &str, spec: &Value) -> ConfigResult<Self> {
         let rules = |list: &Value| items(list).map(|spec| rule(namespace, spec)).collect();
-        let (deny, allow) = (field(spec, "deny", rules)?, field(spec, "allow", rules)?);
+        let deny = field(spec, "deny", rules)?;
+        let allow = field(spec, "allow", rules)?;
         if deny.is_none() && allow.is_none() {
             return Err("set allow or deny".into());
         }
