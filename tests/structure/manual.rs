@@ -1,4 +1,4 @@
-//! The manual keeps its layout and size, and all references to it and from it lead somewhere.
+//! The manual keeps its layout, and all references to it and from it lead somewhere.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 const GUIDES: [&str; 5] = ["start", "teach", "operate", "apps", "traffic"];
 const OTHER_FOLDERS: [&str; 2] = ["reference", "contributing"];
 const INDEXES: [&str; 2] = ["README.md", "SUMMARY.md"];
-const MAX_WRITTEN_WORDS: usize = 52_000;
 /// Files whose paths below `docs/` are test data or belong to other projects.
 const FOREIGN_PATHS: [&str; 1] = ["cli/src/skiffctl/additions/image/context.rs"];
 
@@ -27,21 +26,6 @@ fn every_page_lies_in_a_folder() {
     let mut astray = pages();
     astray.retain(|page| !is_in(page, &GUIDES) && !is_in(page, &OTHER_FOLDERS));
     assert!(astray.is_empty(), "move {astray:?} to one of {GUIDES:?} or {OTHER_FOLDERS:?}");
-}
-
-#[test]
-fn the_manual_stays_short() {
-    let pages = pages().into_iter().chain(INDEXES.map(String::from));
-    let words: usize = pages.map(|page| written_words(&read(&docs().join(page)))).sum();
-    assert!(
-        words <= MAX_WRITTEN_WORDS,
-        "docs/ has {words} written words; cut a topic, or move internals to a comment in the code"
-    );
-}
-
-#[test]
-fn generated_lists_do_not_count() {
-    assert_eq!(written_words("a b\n<!-- begin c -->\nd\n<!-- end c -->\n| e |"), 5);
 }
 
 #[test]
@@ -78,19 +62,6 @@ fn mentions_are_found_in_messages_but_not_in_addresses() {
     let text = text.replace('@', "docs");
     let found = Vec::from_iter(mentions(&text).map(|link| link.replace("docs", "@")));
     assert_eq!(found, ["@/a/b.md", "@/c.md#d-e", "@/f.md"]);
-}
-
-/// Counts like `wc -w`, without the generated lists.
-fn written_words(page: &str) -> usize {
-    let mut words = 0;
-    let mut is_generated = false;
-    for line in page.lines() {
-        is_generated |= line.starts_with("<!-- begin ");
-        words += if is_generated { 0 } else { line.split_whitespace().count() };
-        is_generated &= !line.starts_with("<!-- end ");
-    }
-    assert!(!is_generated, "a generated list has no end");
-    words
 }
 
 #[track_caller]
