@@ -14,7 +14,11 @@ use skiff_store::{Store, StoreConfig};
 async fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
     let dir = PathBuf::from(args.next().context("usage: serve DIR [PORT]")?);
-    let port = args.next().map_or(Ok(0), |port| port.parse()).context("PORT is not a number")?;
+    let port = match args.next() {
+        Some(port) => port.parse().context("PORT is not a number")?,
+        // Port 0 lets the operating system choose a free port.
+        None => 0,
+    };
     let encryption_key = pki::encryption_key(&dir)?;
     let store = Store::open(StoreConfig::new(dir.join("store"), encryption_key)).await?;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);

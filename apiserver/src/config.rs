@@ -80,12 +80,12 @@ impl Default for Limits {
 
 /// The purpose of an API server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum ServerMode {
     /// It is part of a cluster.
     Cluster,
     /// It runs alone for a test suite, as kube-apiserver does in envtest: pods need no
     /// ServiceAccount, nothing signs certificates, and Skiff's own objects are left out.
-    Alone,
+    Standalone,
 }
 
 /// An invalid configuration.
@@ -137,7 +137,7 @@ impl Config {
                 "service CIDR {service} and cluster CIDR {cluster} must have the same IP families in the same order"
             )));
         }
-        service.iter().zip(cluster.iter()).try_for_each(validate_ranges)?;
+        service.iter().zip(cluster.iter()).try_for_each(validate_cidr_pair)?;
         let first = *self.node_port_range.start();
         let last = *self.node_port_range.end();
         if first < 1024 || first > last {
@@ -161,7 +161,7 @@ impl Config {
 }
 
 /// Checks the ranges of one family.
-fn validate_ranges((service, cluster): (IpNet, IpNet)) -> Result<(), ConfigError> {
+fn validate_cidr_pair((service, cluster): (IpNet, IpNet)) -> Result<(), ConfigError> {
     if service.max_prefix_len() - service.prefix_len() < 4 {
         return Err(ConfigError::Cidr(format!(
             "service CIDR {service} is too small: it needs at least 16 addresses"

@@ -47,36 +47,42 @@ pub struct ApiError {
 /// Extension of responses that are errors of this server, not forwarded from a pod
 /// or node.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct OwnError;
+pub(crate) struct GeneratedByApiServer;
 
 /// Serializes a `Status` with the keys in upstream's order and a final newline,
 /// because some clients compare the text.
-pub(crate) fn text(status: &Value) -> String {
-    let text = serde_json::to_string(&Ordered(status, 0));
-    text.map_or_else(|_| status.to_string(), |text| text + "\n")
+pub(crate) fn serialize_status(status: &Value) -> String {
+    match serde_json::to_string(&OrderedStatusPart(status, 0)) {
+        Ok(text) => text + "\n",
+        Err(_) => status.to_string(),
+    }
 }
 
 /// The keys of a `Status`, of its `details`, and of each of their `causes`.
-const KEYS: [&[&str]; 3] = [
+const KEY_ORDER_BY_DEPTH: [&[&str]; 3] = [
     &["kind", "apiVersion", "metadata", "status", "message", "reason", "details", "code"],
     &["name", "group", "kind", "uid", "causes", "retryAfterSeconds"],
     &["reason", "message", "field"],
 ];
 
 /// A part of a `Status`, and its depth in it.
-struct Ordered<'a>(&'a Value, usize);
+struct OrderedStatusPart<'a>(&'a Value, usize);
 
-impl Serialize for Ordered<'_> {
+impl Serialize for OrderedStatusPart<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let &Self(value, depth) = self;
         match value {
-            Value::Array(items) => serializer.collect_seq(items.iter().map(|one| Self(one, depth))),
+            Value::Array(items) => {
+                serializer.collect_seq(items.iter().map(|item| Self(item, depth)))
+            }
             Value::Object(map) => {
-                let keys = KEYS.get(depth).copied().unwrap_or_default();
-                let first = keys.iter().filter_map(|key| map.get_key_value(*key));
-                let rest = map.iter().filter(|(key, _)| !keys.contains(&key.as_str()));
-                let inner = first.chain(rest).map(|(key, value)| (key, Self(value, depth + 1)));
-                serializer.collect_map(inner)
+                let keys = KEY_ORDER_BY_DEPTH.get(depth).copied().unwrap_or_default();
+                let known_fields = keys.iter().filter_map(|key| map.get_key_value(*key));
+                let other_fields = map.iter().filter(|(key, _)| !keys.contains(&key.as_str()));
+                let fields = known_fields
+                    .chain(other_fields)
+                    .map(|(key, value)| (key, Self(value, depth + 1)));
+                serializer.collect_map(fields)
             }
             other => other.serialize(serializer),
         }
@@ -95,7 +101,7 @@ pub struct Cause {
 }
 
 /// `resource.group`, or the resource alone in the core group.
-fn qualified(resource: &str, group: &str) -> String {
+fn group_qualified_name(resource: &str, group: &str) -> String {
     if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") }
 }
 
@@ -118,22 +124,22 @@ impl ApiError {
     }
 
     /// A refusal by a webhook with a complete `Status`.
-    pub(crate) fn of_webhook(status: Value) -> Self {
+    pub(crate) fn from_webhook_status(status: Value) -> Self {
         let code = status["code"].as_u64().and_then(|code| u16::try_from(code).ok());
         let code = code.and_then(|code| StatusCode::from_u16(code).ok());
         let message = status["message"].as_str().unwrap_or_default();
         let mut error = Self::new(code.unwrap_or(StatusCode::BAD_REQUEST), "", message);
         error.status = Some(Box::new(status));
-        error.by_webhook()
+        error.caused_by_webhook()
     }
 
     /// Marks the error as caused by a webhook.
-    pub(crate) fn by_webhook(mut self) -> Self {
+    pub(crate) fn caused_by_webhook(mut self) -> Self {
         self.by_webhook = true;
         self
     }
 
-    fn about(mut self, group: &str, kind: &str, name: &str) -> Self {
+    fn with_object_details(mut self, group: &str, kind: &str, name: &str) -> Self {
         self.group = group.to_owned();
         self.kind = kind.to_owned();
         self.name = name.to_owned();
@@ -142,8 +148,9 @@ impl ApiError {
 
     /// 404: `pods "x" not found`.
     pub fn not_found(group: &str, resource: &str, name: &str) -> Self {
-        let message = format!("{} {name:?} {NOT_FOUND}", qualified(resource, group));
-        Self::new(StatusCode::NOT_FOUND, "NotFound", message).about(group, resource, name)
+        let message = format!("{} {name:?} {NOT_FOUND}", group_qualified_name(resource, group));
+        Self::new(StatusCode::NOT_FOUND, "NotFound", message)
+            .with_object_details(group, resource, name)
     }
 
     /// 404 for a path that names no resource the server has.
@@ -157,17 +164,19 @@ impl ApiError {
 
     /// 409: the name is taken.
     pub fn already_exists(group: &str, resource: &str, name: &str) -> Self {
-        let message = format!("{} {name:?} already exists", qualified(resource, group));
-        Self::new(StatusCode::CONFLICT, "AlreadyExists", message).about(group, resource, name)
+        let message = format!("{} {name:?} already exists", group_qualified_name(resource, group));
+        Self::new(StatusCode::CONFLICT, "AlreadyExists", message)
+            .with_object_details(group, resource, name)
     }
 
     /// 409: the object is not as the request expected it.
     pub fn conflict(group: &str, resource: &str, name: &str, why: &str) -> Self {
         let message = format!(
             "Operation cannot be fulfilled on {} {name:?}: {why}",
-            qualified(resource, group)
+            group_qualified_name(resource, group)
         );
-        Self::new(StatusCode::CONFLICT, "Conflict", message).about(group, resource, name)
+        Self::new(StatusCode::CONFLICT, "Conflict", message)
+            .with_object_details(group, resource, name)
     }
 
     /// 409 for a stale `resourceVersion`.
@@ -182,8 +191,8 @@ impl ApiError {
         let causes: Vec<Cause> = errors
             .iter()
             .map(|error| Cause {
-                reason: cause_reason(error.reason),
-                message: error_body(error),
+                reason: status_cause_reason(error.reason),
+                message: message_without_field_path(error),
                 field: error.field.clone(),
             })
             .collect();
@@ -196,12 +205,13 @@ impl ApiError {
             }
         }
         let text = match texts.as_slice() {
-            [one] => one.clone(),
+            [single] => single.clone(),
             many => format!("[{}]", many.join(", ")),
         };
-        let message = format!("{} {name:?} {IS_INVALID}: {text}", qualified(kind, group));
+        let message =
+            format!("{} {name:?} {IS_INVALID}: {text}", group_qualified_name(kind, group));
         let mut error = Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
-            .about(group, kind, name);
+            .with_object_details(group, kind, name);
         error.causes = causes;
         error
     }
@@ -213,13 +223,14 @@ impl ApiError {
 
     /// 403: `pods "x" is forbidden: WHY`.
     pub fn forbidden(group: &str, resource: &str, name: &str, why: &str) -> Self {
-        let subject = qualified(resource, group);
+        let subject = group_qualified_name(resource, group);
         let message = match (subject.is_empty(), name.is_empty()) {
             (true, _) => format!("forbidden: {why}"),
             (false, true) => format!("{subject} is forbidden: {why}"),
             (false, false) => format!("{subject} {name:?} is forbidden: {why}"),
         };
-        Self::new(StatusCode::FORBIDDEN, "Forbidden", message).about(group, resource, name)
+        Self::new(StatusCode::FORBIDDEN, "Forbidden", message)
+            .with_object_details(group, resource, name)
     }
 
     /// 401.
@@ -286,8 +297,10 @@ impl ApiError {
 
     /// The cause that was given to [`Self::internal`]; the message of any other error.
     pub(crate) fn internal_cause(&self) -> &str {
-        let cause = self.causes.first().filter(|_| self.reason == "InternalError");
-        cause.map_or(&self.message, |cause| &cause.message)
+        match self.causes.first() {
+            Some(cause) if self.reason == "InternalError" => &cause.message,
+            _ => &self.message,
+        }
     }
 
     /// 504.
@@ -349,9 +362,9 @@ impl ApiError {
 
     /// The HTTP response.
     pub fn into_response(self) -> Response<Body> {
-        let mut response = Response::new(Body::from(text(&self.to_value())));
+        let mut response = Response::new(Body::from(serialize_status(&self.to_value())));
         *response.status_mut() = self.code;
-        response.extensions_mut().insert(OwnError);
+        response.extensions_mut().insert(GeneratedByApiServer);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(seconds) = self.retry_after_seconds {
@@ -453,7 +466,7 @@ impl From<StoreError> for ApiError {
     }
 }
 
-fn cause_reason(reason: FieldReason) -> &'static str {
+fn status_cause_reason(reason: FieldReason) -> &'static str {
     match reason {
         FieldReason::Required => "FieldValueRequired",
         FieldReason::Invalid => "FieldValueInvalid",
@@ -468,7 +481,7 @@ fn cause_reason(reason: FieldReason) -> &'static str {
 }
 
 /// The message without the field path, as upstream's `ErrorBody`.
-fn error_body(error: &FieldError) -> String {
+fn message_without_field_path(error: &FieldError) -> String {
     let title = match error.reason {
         FieldReason::Required => "Required value",
         FieldReason::Invalid | FieldReason::TypeInvalid => "Invalid value",
@@ -483,10 +496,8 @@ fn error_body(error: &FieldError) -> String {
         error.reason,
         FieldReason::Required | FieldReason::Forbidden | FieldReason::TooLong
     );
-    let value: Cow<'_, str> = match &error.value {
-        _ if !shows_value => Cow::Borrowed(""),
-        other => Cow::Owned(format!(": {other}")),
-    };
+    let value: Cow<'_, str> =
+        if shows_value { format!(": {}", error.value).into() } else { "".into() };
     let detail: Cow<'_, str> =
         if error.detail.is_empty() { "".into() } else { format!(": {}", error.detail).into() };
     format!("{title}{value}{detail}")
@@ -496,15 +507,16 @@ fn error_body(error: &FieldError) -> String {
 mod tests {
     use super::*;
 
-    fn field(field: &str, reason: FieldReason, value: Value, detail: &str) -> FieldError {
+    fn field_error(field: &str, reason: FieldReason, value: Value, detail: &str) -> FieldError {
         FieldError { field: field.to_owned(), reason, value, detail: detail.to_owned() }
     }
 
     #[test]
     fn messages_are_upstreams_wording() {
-        let required = field("spec.selector", FieldReason::Required, Value::Null, "");
-        let invalid = field("spec.replicas", FieldReason::Invalid, json!(-1), "must be positive");
-        let forbidden = field("spec", FieldReason::Forbidden, json!("x"), "may not change");
+        let required = field_error("spec.selector", FieldReason::Required, Value::Null, "");
+        let invalid =
+            field_error("spec.replicas", FieldReason::Invalid, json!(-1), "must be positive");
+        let forbidden = field_error("spec", FieldReason::Forbidden, json!("x"), "may not change");
         #[rustfmt::skip]
         let cases = [
             (ApiError::not_found("", "pods", "a"), 404, "NotFound", "pods \"a\" not found"),
@@ -513,7 +525,7 @@ mod tests {
             (ApiError::modified("", "pods", "a"), 409, "Conflict", "Operation cannot be fulfilled on pods \"a\": the object has been modified; please apply your changes to the latest version and try again"),
             (ApiError::invalid("apps", "Deployment", "a", vec![required.clone()]), 422, "Invalid", "Deployment.apps \"a\" is invalid: spec.selector: Required value"),
             (ApiError::invalid("", "Pod", "a", vec![required, invalid, forbidden]), 422, "Invalid", "Pod \"a\" is invalid: [spec.selector: Required value, spec.replicas: Invalid value: -1: must be positive, spec: Forbidden: may not change]"),
-            (ApiError::invalid("", "Pod", "a", vec![field("spec.x", FieldReason::Invalid, Value::Null, "why")]), 422, "Invalid", "Pod \"a\" is invalid: spec.x: Invalid value: null: why"),
+            (ApiError::invalid("", "Pod", "a", vec![field_error("spec.x", FieldReason::Invalid, Value::Null, "why")]), 422, "Invalid", "Pod \"a\" is invalid: spec.x: Invalid value: null: why"),
             (ApiError::forbidden("", "pods", "", "no"), 403, "Forbidden", "pods is forbidden: no"),
             (ApiError::forbidden("", "", "", "User \"u\" cannot get path \"/x\""), 403, "Forbidden", "forbidden: User \"u\" cannot get path \"/x\""),
             (ApiError::too_old(3, 9), 410, "Expired", "too old resource version: 3 (9)"),
@@ -540,13 +552,13 @@ mod tests {
             r#""causes":[{"reason":"R","message":"m","field":"f"}]},"code":409}"#,
             "\n"
         );
-        assert_eq!(text(&error.to_value()), expected);
+        assert_eq!(serialize_status(&error.to_value()), expected);
     }
 
     #[test]
     fn details_have_causes_and_retry_after() {
         let error =
-            field("spec.a", FieldReason::NotSupported, json!("x"), "supported values: \"y\"");
+            field_error("spec.a", FieldReason::NotSupported, json!("x"), "supported values: \"y\"");
         let status = ApiError::invalid("", "Pod", "p", vec![error]).to_value();
         let cause = &status["details"]["causes"][0];
         assert_eq!(cause["reason"], "FieldValueNotSupported");

@@ -21,14 +21,14 @@ pub use crate::extensions::aggregation::fuzzing::aggregated_answer;
 use crate::extensions::conversion_webhook;
 use crate::registry::fuzzing::{self, ContinueToken};
 use crate::request::info::RequestInfo;
-use crate::request::options::Options;
-use crate::stored::object::check_limits;
+use crate::request::options::QueryOptions;
+use crate::stored::object::check_depth_and_size;
 use skiff_api::untyped::Place as _;
 
-const BODIES: [&str; 3] =
+const BODY_MEDIA_TYPES: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
 
-const PATCHES: [&str; 3] = [
+const PATCH_MEDIA_TYPES: [&str; 3] = [
     "application/json-patch+json",
     "application/merge-patch+json",
     "application/strategic-merge-patch+json",
@@ -37,26 +37,26 @@ const PATCHES: [&str; 3] = [
 /// More levels than any decoder may let through.
 const TOO_DEEP: usize = 300;
 
-fn typed(media: &'static str) -> HeaderMap {
+fn content_type_headers(media: &'static str) -> HeaderMap {
     HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(media))])
 }
 
-fn depth(value: &Value) -> usize {
+fn nesting_depth(value: &Value) -> usize {
     match value {
-        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Object(map) => 1 + map.values().map(depth).max().unwrap_or(0),
+        Value::Array(items) => 1 + items.iter().map(nesting_depth).max().unwrap_or(0),
+        Value::Object(map) => 1 + map.values().map(nesting_depth).max().unwrap_or(0),
         _ => 0,
     }
 }
 
 /// The catalogue's entry at a number of two bytes.
-fn resource(high: u8, low: u8) -> &'static Resource {
+fn select_resource(high: u8, low: u8) -> &'static Resource {
     let all: Vec<_> = catalogue::all().collect();
     all[usize::from(u16::from_be_bytes([high, low])) % all.len()]
 }
 
 /// Decodes an object and fills in defaults, as every write does.
-fn read(resource: &'static Resource, object: &mut Value) -> bool {
+fn decode_and_default(resource: &'static Resource, object: &mut Value) -> bool {
     if resource.decode(object).is_err() || !object.is_object() {
         return false;
     }
@@ -68,17 +68,18 @@ fn read(resource: &'static Resource, object: &mut Value) -> bool {
 /// kind; then the object passes all that a create and a list do with it.
 pub fn body(data: &[u8]) {
     let [media, high, low, bytes @ ..] = data else { return };
-    let headers = typed(BODIES[usize::from(*media) % BODIES.len()]);
-    let Ok(mut object) = fuzzing::parse(&headers, bytes) else { return };
-    assert!(depth(&object) <= TOO_DEEP, "a decoder lets anything through");
-    let resource = resource(*high, *low);
-    if read(resource, &mut object) {
-        keep(resource, object);
+    let headers =
+        content_type_headers(BODY_MEDIA_TYPES[usize::from(*media) % BODY_MEDIA_TYPES.len()]);
+    let Ok(mut object) = fuzzing::parse_request_body(&headers, bytes) else { return };
+    assert!(nesting_depth(&object) <= TOO_DEEP, "a decoder lets anything through");
+    let resource = select_resource(*high, *low);
+    if decode_and_default(resource, &mut object) {
+        simulate_create_and_read(resource, object);
     }
 }
 
 /// Creates an object, and reads it in every way that the server has.
-fn keep(resource: &'static Resource, mut object: Value) {
+fn simulate_create_and_read(resource: &'static Resource, mut object: Value) {
     let stored = resource.stored();
     stored.behaviour.prepare_create(&mut object);
     let errors = stored.behaviour.validate_create(&object);
@@ -104,9 +105,9 @@ fn keep(resource: &'static Resource, mut object: Value) {
 /// object itself and through its status.
 pub fn update(data: &[u8]) {
     let [high, low, bytes @ ..] = data else { return };
-    let resource = resource(*high, *low);
-    let Some((mut old, mut new)) = two(bytes) else { return };
-    if !read(resource, &mut old) || !read(resource, &mut new) {
+    let resource = select_resource(*high, *low);
+    let Some((mut old, mut new)) = parse_two_objects(bytes) else { return };
+    if !decode_and_default(resource, &mut old) || !decode_and_default(resource, &mut new) {
         return;
     }
     let behaviour = resource.stored().behaviour;
@@ -122,8 +123,8 @@ pub fn update(data: &[u8]) {
 /// managers: the second by force.
 pub fn apply(data: &[u8]) {
     let [high, low, bytes @ ..] = data else { return };
-    let Some((first, second)) = two(bytes) else { return };
-    let Some(shape) = resource(*high, *low).behaviour.shape() else { return };
+    let Some((first, second)) = parse_two_objects(bytes) else { return };
+    let Some(shape) = select_resource(*high, *low).behaviour.shape() else { return };
     let writer = |manager| Writer {
         manager,
         subresource: "",
@@ -143,10 +144,12 @@ pub fn apply(data: &[u8]) {
     }
 }
 
-fn two(bytes: &[u8]) -> Option<(Value, Value)> {
+fn parse_two_objects(bytes: &[u8]) -> Option<(Value, Value)> {
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
-    let mut next = || serde_json::from_slice::<Value>(parts.next()?).ok();
-    Some((next()?, next()?)).filter(|(one, other)| one.is_object() && other.is_object())
+    let mut parse_next = || serde_json::from_slice::<Value>(parts.next()?).ok();
+    let first = parse_next()?;
+    let second = parse_next()?;
+    (first.is_object() && second.is_object()).then_some((first, second))
 }
 
 /// A patch and the object that it is applied to, apart by a zero byte; the
@@ -154,11 +157,13 @@ fn two(bytes: &[u8]) -> Option<(Value, Value)> {
 pub fn patch(data: &[u8]) {
     let [media, bytes @ ..] = data else { return };
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
-    let (Some(target), Some(patch)) = (parts.next(), parts.next()) else { return };
+    let Some(target) = parts.next() else { return };
+    let Some(patch) = parts.next() else { return };
     let Ok(target) = serde_json::from_slice::<Value>(target) else { return };
-    let headers = typed(PATCHES[usize::from(*media) % PATCHES.len()]);
-    if let Ok(patched) = fuzzing::patch(&headers, patch, target) {
-        assert!(depth(&patched) <= TOO_DEEP, "a patch nests without end");
+    let headers =
+        content_type_headers(PATCH_MEDIA_TYPES[usize::from(*media) % PATCH_MEDIA_TYPES.len()]);
+    if let Ok(patched) = fuzzing::apply_patch_to_pod(&headers, patch, target) {
+        assert!(nesting_depth(&patched) <= TOO_DEEP, "a patch nests without end");
     }
 }
 
@@ -170,12 +175,12 @@ pub fn admission_answer(data: &[u8]) {
     if let Some(patch) = parts.next() {
         answer.put(&["response", "patch"], patch);
     }
-    let Some(patch) = webhook::fuzzing::read(&answer) else { return };
+    let Some(patch) = webhook::fuzzing::parse_response_in_all_modes(&answer) else { return };
     let Some(pods) = catalogue::find("", "v1", "pods") else { return };
     let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}});
     let is_patched = skiff_api::patch::apply_json(&mut pod, &patch).is_ok();
-    if is_patched && check_limits(&pod).is_ok() && read(pods, &mut pod) {
-        keep(pods, pod);
+    if is_patched && check_depth_and_size(&pod).is_ok() && decode_and_default(pods, &mut pod) {
+        simulate_create_and_read(pods, pod);
     }
 }
 
@@ -185,8 +190,12 @@ pub fn conversion_answer(data: &[u8]) {
     let old =
         json!({"apiVersion": "a/v1", "kind": "K", "metadata": {"name": "n", "generation": 1}});
     for version in ["v1", "v1beta1"] {
-        for new in conversion_webhook::read(answer.clone(), version, "u").unwrap_or_default() {
-            let Ok(new) = conversion_webhook::check(new, &old, "a/v2") else { continue };
+        for new in conversion_webhook::parse_converted_objects(answer.clone(), version, "u")
+            .unwrap_or_default()
+        {
+            let Ok(new) = conversion_webhook::validate_converted_object(new, &old, "a/v2") else {
+                continue;
+            };
             assert!(new["metadata"]["name"] == "n" && new["metadata"]["generation"] == 1);
         }
     }
@@ -198,7 +207,7 @@ pub fn request(text: &str) {
     for method in [Method::GET, Method::POST, Method::DELETE] {
         RequestInfo::parse(&method, &uri);
     }
-    let _ = Options::parse(uri.query().unwrap_or_default());
+    let _ = QueryOptions::parse(uri.query().unwrap_or_default());
 }
 
 /// Parses a text as a label selector and as a field selector.
@@ -215,8 +224,8 @@ pub fn selectors(text: &str) {
 
 /// A quantity: its text reads as the same quantity.
 pub fn quantity(text: &str) {
-    let Ok(read) = text.parse::<Quantity>() else { return };
-    let written = read.to_string();
+    let Ok(parsed) = text.parse::<Quantity>() else { return };
+    let written = parsed.to_string();
     let again: Result<Quantity, _> = written.parse();
     assert!(again.is_ok_and(|again| again.to_string() == written), "{text} becomes {written}");
 }
@@ -236,7 +245,7 @@ mod tests {
 
     /// Pieces of documents in random order between random bytes, so that some of the
     /// results are valid.
-    fn document() -> impl Strategy<Value = Vec<u8>> {
+    fn random_document() -> impl Strategy<Value = Vec<u8>> {
         const PIECES: [&str; 28] = [
             "{",
             "}",
@@ -274,18 +283,18 @@ mod tests {
         proptest::collection::vec(piece, 0..24).prop_map(|pieces| pieces.concat())
     }
 
-    fn headed(head: &[u8], rest: &[u8]) -> Vec<u8> {
-        [head, rest].concat()
+    fn with_prefix(prefix: &[u8], payload: &[u8]) -> Vec<u8> {
+        [prefix, payload].concat()
     }
 
     proptest! {
         #[test]
-        fn bodies(media: u8, kind: [u8; 2], bytes in document()) {
-            body(&headed(&[media, kind[0], kind[1]], &bytes));
+        fn bodies(media: u8, kind: [u8; 2], bytes in random_document()) {
+            body(&with_prefix(&[media, kind[0], kind[1]], &bytes));
         }
 
         #[test]
-        fn updates_and_applies(kind: [u8; 2], old in document(), new in document()) {
+        fn updates_and_applies(kind: [u8; 2], old in random_document(), new in random_document()) {
             let pod = br#"{"metadata":{"name":"p"},"spec":{"containers":[{"name":"c"}]}}"#;
             for old in [&old[..], pod] {
                 let both = [&kind[..], old, &[0], &new[..]].concat();
@@ -300,7 +309,7 @@ mod tests {
         }
 
         #[test]
-        fn patches(media: u8, target in document(), bytes in document()) {
+        fn patches(media: u8, target in random_document(), bytes in random_document()) {
             patch(&[&[media], &target[..], &[0], &bytes[..]].concat());
             let target = br#"{"metadata":{"name":"p"},"spec":{"containers":[{"name":"c"}]}}"#;
             patch(&[&[media], &target[..], &[0], &bytes[..]].concat());
@@ -325,19 +334,19 @@ mod tests {
     #[test]
     fn bodies_that_are_almost_valid() {
         let pod = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"p"},"spec":{"containers":[{"name":"c","image":"i","resources":{"limits":{"cpu":"1"}}}]}}"#;
-        for (at, resource) in catalogue::all().enumerate() {
-            let [high, low] = u16::try_from(at).unwrap().to_be_bytes();
-            body(&headed(&[0, high, low], pod.as_bytes()));
-            body(&headed(&[1, high, low], pod.as_bytes()));
+        for (index, resource) in catalogue::all().enumerate() {
+            let [high, low] = u16::try_from(index).unwrap().to_be_bytes();
+            body(&with_prefix(&[0, high, low], pod.as_bytes()));
+            body(&with_prefix(&[1, high, low], pod.as_bytes()));
             if !["pods", "deployments", "services"].contains(&resource.plural) {
                 continue;
             }
             // Truncated at every byte, and with every byte changed.
-            for at in 0..pod.len() {
-                body(&headed(&[0, high, low], &pod.as_bytes()[..at]));
+            for position in 0..pod.len() {
+                body(&with_prefix(&[0, high, low], &pod.as_bytes()[..position]));
                 let mut changed = pod.as_bytes().to_vec();
-                changed[at] ^= 0x15;
-                body(&headed(&[0, high, low], &changed));
+                changed[position] ^= 0x15;
+                body(&with_prefix(&[0, high, low], &changed));
             }
         }
     }

@@ -9,24 +9,24 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 
-async fn quota(server: &Server, name: &str, spec: Value) {
+async fn create_quota(server: &Server, name: &str, spec: Value) {
     let quota = json!({ "metadata": { "name": name }, "spec": spec });
     server.post(QUOTAS, quota).await.expect(201);
 }
 
-async fn used(server: &Server, name: &str) -> Value {
+async fn quota_usage(server: &Server, name: &str) -> Value {
     server.get(&format!("{QUOTAS}/{name}")).await.expect(200)["status"]["used"].clone()
 }
 
-fn asking(name: &str, cpu: &str) -> Value {
+fn pod_requesting_cpu(name: &str, cpu: &str) -> Value {
     let mut pod = pod(name);
     pod["spec"]["containers"][0]["resources"] = json!({ "requests": { "cpu": cpu } });
     pod
 }
 
-fn service(name: &str, kind: &str) -> Value {
+fn service_with_two_ports(name: &str, service_type: &str) -> Value {
     let ports = json!([{ "name": "a", "port": 1 }, { "name": "b", "port": 2 }]);
-    json!({ "metadata": { "name": name }, "spec": { "type": kind, "ports": ports } })
+    json!({ "metadata": { "name": name }, "spec": { "type": service_type, "ports": ports } })
 }
 
 #[tokio::test]
@@ -43,8 +43,9 @@ async fn admission_leaves_no_nulls_in_a_pod() {
 #[tokio::test]
 async fn concurrent_creations_do_not_exceed_a_quota() {
     let server = start().await;
-    quota(&server, "q", json!({ "hard": { "pods": "5", "requests.cpu": "10" } })).await;
-    let pods: Vec<Value> = (0..40).map(|number| asking(&format!("p{number}"), "1")).collect();
+    create_quota(&server, "q", json!({ "hard": { "pods": "5", "requests.cpu": "10" } })).await;
+    let pods: Vec<Value> =
+        (0..40).map(|number| pod_requesting_cpu(&format!("p{number}"), "1")).collect();
     let answers =
         futures::future::join_all(pods.iter().map(|pod| server.post(PODS, pod.clone()))).await;
     let created = answers.iter().filter(|answer| answer.code == 201).count();
@@ -52,82 +53,87 @@ async fn concurrent_creations_do_not_exceed_a_quota() {
     for refused in answers.iter().filter(|answer| answer.code != 201) {
         assert_eq!(refused.code, 403, "{}", refused.body);
         let message = refused.body["message"].as_str().unwrap();
-        let end =
+        let expected_suffix =
             "is forbidden: exceeded quota: q, requested: pods=1, used: pods=5, limited: pods=5";
-        assert!(message.ends_with(end), "{message}");
+        assert!(message.ends_with(expected_suffix), "{message}");
     }
-    assert_eq!(used(&server, "q").await, json!({ "pods": "5", "requests.cpu": "5" }));
+    assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "5", "requests.cpu": "5" }));
 }
 
 #[tokio::test]
 async fn dry_runs_check_quota_and_use_none() {
     let server = start().await;
-    quota(&server, "q", json!({ "hard": { "pods": "1" } })).await;
-    let dry = format!("{PODS}?dryRun=All");
+    create_quota(&server, "q", json!({ "hard": { "pods": "1" } })).await;
+    let dry_run_uri = format!("{PODS}?dryRun=All");
     for _ in 0..3 {
-        server.post(&dry, pod("p")).await.expect(201);
+        server.post(&dry_run_uri, pod("p")).await.expect(201);
     }
-    assert_eq!(used(&server, "q").await, Value::Null);
+    assert_eq!(quota_usage(&server, "q").await, Value::Null);
     server.post(PODS, pod("p")).await.expect(201);
-    server.post(&dry, pod("other")).await.expect(403);
-    assert_eq!(used(&server, "q").await, json!({ "pods": "1" }));
+    server.post(&dry_run_uri, pod("other")).await.expect(403);
+    assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "1" }));
 }
 
 #[tokio::test]
 async fn failed_writes_use_no_quota() {
     let server = start().await;
-    quota(&server, "q", json!({ "hard": { "pods": "9", "cpu": "1" } })).await;
-    let mute = server.post(PODS, pod("p")).await.expect(403);
+    create_quota(&server, "q", json!({ "hard": { "pods": "9", "cpu": "1" } })).await;
+    let without_cpu_request = server.post(PODS, pod("p")).await.expect(403);
     assert_eq!(
-        mute["message"],
+        without_cpu_request["message"],
         "pods \"p\" is forbidden: failed quota: q: must specify cpu for: c"
     );
-    server.post(PODS, asking("p", "600m")).await.expect(201);
-    server.post(PODS, asking("p", "300m")).await.expect(409);
-    let over = server.post(PODS, asking("q", "600m")).await.expect(403);
+    server.post(PODS, pod_requesting_cpu("p", "600m")).await.expect(201);
+    server.post(PODS, pod_requesting_cpu("p", "300m")).await.expect(409);
+    let over_quota = server.post(PODS, pod_requesting_cpu("q", "600m")).await.expect(403);
     assert_eq!(
-        over["message"],
+        over_quota["message"],
         "pods \"q\" is forbidden: exceeded quota: q, requested: cpu=600m, used: cpu=600m, limited: cpu=1"
     );
-    assert_eq!(used(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
+    assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
     // Quota of a deleted pod is available before the quota controller has counted again.
     server.delete(&format!("{PODS}/p?gracePeriodSeconds=0"), Value::Null).await.expect(200);
-    server.post(PODS, asking("q", "600m")).await.expect(201);
-    assert_eq!(used(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
+    server.post(PODS, pod_requesting_cpu("q", "600m")).await.expect(201);
+    assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
 }
 
 #[tokio::test]
 async fn updates_use_quota_for_additional_usage() {
     let server = start().await;
-    quota(&server, "q", json!({ "hard": { "services": "9", "services.nodeports": "3" } })).await;
-    server.post(SERVICES, service("a", "NodePort")).await.expect(201);
-    server.post(SERVICES, service("b", "ClusterIP")).await.expect(201);
-    let one = format!("{SERVICES}/b");
-    let grow = json!({ "spec": { "type": "NodePort" } });
-    let refused = server.patch(&one, "merge-patch", grow.clone()).await.expect(403);
+    create_quota(&server, "q", json!({ "hard": { "services": "9", "services.nodeports": "3" } }))
+        .await;
+    server.post(SERVICES, service_with_two_ports("a", "NodePort")).await.expect(201);
+    server.post(SERVICES, service_with_two_ports("b", "ClusterIP")).await.expect(201);
+    let service_uri = format!("{SERVICES}/b");
+    let to_node_port = json!({ "spec": { "type": "NodePort" } });
+    let refused = server.patch(&service_uri, "merge-patch", to_node_port.clone()).await.expect(403);
     assert_eq!(
         refused["message"],
         "services \"b\" is forbidden: exceeded quota: q, requested: services.nodeports=2, used: services.nodeports=2, limited: services.nodeports=3"
     );
-    let more = json!({ "spec": { "hard": { "services.nodeports": "4" } } });
-    server.patch(&format!("{QUOTAS}/q"), "merge-patch", more).await.expect(200);
-    server.patch(&one, "merge-patch", grow).await.expect(200);
+    let larger_quota = json!({ "spec": { "hard": { "services.nodeports": "4" } } });
+    server.patch(&format!("{QUOTAS}/q"), "merge-patch", larger_quota).await.expect(200);
+    server.patch(&service_uri, "merge-patch", to_node_port).await.expect(200);
     let label = json!({ "metadata": { "labels": { "a": "b" } } });
-    server.patch(&one, "merge-patch", label).await.expect(200);
+    server.patch(&service_uri, "merge-patch", label).await.expect(200);
     // The third is the API server's own.
-    assert_eq!(used(&server, "q").await, json!({ "services": "3", "services.nodeports": "4" }));
+    assert_eq!(
+        quota_usage(&server, "q").await,
+        json!({ "services": "3", "services.nodeports": "4" })
+    );
 }
 
 #[tokio::test]
 async fn quotas_with_scopes_and_object_counts() {
     let server = start().await;
     let scoped = json!({ "hard": { "pods": "0" }, "scopes": ["BestEffort"] });
-    quota(&server, "best-effort", scoped).await;
+    create_quota(&server, "best-effort", scoped).await;
     let counts = json!({ "hard": { "count/deployments.apps": "1", "configmaps": "1" } });
-    quota(&server, "counts", counts).await;
+    create_quota(&server, "counts", counts).await;
     server.post(PODS, pod("p")).await.expect(403);
-    server.post(PODS, asking("p", "1m")).await.expect(201);
-    quota(&server, "jobs", json!({ "hard": { "pods": "0" }, "scopes": ["Terminating"] })).await;
+    server.post(PODS, pod_requesting_cpu("p", "1m")).await.expect(201);
+    create_quota(&server, "jobs", json!({ "hard": { "pods": "0" }, "scopes": ["Terminating"] }))
+        .await;
     let deadline = json!({ "spec": { "activeDeadlineSeconds": 9 } });
     server.patch(&format!("{PODS}/p"), "merge-patch", deadline).await.expect(403);
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
@@ -147,10 +153,10 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     let server = start().await;
     let labels = |labels: Value| json!({ "metadata": { "labels": labels } });
     let namespace = "/api/v1/namespaces/default";
-    let put = |change: Value| server.patch(namespace, "merge-patch", change);
+    let patch_namespace = |change: Value| server.patch(namespace, "merge-patch", change);
 
     let warned = labels(json!({ "pod-security.kubernetes.io/warn": "restricted" }));
-    put(warned).await.expect(200);
+    patch_namespace(warned).await.expect(200);
     let answer = server.post(PODS, pod("p")).await;
     let [warning] = &answer.warnings()[..] else { panic!("{:?}", answer.warnings()) };
     assert!(
@@ -167,7 +173,7 @@ async fn pod_security_refuses_and_warns_with_reasons() {
         "pod-security.kubernetes.io/enforce": "baseline",
         "pod-security.kubernetes.io/enforce-version": "v1.30",
     }));
-    let answer = put(enforced).await;
+    let answer = patch_namespace(enforced).await;
     assert_eq!(answer.warnings(), Vec::<String>::new(), "the pod there is within baseline");
     answer.expect(200);
     let mut bad = pod("bad");
@@ -184,7 +190,7 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     server.post(deployments, workload).await.expect(201);
 
     let stricter = labels(json!({ "pod-security.kubernetes.io/enforce": "restricted" }));
-    let answer = put(stricter).await;
+    let answer = patch_namespace(stricter).await;
     assert_eq!(
         answer.warnings(),
         [
@@ -199,8 +205,8 @@ async fn pod_security_refuses_and_warns_with_reasons() {
     let image = json!({ "spec": { "containers": [{ "name": "c", "image": "other" }] } });
     server.patch(&format!("{PODS}/p"), "strategic-merge-patch", image).await.expect(403);
 
-    let nonsense = labels(json!({ "pod-security.kubernetes.io/audit": "sometimes" }));
-    let refused = put(nonsense).await.expect(422);
+    let invalid_level = labels(json!({ "pod-security.kubernetes.io/audit": "sometimes" }));
+    let refused = patch_namespace(invalid_level).await.expect(422);
     assert_eq!(
         refused["message"],
         "Namespace \"default\" is invalid: metadata.labels[pod-security.kubernetes.io/audit]: Invalid value: \"sometimes\": must be one of privileged, baseline, restricted"
@@ -220,35 +226,38 @@ async fn runtime_classes_add_overhead_and_scheduling() {
         },
     });
     server.post("/apis/node.k8s.io/v1/runtimeclasses", class).await.expect(201);
-    let of_class = |name: &str, more: Value| {
+    let pod_with_class = |name: &str, spec_overrides: Value| {
         let mut pod = pod(name);
         pod["spec"]["runtimeClassName"] = json!("heavy");
-        for (key, value) in more.as_object().unwrap() {
+        for (key, value) in spec_overrides.as_object().unwrap() {
             pod["spec"][key] = value.clone();
         }
         pod
     };
-    let made = server.post(PODS, of_class("p", json!({}))).await.expect(201);
-    assert_eq!(made["spec"]["overhead"], json!({ "memory": "64Mi" }));
-    assert_eq!(made["spec"]["nodeSelector"], json!({ "runtime": "heavy" }));
-    let tolerations = made["spec"]["tolerations"].as_array().unwrap();
+    let created = server.post(PODS, pod_with_class("p", json!({}))).await.expect(201);
+    assert_eq!(created["spec"]["overhead"], json!({ "memory": "64Mi" }));
+    assert_eq!(created["spec"]["nodeSelector"], json!({ "runtime": "heavy" }));
+    let tolerations = created["spec"]["tolerations"].as_array().unwrap();
     assert!(tolerations.iter().any(|toleration| toleration["key"] == "heavy"));
 
     let cases = [
         (
-            of_class("q", json!({ "runtimeClassName": "light" })),
+            pod_with_class("q", json!({ "runtimeClassName": "light" })),
             "pod rejected: RuntimeClass \"light\" not found",
         ),
         (
-            of_class("q", json!({ "overhead": { "memory": "1Mi" } })),
+            pod_with_class("q", json!({ "overhead": { "memory": "1Mi" } })),
             "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
         ),
         (
-            of_class("q", json!({ "nodeSelector": { "runtime": "other" } })),
+            pod_with_class("q", json!({ "nodeSelector": { "runtime": "other" } })),
             "conflict: runtimeClass.scheduling.nodeSelector[runtime] = heavy; pod.spec.nodeSelector[runtime] = other",
         ),
         (
-            of_class("q", json!({ "runtimeClassName": null, "overhead": { "memory": "1Mi" } })),
+            pod_with_class(
+                "q",
+                json!({ "runtimeClassName": null, "overhead": { "memory": "1Mi" } }),
+            ),
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
         ),
     ];
@@ -270,13 +279,13 @@ async fn limit_ranges_set_defaults_and_limits() {
     let range = json!({ "metadata": { "name": "r" }, "spec": { "limits": [limit] } });
     let ranges = "/api/v1/namespaces/default/limitranges";
     server.send(Method::POST, ranges, &[], range.to_string()).await.expect(201);
-    let made = server.post(PODS, pod("p")).await.expect(201);
+    let created = server.post(PODS, pod("p")).await.expect(201);
     assert_eq!(
-        made["spec"]["containers"][0]["resources"],
+        created["spec"]["containers"][0]["resources"],
         json!({ "limits": { "cpu": "200m" }, "requests": { "cpu": "100m", "memory": "1Mi" } })
     );
     assert_eq!(
-        made["metadata"]["annotations"]["kubernetes.io/limit-ranger"],
+        created["metadata"]["annotations"]["kubernetes.io/limit-ranger"],
         "LimitRanger plugin set: cpu, memory request for container c; cpu limit for container c"
     );
     let mut large = pod("q");
@@ -299,10 +308,10 @@ async fn a_claim_outside_a_newer_limit_range_can_be_deleted() {
     let range = json!({ "metadata": { "name": "r" }, "spec": { "limits": limits } });
     server.post("/api/v1/namespaces/default/limitranges", range).await.expect(201);
     let claim = format!("{claims}/c");
-    let release = json!({ "metadata": { "finalizers": null } });
-    server.patch(&claim, "merge-patch", release.clone()).await.expect(403);
+    let remove_finalizers = json!({ "metadata": { "finalizers": null } });
+    server.patch(&claim, "merge-patch", remove_finalizers.clone()).await.expect(403);
     server.delete(&claim, Value::Null).await.expect(200);
-    server.patch(&claim, "merge-patch", release).await.expect(200);
+    server.patch(&claim, "merge-patch", remove_finalizers).await.expect(200);
     server.get(&claim).await.expect(404);
 }
 

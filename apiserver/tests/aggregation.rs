@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 use skiff_test_needs::scaled;
 
-const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
-const NAME: &str = "v1alpha1.wardle.example.com";
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const API_SERVICE_NAME: &str = "v1alpha1.wardle.example.com";
 const FLUNDERS: &str = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders";
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// An API server with the kind Flunder, which accepts only the front proxy.
-async fn wardle(server: &Server) -> Https {
+async fn start_extension_server(server: &Server) -> Https {
     let ca = server.server.pki().front_proxy_ca_pem().to_owned();
     crate::common::https::serve_to(Some(&ca), |parts, _| {
         let response = match parts.uri.path() {
@@ -43,8 +43,8 @@ async fn wardle(server: &Server) -> Https {
             path if path.ends_with("/away") => {
                 let mut response = Response::new(Body::empty());
                 *response.status_mut() = StatusCode::FOUND;
-                let to = "https://elsewhere.example.com/".parse().unwrap();
-                response.headers_mut().insert(header::LOCATION, to);
+                let location = "https://elsewhere.example.com/".parse().unwrap();
+                response.headers_mut().insert(header::LOCATION, location);
                 response
             }
             path if path.ends_with("/flunders") && parts.uri.query() == Some("watch=true") => {
@@ -61,24 +61,24 @@ async fn wardle(server: &Server) -> Https {
     .await
 }
 
-async fn register(server: &Server, behind: &Https) {
+async fn create_api_service(server: &Server, extension_server: &Https) {
     let service = json!({
-        "metadata": { "name": NAME },
+        "metadata": { "name": API_SERVICE_NAME },
         "spec": {
             "group": "wardle.example.com", "version": "v1alpha1",
             "groupPriorityMinimum": 2000, "versionPriority": 200,
             "service": { "namespace": "default", "name": "hook", "port": 443 },
-            "caBundle": behind.bundle(),
+            "caBundle": extension_server.bundle(),
         },
     });
-    server.post(SERVICES, service).await.expect(201);
+    server.post(API_SERVICES, service).await.expect(201);
 }
 
 /// Waits for the reason of the condition `Available`.
-async fn await_reason(server: &Server, reason: &str) -> Value {
+async fn wait_for_availability_reason(server: &Server, reason: &str) -> Value {
     let deadline = tokio::time::Instant::now() + scaled(DEADLINE);
     loop {
-        let service = server.get(&format!("{SERVICES}/{NAME}")).await.expect(200);
+        let service = server.get(&format!("{API_SERVICES}/{API_SERVICE_NAME}")).await.expect(200);
         let condition = service["status"]["conditions"][0].clone();
         if condition["reason"] == reason {
             return condition;
@@ -91,13 +91,13 @@ async fn await_reason(server: &Server, reason: &str) -> Value {
 #[tokio::test]
 async fn another_server_answers_for_its_group_version() {
     let server = start().await;
-    let behind = wardle(&server).await;
-    register(&server, &behind).await;
-    let missing = await_reason(&server, "ServiceNotFound").await;
+    let extension_server = start_extension_server(&server).await;
+    create_api_service(&server, &extension_server).await;
+    let missing = wait_for_availability_reason(&server, "ServiceNotFound").await;
     assert_eq!(missing["message"], "service/hook in \"default\" is not present");
     server.get(FLUNDERS).await.expect(503);
-    let _agent = crate::common::https::service(&server, behind.port).await;
-    let passed = await_reason(&server, "Passed").await;
+    let _agent = crate::common::https::service(&server, extension_server.port).await;
+    let passed = wait_for_availability_reason(&server, "Passed").await;
     assert_eq!(passed["status"], "True");
 
     // Requests arrive with the user's name, and without credentials.
@@ -108,8 +108,8 @@ async fn another_server_answers_for_its_group_version() {
     let list = server.send_as(jane, Method::GET, &path, &headers, Body::empty()).await.expect(200);
     assert_eq!(list["kind"], "FlunderList");
     {
-        let heard = behind.heard.lock().unwrap();
-        let (parts, _) = heard.iter().find(|(parts, _)| parts.uri == path.as_str()).unwrap();
+        let received = extension_server.heard.lock().unwrap();
+        let (parts, _) = received.iter().find(|(parts, _)| parts.uri == path.as_str()).unwrap();
         assert_eq!(parts.headers["x-remote-user"], "jane");
         assert_eq!(parts.headers["x-remote-group"], "system:masters");
         assert_eq!(parts.headers["x-remote-extra-scopes"], "all");
@@ -135,8 +135,8 @@ async fn another_server_answers_for_its_group_version() {
     let items = aggregated.expect(200)["items"].take();
     let item = items.as_array().unwrap().last().unwrap().clone();
     assert_eq!(item["versions"][0]["resources"][0]["resource"], "flunders");
-    let known = [("accept", DISCOVERY), ("if-none-match", &etag)];
-    server.send(Method::GET, "/apis", &known, Body::empty()).await.expect(304);
+    let conditional_headers = [("accept", DISCOVERY), ("if-none-match", &etag)];
+    server.send(Method::GET, "/apis", &conditional_headers, Body::empty()).await.expect(304);
     let index = server.get("/openapi/v3").await.expect(200);
     let entry = &index["paths"]["apis/wardle.example.com/v1alpha1"]["serverRelativeURL"];
     assert_eq!(server.get(entry.as_str().unwrap()).await.expect(200)["openapi"], "3.0.0");
@@ -144,7 +144,7 @@ async fn another_server_answers_for_its_group_version() {
     assert!(v2["definitions"]["com.example.wardle.Flunder"].is_object());
     assert!(v2["definitions"].as_object().unwrap().len() > 100);
 
-    server.delete(&format!("{SERVICES}/{NAME}"), Value::Null).await.expect(200);
+    server.delete(&format!("{API_SERVICES}/{API_SERVICE_NAME}"), Value::Null).await.expect(200);
     server.get(FLUNDERS).await.expect(404);
     server.get("/apis/wardle.example.com").await.expect(404);
 }

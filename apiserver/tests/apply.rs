@@ -8,18 +8,18 @@ use skiff_apiserver::user::UserInfo;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-const YAML: &str = "application/apply-patch+yaml";
+const APPLY_PATCH: &str = "application/apply-patch+yaml";
 
 /// Applies as `manager`; `uri` may have a query of its own.
 async fn apply(server: &Server, uri: &str, manager: &str, config: Value) -> Answer {
-    let mark = if uri.contains('?') { '&' } else { '?' };
-    let uri = format!("{uri}{mark}fieldManager={manager}");
-    server.send(Method::PATCH, &uri, &[("content-type", YAML)], config.to_string()).await
+    let separator = if uri.contains('?') { '&' } else { '?' };
+    let uri = format!("{uri}{separator}fieldManager={manager}");
+    server.send(Method::PATCH, &uri, &[("content-type", APPLY_PATCH)], config.to_string()).await
 }
 
 /// `MANAGER/SUBRESOURCE OPERATION` of every entry, sorted, since the list is ordered by
 /// time.
-fn managers(object: &Value) -> Vec<String> {
+fn manager_summaries(object: &Value) -> Vec<String> {
     let list = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let entries = list.iter().map(|entry| {
         let text = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
@@ -33,7 +33,7 @@ fn managers(object: &Value) -> Vec<String> {
 }
 
 /// The fields of a manager, as `fieldsV1`.
-fn owned(object: &Value, manager: &str) -> Value {
+fn fields_owned_by(object: &Value, manager: &str) -> Value {
     let list = object["metadata"]["managedFields"].as_array().unwrap();
     list.iter().find(|entry| entry["manager"] == manager).unwrap()["fieldsV1"].clone()
 }
@@ -41,15 +41,19 @@ fn owned(object: &Value, manager: &str) -> Value {
 #[tokio::test]
 async fn every_write_records_its_manager() {
     let server = start().await;
-    let agent = |name: &'static str| [("content-type", "application/json"), ("user-agent", name)];
+    let headers_with_user_agent =
+        |name: &'static str| [("content-type", "application/json"), ("user-agent", name)];
     let body = pod("p").to_string();
-    let made = server.send(Method::POST, PODS, &agent("maker/v1 (linux)"), body).await.expect(201);
-    assert_eq!(managers(&made), ["maker Update"]);
-    let entry = &made["metadata"]["managedFields"][0];
+    let created_pod = server
+        .send(Method::POST, PODS, &headers_with_user_agent("maker/v1 (linux)"), body)
+        .await
+        .expect(201);
+    assert_eq!(manager_summaries(&created_pod), ["maker Update"]);
+    let entry = &created_pod["metadata"]["managedFields"][0];
     assert_eq!(entry["apiVersion"], "v1");
     assert_eq!(entry["fieldsType"], "FieldsV1");
     // Each comes from its own reading of the clock.
-    let [written, created] = [&entry["time"], &made["metadata"]["creationTimestamp"]]
+    let [written, created] = [&entry["time"], &created_pod["metadata"]["creationTimestamp"]]
         .map(|time| time.as_str().unwrap().parse::<jiff::Timestamp>().unwrap());
     assert!(written.as_second().abs_diff(created.as_second()) < 60, "{written} and {created}");
     // Defaults are the writer's; what admission adds and the status are not.
@@ -62,28 +66,38 @@ async fn every_write_records_its_manager() {
     let uri = format!("{PODS}/p");
     let merge = "application/merge-patch+json";
     let label = json!({"metadata": {"labels": {"x": "y"}}}).to_string();
-    let named = format!("{uri}?fieldManager=labeller");
+    let uri_with_manager = format!("{uri}?fieldManager=labeller");
     let headers = [("content-type", merge), ("user-agent", "curl/8")];
-    let patched = server.send(Method::PATCH, &named, &headers, label.clone()).await.expect(200);
-    assert_eq!(managers(&patched), ["labeller Update", "maker Update"]);
-    assert_eq!(owned(&patched, "labeller"), json!({"f:metadata": {"f:labels": {"f:x": {}}}}));
-    let again = server.send(Method::PATCH, &named, &headers, label).await.expect(200);
+    let patched =
+        server.send(Method::PATCH, &uri_with_manager, &headers, label.clone()).await.expect(200);
+    assert_eq!(manager_summaries(&patched), ["labeller Update", "maker Update"]);
+    assert_eq!(
+        fields_owned_by(&patched, "labeller"),
+        json!({"f:metadata": {"f:labels": {"f:x": {}}}})
+    );
+    let again = server.send(Method::PATCH, &uri_with_manager, &headers, label).await.expect(200);
     assert_eq!(again, patched, "a patch without changes is not written");
 
     let status = json!({"status": {"phase": "Running"}}).to_string();
     let headers = [("content-type", merge), ("user-agent", "kubelet")];
     let status = server.send(Method::PATCH, &format!("{uri}/status"), &headers, status).await;
     let status = status.expect(200);
-    assert_eq!(managers(&status), ["kubelet/status Update", "labeller Update", "maker Update"]);
-    assert_eq!(owned(&status, "kubelet"), json!({"f:status": {"f:phase": {}}}));
+    assert_eq!(
+        manager_summaries(&status),
+        ["kubelet/status Update", "labeller Update", "maker Update"]
+    );
+    assert_eq!(fields_owned_by(&status, "kubelet"), json!({"f:status": {"f:phase": {}}}));
 
     // A PUT without managed fields keeps them.
     let mut put = status.clone();
     put["metadata"]["labels"]["x"] = json!("z");
     put["metadata"].as_object_mut().unwrap().remove("managedFields");
-    let put = server.send(Method::PUT, &uri, &agent("editor"), put.to_string()).await.expect(200);
-    assert_eq!(owned(&put, "editor"), json!({"f:metadata": {"f:labels": {"f:x": {}}}}));
-    assert!(!managers(&put).contains(&"labeller Update".to_owned()));
+    let put = server
+        .send(Method::PUT, &uri, &headers_with_user_agent("editor"), put.to_string())
+        .await
+        .expect(200);
+    assert_eq!(fields_owned_by(&put, "editor"), json!({"f:metadata": {"f:labels": {"f:x": {}}}}));
+    assert!(!manager_summaries(&put).contains(&"labeller Update".to_owned()));
     assert_eq!(server.get(&uri).await.expect(200), put);
 
     // A pod's node has no manager.
@@ -98,26 +112,27 @@ async fn apply_creates_missing_objects() {
     let server = start().await;
     let uri = format!("{DEPLOYMENTS}/web");
     let config = deployment("web");
-    let dry = apply(&server, &format!("{uri}?dryRun=All"), "me", config.clone()).await.expect(201);
-    assert_eq!(managers(&dry), ["me Apply"]);
+    let dry_run =
+        apply(&server, &format!("{uri}?dryRun=All"), "me", config.clone()).await.expect(201);
+    assert_eq!(manager_summaries(&dry_run), ["me Apply"]);
     server.get(&uri).await.expect(404);
 
-    let made = apply(&server, &uri, "me", config.clone()).await.expect(201);
-    assert_eq!(managers(&made), ["me Apply"]);
+    let created = apply(&server, &uri, "me", config.clone()).await.expect(201);
+    assert_eq!(manager_summaries(&created), ["me Apply"]);
     // Defaults have no manager.
     let expected = json!({"f:spec": {"f:replicas": {}, "f:selector": {}, "f:template": {
         "f:metadata": {"f:labels": {"f:app": {}}},
         "f:spec": {"f:containers": {"k:{\"name\":\"c\"}": {".": {}, "f:image": {}, "f:name": {}}}}}}});
-    assert_eq!(owned(&made, "me"), expected);
-    assert_eq!(made["spec"]["revisionHistoryLimit"], 10);
+    assert_eq!(fields_owned_by(&created, "me"), expected);
+    assert_eq!(created["spec"]["revisionHistoryLimit"], 10);
 
     let again = apply(&server, &uri, "me", config.clone()).await.expect(200);
-    assert_eq!(again, made, "the same again is no write");
+    assert_eq!(again, created, "the same again is no write");
     let shared = apply(&server, &uri, "you", config).await.expect(200);
-    assert_eq!(managers(&shared), ["me Apply", "you Apply"]);
+    assert_eq!(manager_summaries(&shared), ["me Apply", "you Apply"]);
 
-    let seen = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "resourceVersion": "1"}});
-    apply(&server, &format!("{MAPS}/m"), "me", seen).await.expect(409);
+    let with_resource_version = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m", "resourceVersion": "1"}});
+    apply(&server, &format!("{MAPS}/m"), "me", with_resource_version).await.expect(409);
     apply(&server, &format!("{DEPLOYMENTS}/gone/status"), "me", deployment("gone"))
         .await
         .expect(404);
@@ -138,7 +153,7 @@ async fn apply_needs_the_create_permission_for_new_objects() {
     let send = async || {
         let jo = UserInfo::new("jo", ["system:authenticated"]);
         let body = configmap("m").to_string();
-        server.send_as(jo, Method::PATCH, &uri, &[("content-type", YAML)], body).await
+        server.send_as(jo, Method::PATCH, &uri, &[("content-type", APPLY_PATCH)], body).await
     };
     let refused = send().await.expect(403);
     assert!(refused["message"].as_str().unwrap().contains("cannot create resource"), "{refused}");
@@ -170,10 +185,10 @@ async fn fields_of_other_managers_conflict() {
     );
     let forced = apply(&server, &format!("{uri}?force=true"), "two", all).await.expect(200);
     assert_eq!(forced["data"], json!({"a": "2", "b": "2", "c": "2"}));
-    assert_eq!(managers(&forced), ["two Apply"]);
+    assert_eq!(manager_summaries(&forced), ["two Apply"]);
     // A field that only one manager drops stays; one that all drop is removed.
-    let left = apply(&server, &uri, "two", config(json!({"a": "2"}))).await.expect(200);
-    assert_eq!(left["data"], json!({"a": "2"}));
+    let reduced = apply(&server, &uri, "two", config(json!({"a": "2"}))).await.expect(200);
+    assert_eq!(reduced["data"], json!({"a": "2"}));
 }
 
 #[tokio::test]
@@ -189,12 +204,12 @@ async fn what_is_applied_and_dropped_gets_its_default_back() {
     config["spec"].as_object_mut().unwrap().remove("replicas");
     config["spec"]["template"]["spec"]["containers"][0]["ports"] =
         json!([{"containerPort": 80, "protocol": "UDP"}]);
-    let left = apply(&server, &uri, "me", config).await.expect(200);
-    assert_eq!(left["spec"]["replicas"], 1);
-    assert_eq!(left["spec"]["strategy"]["type"], "RollingUpdate");
-    let ports = &left["spec"]["template"]["spec"]["containers"][0]["ports"];
+    let reduced = apply(&server, &uri, "me", config).await.expect(200);
+    assert_eq!(reduced["spec"]["replicas"], 1);
+    assert_eq!(reduced["spec"]["strategy"]["type"], "RollingUpdate");
+    let ports = &reduced["spec"]["template"]["spec"]["containers"][0]["ports"];
     assert_eq!(*ports, json!([{"containerPort": 80, "protocol": "UDP"}]));
-    assert_eq!(left["metadata"]["generation"], 2);
+    assert_eq!(reduced["metadata"]["generation"], 2);
 }
 
 #[tokio::test]
@@ -202,57 +217,69 @@ async fn configurations_that_make_no_sense_are_refused() {
     let server = start().await;
     server.post(MAPS, configmap("m")).await.expect(201);
     server.post(DEPLOYMENTS, deployment("d")).await.expect(201);
-    let map = format!("{MAPS}/m");
-    let web = format!("{DEPLOYMENTS}/d");
-    let long = format!("{map}?fieldManager={}", "x".repeat(129));
-    let with = |change: fn(&mut Value)| {
+    let configmap_uri = format!("{MAPS}/m");
+    let deployment_uri = format!("{DEPLOYMENTS}/d");
+    let long_manager_uri = format!("{configmap_uri}?fieldManager={}", "x".repeat(129));
+    let changed_configmap = |change: fn(&mut Value)| {
         let mut config = configmap("m");
         change(&mut config);
         config
     };
-    let mut unknown = deployment("d");
-    unknown["spec"]["replicass"] = json!(1);
-    let mut twice = deployment("d");
-    twice["spec"]["template"]["spec"]["containers"] = json!([{"name": "c"}, {"name": "c"}]);
-    let mut wrong = deployment("d");
-    wrong["spec"]["replicas"] = json!("1");
-    let mut broken = deployment("d");
-    broken["spec"]["replicas"] = json!(-1);
+    let mut unknown_field = deployment("d");
+    unknown_field["spec"]["replicass"] = json!(1);
+    let mut duplicate_container = deployment("d");
+    duplicate_container["spec"]["template"]["spec"]["containers"] =
+        json!([{"name": "c"}, {"name": "c"}]);
+    let mut wrong_type = deployment("d");
+    wrong_type["spec"]["replicas"] = json!("1");
+    let mut negative_replicas = deployment("d");
+    negative_replicas["spec"]["replicas"] = json!(-1);
     #[rustfmt::skip]
     let cases: Vec<(&str, Value, u16, &str)> = vec![
-        (&map, configmap("m"), 422, "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is required for apply patch"),
-        (&long, configmap("m"), 422, "fieldManager: Too long: may not be more than 128 bytes"),
+        (&configmap_uri, configmap("m"), 422, "PatchOptions.meta.k8s.io \"\" is invalid: fieldManager: Required value: is required for apply patch"),
+        (&long_manager_uri, configmap("m"), 422, "fieldManager: Too long: may not be more than 128 bytes"),
         ("a%01b", configmap("m"), 422, "fieldManager: Invalid value: \"a\\u0001b\": should only contain printable characters"),
-        ("x", with(|c| c["metadata"]["managedFields"] = json!([])), 400, "metadata.managedFields must be nil"),
-        ("x", with(|c| c["kind"] = json!("Secret")), 400, "invalid object type: /v1, Kind=Secret"),
-        ("x", with(|c| c["apiVersion"] = json!("v2")), 400, "invalid object type: /v2, Kind=ConfigMap"),
+        ("x", changed_configmap(|c| c["metadata"]["managedFields"] = json!([])), 400, "metadata.managedFields must be nil"),
+        ("x", changed_configmap(|c| c["kind"] = json!("Secret")), 400, "invalid object type: /v1, Kind=Secret"),
+        ("x", changed_configmap(|c| c["apiVersion"] = json!("v2")), 400, "invalid object type: /v2, Kind=ConfigMap"),
         ("x", json!({"data": {}}), 400, "invalid object type: /, Kind="),
         ("x", json!("text"), 400, "error decoding YAML: the configuration is not an object"),
-        ("x", with(|c| c["metadata"]["name"] = json!("n")), 400, "the name of the object (n) does not match the name on the URL (m)"),
-        ("x", with(|c| c["metadata"]["namespace"] = json!("n")), 400, "the namespace of the provided object does not match the namespace sent on the request"),
-        ("x", with(|c| c["metadata"]["resourceVersion"] = json!("1")), 409, "the object has been modified"),
-        ("x", with(|c| c["metadata"]["uid"] = json!("1")), 409, "Precondition failed: UID in precondition: 1"),
-        ("d", unknown, 500, "failed to create typed patch object (default/d; apps/v1, Kind=Deployment): .spec.replicass: field not declared in schema"),
-        ("d", twice, 500, "failed to create typed patch object (default/d; apps/v1, Kind=Deployment): .spec.template.spec.containers: duplicate entries for key [name=\"c\"]"),
-        ("d", wrong, 500, ".spec.replicas: expected numeric (int or float), got"),
-        ("d", broken, 422, "Deployment.apps \"d\" is invalid: spec.replicas: Invalid value: -1"),
+        ("x", changed_configmap(|c| c["metadata"]["name"] = json!("n")), 400, "the name of the object (n) does not match the name on the URL (m)"),
+        ("x", changed_configmap(|c| c["metadata"]["namespace"] = json!("n")), 400, "the namespace of the provided object does not match the namespace sent on the request"),
+        ("x", changed_configmap(|c| c["metadata"]["resourceVersion"] = json!("1")), 409, "the object has been modified"),
+        ("x", changed_configmap(|c| c["metadata"]["uid"] = json!("1")), 409, "Precondition failed: UID in precondition: 1"),
+        ("d", unknown_field, 500, "failed to create typed patch object (default/d; apps/v1, Kind=Deployment): .spec.replicass: field not declared in schema"),
+        ("d", duplicate_container, 500, "failed to create typed patch object (default/d; apps/v1, Kind=Deployment): .spec.template.spec.containers: duplicate entries for key [name=\"c\"]"),
+        ("d", wrong_type, 500, ".spec.replicas: expected numeric (int or float), got"),
+        ("d", negative_replicas, 422, "Deployment.apps \"d\" is invalid: spec.replicas: Invalid value: -1"),
     ];
-    let before = (server.get(&map).await.expect(200), server.get(&web).await.expect(200));
+    let before = (
+        server.get(&configmap_uri).await.expect(200),
+        server.get(&deployment_uri).await.expect(200),
+    );
     for (manager, config, code, message) in cases {
         let uri = match manager {
-            "d" => format!("{web}?fieldManager=x&force=true"),
+            "d" => format!("{deployment_uri}?fieldManager=x&force=true"),
             uri if uri.starts_with('/') => uri.to_owned(),
-            name => format!("{map}?fieldManager={name}&force=true"),
+            name => format!("{configmap_uri}?fieldManager={name}&force=true"),
         };
-        let answer =
-            server.send(Method::PATCH, &uri, &[("content-type", YAML)], config.to_string()).await;
+        let answer = server
+            .send(Method::PATCH, &uri, &[("content-type", APPLY_PATCH)], config.to_string())
+            .await;
         let status = answer.expect(code);
-        let seen = status["message"].as_str().unwrap();
-        assert!(seen.contains(message), "{seen}");
+        let actual_message = status["message"].as_str().unwrap();
+        assert!(actual_message.contains(message), "{actual_message}");
     }
-    assert_eq!(before, (server.get(&map).await.expect(200), server.get(&web).await.expect(200)));
+    assert_eq!(
+        before,
+        (
+            server.get(&configmap_uri).await.expect(200),
+            server.get(&deployment_uri).await.expect(200)
+        )
+    );
 
-    let force = server.patch(&format!("{map}?force=true"), "merge-patch", json!({})).await;
+    let force =
+        server.patch(&format!("{configmap_uri}?force=true"), "merge-patch", json!({})).await;
     let status = force.expect(422);
     assert_eq!(
         status["message"],
@@ -260,13 +287,20 @@ async fn configurations_that_make_no_sense_are_refused() {
     );
     let status = server.post(&format!("{MAPS}?fieldManager=%01"), configmap("n")).await.expect(422);
     assert!(status["message"].as_str().unwrap().starts_with("CreateOptions.meta.k8s.io \"\""));
-    let twice = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"m"},"data":{"a":"1","a":"2"}}"#;
-    let strict = format!("{map}?fieldManager=x&fieldValidation=Strict");
-    let answer = server.send(Method::PATCH, &strict, &[("content-type", YAML)], twice).await;
+    let duplicate_field = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"m"},"data":{"a":"1","a":"2"}}"#;
+    let strict = format!("{configmap_uri}?fieldManager=x&fieldValidation=Strict");
+    let answer = server
+        .send(Method::PATCH, &strict, &[("content-type", APPLY_PATCH)], duplicate_field)
+        .await;
     let status = answer.expect(400);
     assert_eq!(status["message"], "error strict decoding YAML: duplicate field \"data.a\"");
     let warned = server
-        .send(Method::PATCH, &format!("{map}?fieldManager=x"), &[("content-type", YAML)], twice)
+        .send(
+            Method::PATCH,
+            &format!("{configmap_uri}?fieldManager=x"),
+            &[("content-type", APPLY_PATCH)],
+            duplicate_field,
+        )
         .await;
     assert_eq!(warned.warnings(), [r#"299 - "duplicate field \"data.a\"""#]);
 }
@@ -286,7 +320,7 @@ async fn conflict_messages_have_a_maximum_length() {
     // A name as long as a body may be, above very many fields.
     let revision = |value: &str| {
         let fields: serde_json::Map<String, Value> =
-            (0..20_000).map(|at| (at.to_string(), json!(value))).collect();
+            (0..20_000).map(|index| (index.to_string(), json!(value))).collect();
         json!({"apiVersion": "a.example/v1", "kind": "Revision", "metadata": {"name": "r"},
             "data": {"x".repeat(200_000): fields}})
     };
@@ -304,7 +338,7 @@ async fn yaml_limits_apply_to_configurations() {
     let server = start().await;
     let uri = format!("{MAPS}/m?fieldManager=x");
     let send = async |body: String| {
-        server.send(Method::PATCH, &uri, &[("content-type", YAML)], body).await
+        server.send(Method::PATCH, &uri, &[("content-type", APPLY_PATCH)], body).await
     };
     let deep = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
     assert_eq!(send(deep).await.code, 400);
@@ -329,12 +363,12 @@ async fn subresources_have_managers_of_their_own() {
         (&status["spec"]["replicas"], &status["status"]["replicas"]),
         (&json!(2), &json!(3))
     );
-    assert_eq!(managers(&status), ["me Apply", "me/status Apply"]);
+    assert_eq!(manager_summaries(&status), ["me Apply", "me/status Apply"]);
     let more = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
         "status": {"conditions": [{"type": "Other", "status": "True"}]}});
     let more = apply(&server, &format!("{uri}/status"), "you", more).await.expect(200);
-    let types: Vec<_> =
-        more["status"]["conditions"].as_array().unwrap().iter().map(|c| &c["type"]).collect();
+    let conditions = more["status"]["conditions"].as_array().unwrap();
+    let types: Vec<_> = conditions.iter().map(|condition| &condition["type"]).collect();
     assert_eq!(types, ["Ready", "Other"]);
     config["spec"]["replicas"] = json!(2);
     config["status"] = json!({"replicas": 7});
@@ -342,26 +376,28 @@ async fn subresources_have_managers_of_their_own() {
     assert_eq!(main, more);
 
     // The only field of a Scale is managed as the Deployment's replicas.
-    let scale = format!("{uri}/scale");
+    let scale_uri = format!("{uri}/scale");
     let put = json!({"metadata": {"name": "web"}, "spec": {"replicas": 5}});
     let headers = [("content-type", "application/json"), ("user-agent", "scaler")];
-    let shown = server.send(Method::PUT, &scale, &headers, put.to_string()).await.expect(200);
-    assert_eq!(managers(&shown), ["scaler/scale Update"]);
-    assert_eq!(owned(&shown, "scaler"), json!({"f:spec": {"f:replicas": {}}}));
-    assert_eq!(shown["metadata"]["managedFields"][0]["apiVersion"], "autoscaling/v1");
+    let updated_scale =
+        server.send(Method::PUT, &scale_uri, &headers, put.to_string()).await.expect(200);
+    assert_eq!(manager_summaries(&updated_scale), ["scaler/scale Update"]);
+    assert_eq!(fields_owned_by(&updated_scale, "scaler"), json!({"f:spec": {"f:replicas": {}}}));
+    assert_eq!(updated_scale["metadata"]["managedFields"][0]["apiVersion"], "autoscaling/v1");
     let object = server.get(&uri).await.expect(200);
-    assert_eq!(owned(&object, "scaler"), json!({"f:spec": {"f:replicas": {}}}));
-    assert_eq!(owned(&object, "me")["f:spec"].get("f:replicas"), None);
+    assert_eq!(fields_owned_by(&object, "scaler"), json!({"f:spec": {"f:replicas": {}}}));
+    assert_eq!(fields_owned_by(&object, "me")["f:spec"].get("f:replicas"), None);
 
     let config = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "web"}, "spec": {"replicas": 6}});
-    let refused = apply(&server, &scale, "hpa", config.clone()).await.expect(409);
+    let refused = apply(&server, &scale_uri, "hpa", config.clone()).await.expect(409);
     assert_eq!(
         refused["message"],
         "Apply failed with 1 conflict: conflict with \"scaler\" with subresource \"scale\" using apps/v1: .spec.replicas"
     );
-    let forced = apply(&server, &format!("{scale}?force=true"), "hpa", config).await.expect(200);
+    let forced =
+        apply(&server, &format!("{scale_uri}?force=true"), "hpa", config).await.expect(200);
     assert_eq!(forced["spec"]["replicas"], 6);
-    assert_eq!(managers(&forced), ["hpa/scale Apply"]);
+    assert_eq!(manager_summaries(&forced), ["hpa/scale Apply"]);
     let refused = apply(&server, &uri, "me", deployment("web")).await.expect(409);
     assert!(
         refused["message"]
@@ -375,23 +411,23 @@ async fn subresources_have_managers_of_their_own() {
 async fn managed_fields_can_be_replaced_and_cleared() {
     let server = start().await;
     let uri = format!("{MAPS}/m");
-    let made = server.post(MAPS, configmap("m")).await.expect(201);
+    let created = server.post(MAPS, configmap("m")).await.expect(201);
     // As kubectl does for the migration from client-side to server-side apply.
-    let mut list = made["metadata"]["managedFields"].clone();
-    list[0]["operation"] = json!("Apply");
-    list[0]["manager"] = json!("kubectl");
-    let rv = &made["metadata"]["resourceVersion"];
+    let mut entries = created["metadata"]["managedFields"].clone();
+    entries[0]["operation"] = json!("Apply");
+    entries[0]["manager"] = json!("kubectl");
+    let resource_version = &created["metadata"]["resourceVersion"];
     let operations = json!([
-        {"op": "replace", "path": "/metadata/managedFields", "value": list},
-        {"op": "replace", "path": "/metadata/resourceVersion", "value": rv},
+        {"op": "replace", "path": "/metadata/managedFields", "value": entries},
+        {"op": "replace", "path": "/metadata/resourceVersion", "value": resource_version},
     ]);
-    let moved = server.patch(&uri, "json-patch", operations).await.expect(200);
-    assert_eq!(managers(&moved), ["kubectl Apply"]);
-    assert_eq!(moved["metadata"]["managedFields"], list);
+    let migrated = server.patch(&uri, "json-patch", operations).await.expect(200);
+    assert_eq!(manager_summaries(&migrated), ["kubectl Apply"]);
+    assert_eq!(migrated["metadata"]["managedFields"], entries);
 
     // Invalid entries are ignored.
     let garbled = json!({"metadata": {"managedFields": [{"manager": "x", "operation": "Guess"}]}});
-    assert_eq!(server.patch(&uri, "merge-patch", garbled).await.expect(200), moved);
+    assert_eq!(server.patch(&uri, "merge-patch", garbled).await.expect(200), migrated);
     let number = json!({"metadata": {"managedFields": 5}});
     assert!((400..500).contains(&server.patch(&uri, "merge-patch", number).await.code));
 
@@ -400,8 +436,8 @@ async fn managed_fields_can_be_replaced_and_cleared() {
     assert_eq!(cleared["metadata"].get("managedFields"), None);
     // Fields are not tracked again before the next apply.
     let data = json!({"data": {"k": "w"}});
-    let quiet = server.patch(&uri, "merge-patch", data).await.expect(200);
-    assert_eq!(quiet["metadata"].get("managedFields"), None);
+    let untracked = server.patch(&uri, "merge-patch", data).await.expect(200);
+    assert_eq!(untracked["metadata"].get("managedFields"), None);
     let refused = apply(&server, &uri, "me", configmap("m")).await.expect(409);
     assert_eq!(
         refused["message"],
@@ -417,18 +453,18 @@ async fn kubectl_migrates_from_client_side_apply() {
     let applied = object.to_string();
     object["metadata"]["annotations"] =
         json!({"kubectl.kubernetes.io/last-applied-configuration": applied});
-    let csa = format!("{MAPS}?fieldManager=kubectl-client-side-apply");
-    server.post(&csa, object).await.expect(201);
+    let client_side_apply_uri = format!("{MAPS}?fieldManager=kubectl-client-side-apply");
+    server.post(&client_side_apply_uri, object).await.expect(201);
     let mut config = configmap("m");
     config["data"]["k"] = json!("new");
     apply(&server, &uri, "other", config.clone()).await.expect(409);
-    let taken = apply(&server, &uri, "kubectl", config.clone()).await.expect(200);
-    assert_eq!(taken["data"]["k"], "new");
-    let note =
-        &taken["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"];
-    let note: Value = serde_json::from_str(note.as_str().unwrap()).unwrap();
-    assert_eq!(note["data"], config["data"]);
-    assert_eq!(managers(&taken), ["kubectl Apply", "kubectl-client-side-apply Update"]);
+    let migrated = apply(&server, &uri, "kubectl", config.clone()).await.expect(200);
+    assert_eq!(migrated["data"]["k"], "new");
+    let annotation =
+        &migrated["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"];
+    let last_applied: Value = serde_json::from_str(annotation.as_str().unwrap()).unwrap();
+    assert_eq!(last_applied["data"], config["data"]);
+    assert_eq!(manager_summaries(&migrated), ["kubectl Apply", "kubectl-client-side-apply Update"]);
 }
 
 #[tokio::test]
@@ -438,11 +474,11 @@ async fn api_versions_of_a_kind_share_managers() {
     let v1 = "/apis/networking.k8s.io/v1/namespaces/default/ingresses/i";
     let config = json!({"apiVersion": "networking.k8s.io/v1beta1", "kind": "Ingress", "metadata": {"name": "i"},
         "spec": {"backend": {"serviceName": "s", "servicePort": 80}}});
-    let made = apply(&server, beta, "me", config.clone()).await.expect(201);
-    assert_eq!(made["spec"]["backend"], json!({"serviceName": "s", "servicePort": 80}));
+    let created = apply(&server, beta, "me", config.clone()).await.expect(201);
+    assert_eq!(created["spec"]["backend"], json!({"serviceName": "s", "servicePort": 80}));
     let stored = server.get(v1).await.expect(200);
     assert_eq!(stored["metadata"]["managedFields"][0]["apiVersion"], "networking.k8s.io/v1");
-    assert!(owned(&stored, "me")["f:spec"].get("f:defaultBackend").is_some());
+    assert!(fields_owned_by(&stored, "me")["f:spec"].get("f:defaultBackend").is_some());
     let other = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "i"},
         "spec": {"defaultBackend": {"service": {"name": "t"}}}});
     let refused = apply(&server, v1, "you", other).await.expect(409);
@@ -453,9 +489,9 @@ async fn api_versions_of_a_kind_share_managers() {
             .contains("conflict with \"me\": .spec.defaultBackend.service.name"),
         "{refused}"
     );
-    let elsewhere = apply(&server, v1, "me", config).await.expect(400);
+    let wrong_version = apply(&server, v1, "me", config).await.expect(400);
     assert_eq!(
-        elsewhere["message"],
+        wrong_version["message"],
         "invalid object type: networking.k8s.io/v1beta1, Kind=Ingress"
     );
 }
@@ -463,14 +499,14 @@ async fn api_versions_of_a_kind_share_managers() {
 #[tokio::test]
 async fn fields_are_recorded_in_the_version_that_was_written() {
     let server = start().await;
-    let old = DEPLOYMENTS.replace("apps/v1", "extensions/v1beta1") + "/d";
-    let new = format!("{DEPLOYMENTS}/d");
-    let version = |object: &Value, manager: &str| {
+    let old_version_uri = DEPLOYMENTS.replace("apps/v1", "extensions/v1beta1") + "/d";
+    let new_version_uri = format!("{DEPLOYMENTS}/d");
+    let recorded_version = |object: &Value, manager: &str| {
         let list = object["metadata"]["managedFields"].as_array().unwrap().clone();
-        let own: Vec<Value> =
+        let entries: Vec<Value> =
             list.into_iter().filter(|entry| entry["manager"] == manager).collect();
-        assert_eq!(own.len(), 1, "{own:?}");
-        own[0]["apiVersion"].as_str().unwrap().to_owned()
+        assert_eq!(entries.len(), 1, "{entries:?}");
+        entries[0]["apiVersion"].as_str().unwrap().to_owned()
     };
     let config = |version: &str, replicas: u32| {
         let mut config = deployment("d");
@@ -478,30 +514,34 @@ async fn fields_are_recorded_in_the_version_that_was_written() {
         config["spec"]["replicas"] = json!(replicas);
         config
     };
-    let made = apply(&server, &old, "me", config("extensions/v1beta1", 1)).await.expect(201);
-    assert_eq!(version(&made, "me"), "extensions/v1beta1");
-    let again = apply(&server, &old, "me", config("extensions/v1beta1", 1)).await.expect(200);
-    assert_eq!(again, made, "the same again is no write");
+    let created =
+        apply(&server, &old_version_uri, "me", config("extensions/v1beta1", 1)).await.expect(201);
+    assert_eq!(recorded_version(&created, "me"), "extensions/v1beta1");
+    let again =
+        apply(&server, &old_version_uri, "me", config("extensions/v1beta1", 1)).await.expect(200);
+    assert_eq!(again, created, "the same again is no write");
 
-    let scaled = server.patch(&new, "merge-patch", json!({"spec": {"paused": true}})).await;
-    scaled.expect(200);
+    let paused =
+        server.patch(&new_version_uri, "merge-patch", json!({"spec": {"paused": true}})).await;
+    paused.expect(200);
     let old_patch = json!({"spec": {"minReadySeconds": 3}});
-    let uri = format!("{old}?fieldManager=patcher");
+    let uri = format!("{old_version_uri}?fieldManager=patcher");
     let patched = server.patch(&uri, "merge-patch", old_patch).await.expect(200);
-    assert_eq!(version(&patched, "patcher"), "extensions/v1beta1");
+    assert_eq!(recorded_version(&patched, "patcher"), "extensions/v1beta1");
     let mut wanted = config("apps/v1", 1);
     wanted["spec"]["minReadySeconds"] = json!(4);
-    let refused = apply(&server, &new, "you", wanted).await.expect(409);
+    let refused = apply(&server, &new_version_uri, "you", wanted).await.expect(409);
     let message = refused["message"].as_str().unwrap();
     let conflict = "conflict with \"patcher\" using extensions/v1beta1: .spec.minReadySeconds";
     assert!(message.contains(conflict), "{message}");
 
     // An applier stays the same manager with any version.
-    let moved = apply(&server, &new, "me", config("apps/v1", 2)).await.expect(200);
-    assert_eq!(version(&moved, "me"), "apps/v1");
+    let moved = apply(&server, &new_version_uri, "me", config("apps/v1", 2)).await.expect(200);
+    assert_eq!(recorded_version(&moved, "me"), "apps/v1");
     assert_eq!(moved["spec"]["replicas"], 2);
-    let back = apply(&server, &old, "me", config("extensions/v1beta1", 3)).await.expect(200);
-    assert_eq!(version(&back, "me"), "extensions/v1beta1");
+    let back =
+        apply(&server, &old_version_uri, "me", config("extensions/v1beta1", 3)).await.expect(200);
+    assert_eq!(recorded_version(&back, "me"), "extensions/v1beta1");
     assert_eq!(back["spec"]["replicas"], 3);
 }
 
@@ -509,21 +549,21 @@ async fn fields_are_recorded_in_the_version_that_was_written() {
 async fn lists_watches_and_partial_objects_have_managed_fields() {
     let server = start().await;
     let mut events = server.watch(&format!("{MAPS}?watch=true&resourceVersion=0")).await;
-    let made = apply(&server, &format!("{MAPS}/m"), "me", configmap("m")).await.expect(201);
+    let created = apply(&server, &format!("{MAPS}/m"), "me", configmap("m")).await.expect(201);
     loop {
         let event = events.next().await.unwrap();
         if event["object"]["metadata"]["name"] == "m" {
-            assert_eq!(event["object"], made);
+            assert_eq!(event["object"], created);
             break;
         }
     }
     let list = server.get(MAPS).await.expect(200);
-    assert!(list["items"].as_array().unwrap().contains(&made));
+    assert!(list["items"].as_array().unwrap().contains(&created));
     let accept = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
     let partial = server.get_as(&format!("{MAPS}/m"), accept).await.expect(200);
-    assert_eq!(managers(&partial), ["me Apply"]);
+    assert_eq!(manager_summaries(&partial), ["me Apply"]);
     let accept = "application/json;as=Table;g=meta.k8s.io;v=v1";
     let table = server.get_as(MAPS, accept).await.expect(200);
     let rows = table["rows"].as_array().unwrap();
-    assert!(rows.iter().any(|row| managers(&row["object"]) == ["me Apply"]));
+    assert!(rows.iter().any(|row| manager_summaries(&row["object"]) == ["me Apply"]));
 }

@@ -27,9 +27,12 @@ async fn only_administrators_get_a_complete_backup() {
     let contents = skiff_store::inspect(&path).unwrap();
     assert_eq!(contents.revision, server.store.revision());
     assert_eq!(contents.keys, server.store.snapshot().len() as u64);
-    let holds = |text: &str| memchr::memmem::find(&file, text.as_bytes()).is_some();
+    let backup_contains = |text: &str| memchr::memmem::find(&file, text.as_bytes()).is_some();
     // The data of Secrets is in Base64.
-    assert!(holds("map-199") && !holds("VE9QLVNFQ1JFVA"), "secrets stay encrypted");
+    assert!(
+        backup_contains("map-199") && !backup_contains("VE9QLVNFQ1JFVA"),
+        "secrets stay encrypted"
+    );
 
     let node = UserInfo::new("system:node:a", ["system:nodes", "system:authenticated"]);
     for user in [node, UserInfo::new("jane", ["system:authenticated"])] {

@@ -9,10 +9,10 @@ use skiff_apiserver::user::UserInfo;
 
 use crate::common::{Server, start};
 
-const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+const SIGNING_REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
 /// A request for a client certificate, or with `addresses` for a node's serving certificate.
-fn request(name: &str, user: &str, groups: &[&str], addresses: Vec<String>) -> Value {
+fn signing_request(name: &str, user: &str, groups: &[&str], addresses: Vec<String>) -> Value {
     let (signer, usage) = match addresses.is_empty() {
         true => ("kubernetes.io/kube-apiserver-client", "client auth"),
         false => ("kubernetes.io/kubelet-serving", "server auth"),
@@ -29,8 +29,8 @@ fn request(name: &str, user: &str, groups: &[&str], addresses: Vec<String>) -> V
     json!({"metadata": {"name": name}, "spec": spec})
 }
 
-async fn issued(server: &Server, name: &str) -> Vec<u8> {
-    let path = format!("{REQUESTS}?watch=true&fieldSelector=metadata.name={name}");
+async fn wait_for_certificate(server: &Server, name: &str) -> Vec<u8> {
+    let path = format!("{SIGNING_REQUESTS}?watch=true&fieldSelector=metadata.name={name}");
     let mut events = server.watch(&path).await;
     loop {
         if let Some(pem) = events.next().await.unwrap()["object"]["status"]["certificate"].as_str()
@@ -40,36 +40,53 @@ async fn issued(server: &Server, name: &str) -> Vec<u8> {
     }
 }
 
-async fn issue_to_jane(server: &Server) -> Vec<u8> {
-    server.post(REQUESTS, request("jane", "jane", &["dev", "ops"], vec![])).await.expect(201);
+async fn issue_certificate_to_jane(server: &Server) -> Vec<u8> {
+    server
+        .post(SIGNING_REQUESTS, signing_request("jane", "jane", &["dev", "ops"], vec![]))
+        .await
+        .expect(201);
     let approval = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
-    server.patch(&format!("{REQUESTS}/jane/approval"), "merge-patch", approval).await.expect(200);
-    issued(server, "jane").await
+    server
+        .patch(&format!("{SIGNING_REQUESTS}/jane/approval"), "merge-patch", approval)
+        .await
+        .expect(200);
+    wait_for_certificate(server, "jane").await
 }
 
 #[tokio::test]
 async fn every_group_of_a_request_counts() {
     let server = start().await;
-    let chain = skiff_http::x509::read_certificates(&issue_to_jane(&server).await);
+    let chain = skiff_http::x509::read_certificates(&issue_certificate_to_jane(&server).await);
     server.server.pki().verifier().verify(&chain, jiff::Timestamp::now()).unwrap();
     assert_eq!(ca::subject(&ca::parse(&chain[0]).unwrap()).unwrap().organizations, ["dev", "ops"]);
-    server.post(REQUESTS, request("m", "m", &["system:masters", "dev"], vec![])).await.expect(403);
+    server
+        .post(SIGNING_REQUESTS, signing_request("m", "m", &["system:masters", "dev"], vec![]))
+        .await
+        .expect(403);
 }
 
 #[tokio::test]
 async fn a_serving_request_is_signed_once_its_node_reports_the_address() {
     let server = start().await;
     server.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await.expect(201);
-    let body = request("n", "system:node:n", &["system:nodes"], vec!["192.0.2.1".into()]);
+    let body = signing_request("n", "system:node:n", &["system:nodes"], vec!["192.0.2.1".into()]);
     let node = UserInfo::new("system:node:n", ["system:nodes"]);
     let media = [("content-type", "application/json")];
     let other = UserInfo::new("system:node:other", ["system:nodes"]);
-    server.send_as(other, Method::POST, REQUESTS, &media, body.to_string()).await.expect(403);
-    server.send_as(node, Method::POST, REQUESTS, &media, body.to_string()).await.expect(201);
+    server
+        .send_as(other, Method::POST, SIGNING_REQUESTS, &media, body.to_string())
+        .await
+        .expect(403);
+    server
+        .send_as(node, Method::POST, SIGNING_REQUESTS, &media, body.to_string())
+        .await
+        .expect(201);
     // The signer serves requests in order, so after this it has seen the node's.
-    issue_to_jane(&server).await;
-    assert!(server.get(&format!("{REQUESTS}/n")).await.body["status"]["conditions"].is_null());
+    issue_certificate_to_jane(&server).await;
+    assert!(
+        server.get(&format!("{SIGNING_REQUESTS}/n")).await.body["status"]["conditions"].is_null()
+    );
     let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
     server.patch("/api/v1/nodes/n/status", "merge-patch", status).await.expect(200);
-    issued(&server, "n").await;
+    wait_for_certificate(&server, "n").await;
 }

@@ -15,19 +15,19 @@ use skiff_apiserver::user::UserInfo;
 use skiff_test_needs::scaled;
 use tokio::net::{TcpListener, TcpStream};
 
-async fn tls_config(server: &crate::common::Server) -> kube::Config {
+async fn admin_tls_config(server: &crate::common::Server) -> kube::Config {
     let kubeconfig = Kubeconfig::read_from(server.server.kubeconfig()).unwrap();
     kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.unwrap()
 }
 
-async fn over_tls(server: &crate::common::Server) -> Client {
-    Client::try_from(tls_config(server).await).unwrap()
+async fn admin_tls_client(server: &crate::common::Server) -> Client {
+    Client::try_from(admin_tls_config(server).await).unwrap()
 }
 
 #[tokio::test]
 async fn both_transports_serve_the_same_api() {
     let server = start().await;
-    for (name, client) in [("direct", server.admin()), ("tls", over_tls(&server).await)] {
+    for (name, client) in [("direct", server.admin()), ("tls", admin_tls_client(&server).await)] {
         let maps: Api<ConfigMap> = Api::default_namespaced(client);
         let map: ConfigMap = serde_json::from_value(configmap(name)).unwrap();
         let mut events = maps.watch(&WatchParams::default(), "0").await.unwrap().boxed();
@@ -62,7 +62,8 @@ async fn every_cluster_starts_with_the_same_objects() {
     let client = server.admin();
     let namespaces =
         Api::<Namespace>::all(client.clone()).list(&ListParams::default()).await.unwrap();
-    let names: Vec<_> = namespaces.iter().filter_map(|n| n.metadata.name.as_deref()).collect();
+    let names: Vec<_> =
+        namespaces.iter().filter_map(|namespace| namespace.metadata.name.as_deref()).collect();
     assert_eq!(names, ["default", "kube-node-lease", "kube-public", "kube-system"]);
     let kubernetes =
         Api::<Service>::namespaced(client.clone(), "default").get("kubernetes").await.unwrap();
@@ -102,17 +103,17 @@ async fn anonymous_clients_cannot_list_objects() {
 #[tokio::test]
 async fn shutdown_ends_watches() {
     let server = start().await;
-    let client = over_tls(&server).await;
+    let client = admin_tls_client(&server).await;
     let maps: Api<ConfigMap> = Api::default_namespaced(client);
     let mut events = maps.watch(&WatchParams::default(), "0").await.unwrap().boxed();
     let crate::common::Server { server, .. } = server;
     // An open watch would hold the server for its grace period of five seconds.
     let stopped = tokio::time::timeout(scaled(Duration::from_secs(4)), server.shutdown());
     stopped.await.expect("a stop in time");
-    let rest = tokio::time::timeout(scaled(DEADLINE), async {
+    let watch_end = tokio::time::timeout(scaled(DEADLINE), async {
         while let Ok(Some(_)) = events.try_next().await {}
     });
-    rest.await.expect("the watch has ended");
+    watch_end.await.expect("the watch has ended");
 }
 
 #[tokio::test]
@@ -121,7 +122,7 @@ async fn shutdown_answers_a_client_that_has_just_connected() {
     let mut connection = TcpStream::connect(server.server.local_addr()).await.unwrap();
     // A relay delays the client's handshake on that connection until the shutdown has begun.
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut config = tls_config(&server).await;
+    let mut config = admin_tls_config(&server).await;
     config.cluster_url = format!("https://{}", relay.local_addr().unwrap()).parse().unwrap();
     let maps: Api<ConfigMap> = Api::default_namespaced(Client::try_from(config).unwrap());
     tokio::spawn(async move {

@@ -10,29 +10,30 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-async fn with_short_timeouts() -> Server {
+async fn start_with_short_timeouts() -> Server {
     start_with(|mut config| {
-        (config.header_timeout, config.write_timeout) = (SHORT, SHORT);
+        config.header_timeout = SHORT_TIMEOUT;
+        config.write_timeout = SHORT_TIMEOUT;
         config
     })
     .await
 }
 
 /// A connection of an anonymous client.
-async fn connect(server: &Server) -> TlsStream<TcpStream> {
+async fn connect_anonymously(server: &Server) -> TlsStream<TcpStream> {
     https::connect(server, None).await.unwrap()
 }
 
 /// Whether the server answers other clients. It retries, because on a busy machine a request
 /// may exceed the short time-outs.
-async fn serves(server: &Server) -> bool {
-    let answered = async { while !asks(server).await.unwrap_or(false) {} };
+async fn is_still_serving(server: &Server) -> bool {
+    let answered = async { while !health_check_succeeds(server).await.unwrap_or(false) {} };
     timeout(scaled(DEADLINE), answered).await.is_ok()
 }
 
-async fn asks(server: &Server) -> std::io::Result<bool> {
+async fn health_check_succeeds(server: &Server) -> std::io::Result<bool> {
     let mut stream = https::connect(server, None).await?;
     stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await?;
     let mut answer = String::new();
@@ -43,14 +44,14 @@ async fn asks(server: &Server) -> std::io::Result<bool> {
 
 #[tokio::test]
 async fn incomplete_headers_time_out() {
-    let server = with_short_timeouts().await;
+    let server = start_with_short_timeouts().await;
     for beginning in ["", "G", "PRI * HT", "GET /healthz HTTP/1.1\r\nHost: x\r\nX-Slow: "] {
-        let (mut reader, mut writer) = tokio::io::split(connect(&server).await);
+        let (mut reader, mut writer) = tokio::io::split(connect_anonymously(&server).await);
         writer.write_all(beginning.as_bytes()).await.unwrap();
         // Single bytes must not extend the time-out.
-        let drip = tokio::spawn(async move {
+        let slow_writer = tokio::spawn(async move {
             while !beginning.is_empty() && writer.write_all(b"x").await.is_ok() {
-                tokio::time::sleep(SHORT / 4).await;
+                tokio::time::sleep(SHORT_TIMEOUT / 4).await;
             }
         });
         let mut answer = Vec::new();
@@ -58,23 +59,23 @@ async fn incomplete_headers_time_out() {
             .await
             .expect("a closed connection")
             .ok();
-        assert!(serves(&server).await, "{beginning:?}");
-        drip.abort();
+        assert!(is_still_serving(&server).await, "{beginning:?}");
+        slow_writer.abort();
     }
 }
 
 #[tokio::test]
 async fn unread_responses_time_out() {
-    let server = with_short_timeouts().await;
+    let server = start_with_short_timeouts().await;
     // Large responses fill the socket's buffers with little work, also on a busy machine.
     let maps = "/api/v1/namespaces/default/configmaps";
     let large = json!({"metadata": {"name": "large"}, "data": {"a": "a".repeat(200_000)}});
     server.post(maps, large).await.expect(201);
-    let mut stream = crate::bad_input::connect(&server).await;
+    let mut stream = crate::bad_input::connect_as_admin(&server).await;
     let request = format!("GET {maps}/large HTTP/1.1\r\nHost: x\r\n\r\n").repeat(100);
     // The server stops reading requests while its responses are not read, so without a
     // time-out this would wait for ever.
-    let asking = async { while stream.write_all(request.as_bytes()).await.is_ok() {} };
-    timeout(scaled(DEADLINE), asking).await.expect("a closed connection");
-    assert!(serves(&server).await);
+    let send_until_closed = async { while stream.write_all(request.as_bytes()).await.is_ok() {} };
+    timeout(scaled(DEADLINE), send_until_closed).await.expect("a closed connection");
+    assert!(is_still_serving(&server).await);
 }

@@ -10,12 +10,12 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_test_needs::scaled;
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/a.example/v1/namespaces/default/widgets";
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
-fn version(name: &str, storage: bool, spec: Value) -> Value {
+fn crd_version(name: &str, storage: bool, spec: Value) -> Value {
     json!({
         "name": name, "served": true, "storage": storage,
         "schema": {"openAPIV3Schema": {"type": "object", "properties": {
@@ -29,7 +29,7 @@ fn version(name: &str, storage: bool, spec: Value) -> Value {
     })
 }
 
-fn definition(plural: &str, kind: &str, versions: Value) -> Value {
+fn namespaced_crd(plural: &str, kind: &str, versions: Value) -> Value {
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("{plural}.a.example")},
@@ -39,23 +39,23 @@ fn definition(plural: &str, kind: &str, versions: Value) -> Value {
     })
 }
 
-fn widgets() -> Value {
+fn widgets_crd() -> Value {
     let spec = json!({"size": {"type": "integer", "default": 1, "minimum": 0}, "color": {"type": "string"}});
-    definition("widgets", "Widget", json!([version("v1", true, spec)]))
+    namespaced_crd("widgets", "Widget", json!([crd_version("v1", true, spec)]))
 }
 
 fn widget(name: &str, spec: Value) -> Value {
     json!({"apiVersion": "a.example/v1", "kind": "Widget", "metadata": {"name": name}, "spec": spec})
 }
 
-fn condition<'a>(object: &'a Value, r#type: &str) -> &'a str {
+fn condition_status<'a>(object: &'a Value, r#type: &str) -> &'a str {
     let conditions = object["status"]["conditions"].as_array().unwrap();
-    let found = conditions.iter().find(|condition| condition["type"] == r#type);
-    found.map_or("", |condition| condition["status"].as_str().unwrap())
+    let matching = conditions.iter().find(|condition| condition["type"] == r#type);
+    matching.map_or("", |condition| condition["status"].as_str().unwrap())
 }
 
 /// Waits until an object is gone.
-async fn gone(server: &Server, uri: &str) {
+async fn wait_until_deleted(server: &Server, uri: &str) {
     let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(uri).await.code != 404 {
         assert!(Instant::now() < deadline, "{uri} is still there");
@@ -67,9 +67,9 @@ async fn gone(server: &Server, uri: &str) {
 async fn a_definition_that_causes_a_panic_is_read_again() {
     let server = start().await;
     skiff_panics::plant(skiff_panics::Work::Controller, "/mishaps.a.example");
-    let versions = json!([version("v1", true, json!({"color": {"type": "string"}}))]);
-    server.post(DEFINITIONS, definition("mishaps", "Mishap", versions)).await.expect(201);
-    server.post(DEFINITIONS, widgets()).await.expect(201);
+    let versions = json!([crd_version("v1", true, json!({"color": {"type": "string"}}))]);
+    server.post(CRDS, namespaced_crd("mishaps", "Mishap", versions)).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
     server.get(WIDGETS).await.expect(200);
     server.get(&WIDGETS.replace("widgets", "mishaps")).await.expect(200);
 }
@@ -78,10 +78,10 @@ async fn a_definition_that_causes_a_panic_is_read_again() {
 async fn an_object_gets_the_defaults_of_the_storage_version() {
     let server = start().await;
     let versions = json!([
-        version("v1", false, json!({"color": {"type": "string"}})),
-        version("v2", true, json!({"color": {"type": "string", "default": "red"}})),
+        crd_version("v1", false, json!({"color": {"type": "string"}})),
+        crd_version("v2", true, json!({"color": {"type": "string", "default": "red"}})),
     ]);
-    server.post(DEFINITIONS, definition("widgets", "Widget", versions)).await.expect(201);
+    server.post(CRDS, namespaced_crd("widgets", "Widget", versions)).await.expect(201);
     server.post(WIDGETS, widget("w", json!({}))).await.expect(201);
     for version in ["v1", "v2"] {
         let read = server.get(&format!("{WIDGETS}/w").replace("v1", version)).await.expect(200);
@@ -92,11 +92,11 @@ async fn an_object_gets_the_defaults_of_the_storage_version() {
 #[tokio::test]
 async fn a_new_object_needs_its_kind_and_gets_the_default_status() {
     let server = start().await;
-    let mut definition = widgets();
+    let mut crd = widgets_crd();
     let status = json!({"phase": "Pending"});
-    let schema = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    let schema = &mut crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["properties"]["status"]["default"] = status.clone();
-    server.post(DEFINITIONS, definition).await.expect(201);
+    server.post(CRDS, crd).await.expect(201);
     let untyped = json!({"apiVersion": "a.example/v1", "metadata": {"name": "w"}});
     server.post(WIDGETS, untyped).await.expect(400);
     assert_eq!(server.post(WIDGETS, widget("w", json!({}))).await.expect(201)["status"], status);
@@ -106,7 +106,7 @@ async fn a_new_object_needs_its_kind_and_gets_the_default_status() {
 #[tokio::test]
 async fn apply_refuses_a_null_without_a_default() {
     let server = start().await;
-    server.post(DEFINITIONS, widgets()).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
     let apply = async |manager: &str, spec: Value| {
         let uri = format!("{WIDGETS}/a?fieldManager={manager}");
         let headers = [("content-type", "application/apply-patch+yaml")];
@@ -123,19 +123,22 @@ async fn apply_refuses_a_null_without_a_default() {
 async fn a_kind_is_served_at_once() {
     let server = start().await;
     assert_eq!(server.get(WIDGETS).await.code, 404);
-    let made = server.post(DEFINITIONS, widgets()).await.expect(201);
+    let created_crd = server.post(CRDS, widgets_crd()).await.expect(201);
     assert_eq!(
-        (condition(&made, "Established"), condition(&made, "NamesAccepted")),
+        (
+            condition_status(&created_crd, "Established"),
+            condition_status(&created_crd, "NamesAccepted")
+        ),
         ("True", "True")
     );
-    assert_eq!(made["status"]["acceptedNames"], made["spec"]["names"]);
+    assert_eq!(created_crd["status"]["acceptedNames"], created_crd["spec"]["names"]);
 
-    let made = server.post(WIDGETS, widget("a", json!({"color": "red", "typo": 1}))).await;
-    assert_eq!(made.warnings(), [r#"299 - "unknown field \"spec.typo\"""#]);
-    let made = made.expect(201);
-    assert_eq!(made["spec"], json!({"color": "red", "size": 1}));
-    assert_eq!(made["metadata"]["generation"], 1);
-    assert_eq!(made["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:color"], json!({}));
+    let response = server.post(WIDGETS, widget("a", json!({"color": "red", "typo": 1}))).await;
+    assert_eq!(response.warnings(), [r#"299 - "unknown field \"spec.typo\"""#]);
+    let created = response.expect(201);
+    assert_eq!(created["spec"], json!({"color": "red", "size": 1}));
+    assert_eq!(created["metadata"]["generation"], 1);
+    assert_eq!(created["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"]["f:color"], json!({}));
     let strict = format!("{WIDGETS}?fieldValidation=Strict");
     let refused = server.post(&strict, widget("b", json!({"typo": 1}))).await.expect(400);
     assert!(refused["message"].as_str().unwrap().contains(r#"unknown field "spec.typo""#));
@@ -161,20 +164,23 @@ async fn a_kind_is_served_at_once() {
 async fn clients_discover_and_describe_a_new_kind() {
     let server = start().await;
     let before = server.get("/openapi/v3").await.body;
-    server.post(DEFINITIONS, widgets()).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
     let resources = server.get("/apis/a.example/v1").await.expect(200);
     let names: Vec<&str> = resources["resources"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|r| r["name"].as_str().unwrap())
+        .map(|resource| resource["name"].as_str().unwrap())
         .collect();
     assert_eq!(names, ["widgets", "widgets/status", "widgets/scale"]);
     assert_eq!(resources["resources"][0]["shortNames"], json!(["wi"]));
     let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let all = server.get_as("/apis", aggregated).await.expect(200);
-    let group =
-        all["items"].as_array().unwrap().iter().find(|g| g["metadata"]["name"] == "a.example");
+    let group = all["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|group| group["metadata"]["name"] == "a.example");
     assert_eq!(group.unwrap()["versions"][0]["resources"][0]["responseKind"]["kind"], "Widget");
 
     let index = server.get("/openapi/v3").await.body;
@@ -184,11 +190,11 @@ async fn clients_discover_and_describe_a_new_kind() {
     let schema = &document["components"]["schemas"]["example.a.v1.Widget"];
     assert_eq!(schema["properties"]["spec"]["properties"]["size"]["type"], "integer");
     assert_eq!(schema["x-kubernetes-group-version-kind"][0]["kind"], "Widget");
-    let old = server.get("/openapi/v2").await.expect(200);
-    assert!(old["definitions"]["example.a.v1.Widget"]["properties"]["metadata"].is_object());
+    let openapi_v2 = server.get("/openapi/v2").await.expect(200);
+    assert!(openapi_v2["definitions"]["example.a.v1.Widget"]["properties"]["metadata"].is_object());
 
-    server.delete(&format!("{DEFINITIONS}/widgets.a.example"), Value::Null).await.expect(200);
-    gone(&server, &format!("{DEFINITIONS}/widgets.a.example")).await;
+    server.delete(&format!("{CRDS}/widgets.a.example"), Value::Null).await.expect(200);
+    wait_until_deleted(&server, &format!("{CRDS}/widgets.a.example")).await;
     server.get("/apis/a.example/v1").await.expect(404);
     server.get(WIDGETS).await.expect(404);
 }
@@ -196,24 +202,25 @@ async fn clients_discover_and_describe_a_new_kind() {
 #[tokio::test]
 async fn status_and_scale_are_subresources() {
     let server = start().await;
-    server.post(DEFINITIONS, widgets()).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
     let mut object = widget("a", json!({"size": 3}));
     object["status"] = json!({"size": 9});
-    let made = server.post(WIDGETS, object).await.expect(201);
-    assert_eq!(made.get("status"), None);
-    let one = format!("{WIDGETS}/a");
+    let created = server.post(WIDGETS, object).await.expect(201);
+    assert_eq!(created.get("status"), None);
+    let widget_uri = format!("{WIDGETS}/a");
     let status = json!({"metadata": {"labels": {"not": "written"}}, "spec": {"size": 7},
         "status": {"size": 2, "selector": "app=a"}});
-    let written = server.patch(&format!("{one}/status"), "merge-patch", status).await.expect(200);
+    let written =
+        server.patch(&format!("{widget_uri}/status"), "merge-patch", status).await.expect(200);
     assert_eq!((&written["spec"]["size"], &written["status"]["size"]), (&json!(3), &json!(2)));
     assert_eq!(written["metadata"].get("labels"), None);
     assert_eq!(written["metadata"]["generation"], 1);
-    let scale = server.get(&format!("{one}/scale")).await.expect(200);
+    let scale = server.get(&format!("{widget_uri}/scale")).await.expect(200);
     assert_eq!(scale["spec"], json!({"replicas": 3}));
     assert_eq!(scale["status"], json!({"replicas": 2, "selector": "app=a"}));
-    let scaled = json!({"spec": {"replicas": 5}});
-    server.patch(&format!("{one}/scale"), "merge-patch", scaled).await.expect(200);
-    let scaled = server.get(&one).await.expect(200);
+    let scale_patch = json!({"spec": {"replicas": 5}});
+    server.patch(&format!("{widget_uri}/scale"), "merge-patch", scale_patch).await.expect(200);
+    let scaled = server.get(&widget_uri).await.expect(200);
     assert_eq!(
         (&scaled["spec"]["size"], &scaled["metadata"]["generation"]),
         (&json!(5), &json!(2))
@@ -225,10 +232,10 @@ async fn server_side_apply_merges_by_the_schema() {
     let server = start().await;
     let ports = json!({"ports": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["port"],
         "items": {"type": "object", "required": ["port"], "properties": {"port": {"type": "integer"}, "name": {"type": "string"}}}}});
-    let versions = json!([version("v1", true, ports)]);
-    let mut definition = definition("widgets", "Widget", versions);
-    definition["spec"]["versions"][0]["selectableFields"] = Value::Null;
-    server.post(DEFINITIONS, definition).await.expect(201);
+    let versions = json!([crd_version("v1", true, ports)]);
+    let mut crd = namespaced_crd("widgets", "Widget", versions);
+    crd["spec"]["versions"][0]["selectableFields"] = Value::Null;
+    server.post(CRDS, crd).await.expect(201);
     let apply = async |manager: &str, spec: Value| {
         let uri = format!("{WIDGETS}/a?fieldManager={manager}");
         let headers = [("content-type", "application/apply-patch+yaml")];
@@ -246,54 +253,72 @@ async fn server_side_apply_merges_by_the_schema() {
 #[tokio::test]
 async fn versions_are_converted_and_storage_moves() {
     let server = start().await;
-    let old = json!({"size": {"type": "integer"}, "old": {"type": "string"}});
-    let new = json!({"size": {"type": "integer"}, "new": {"type": "string", "default": "n"}});
-    let plain = |mut version: Value| {
+    let v1_fields = json!({"size": {"type": "integer"}, "old": {"type": "string"}});
+    let v2_fields = json!({"size": {"type": "integer"}, "new": {"type": "string", "default": "n"}});
+    let without_selectable_fields = |mut version: Value| {
         version["selectableFields"] = Value::Null;
         version
     };
-    let both = |stored: &str| {
+    let both_versions = |storage_version: &str| {
         json!([
-            plain(version("v1", stored == "v1", old.clone())),
-            plain(version("v2", stored == "v2", new.clone())),
+            without_selectable_fields(crd_version(
+                "v1",
+                storage_version == "v1",
+                v1_fields.clone()
+            )),
+            without_selectable_fields(crd_version(
+                "v2",
+                storage_version == "v2",
+                v2_fields.clone()
+            )),
         ])
     };
-    let made =
-        server.post(DEFINITIONS, definition("widgets", "Widget", both("v1"))).await.expect(201);
+    let created_crd = server
+        .post(CRDS, namespaced_crd("widgets", "Widget", both_versions("v1")))
+        .await
+        .expect(201);
     server.post(WIDGETS, widget("a", json!({"size": 1, "old": "x"}))).await.expect(201);
     let mut last = server.post(WIDGETS, widget("b", json!({"size": 1}))).await.expect(201);
-    let newer = WIDGETS.replace("v1", "v2");
-    let seen = server.get(&format!("{newer}/a")).await.expect(200);
-    assert_eq!((&seen["apiVersion"], &seen["spec"]), (&json!("a.example/v2"), &json!({"size": 1})));
+    let v2_collection = WIDGETS.replace("v1", "v2");
+    let as_v2 = server.get(&format!("{v2_collection}/a")).await.expect(200);
+    assert_eq!(
+        (&as_v2["apiVersion"], &as_v2["spec"]),
+        (&json!("a.example/v2"), &json!({"size": 1}))
+    );
     let discovered = server.get("/apis/a.example").await.expect(200);
     assert_eq!(discovered["preferredVersion"]["version"], "v2");
 
-    let mut moved = made.clone();
-    moved["spec"]["versions"] = both("v2");
-    let moved = server.put(&format!("{DEFINITIONS}/widgets.a.example"), moved).await.expect(200);
+    let mut moved = created_crd.clone();
+    moved["spec"]["versions"] = both_versions("v2");
+    let moved = server.put(&format!("{CRDS}/widgets.a.example"), moved).await.expect(200);
     assert_eq!(moved["status"]["storedVersions"], json!(["v1", "v2"]));
-    let seen = server.get(&format!("{WIDGETS}/a")).await.expect(200);
-    assert_eq!((&seen["apiVersion"], &seen["spec"]["old"]), (&json!("a.example/v1"), &json!("x")));
+    let as_v1 = server.get(&format!("{WIDGETS}/a")).await.expect(200);
+    assert_eq!(
+        (&as_v1["apiVersion"], &as_v1["spec"]["old"]),
+        (&json!("a.example/v1"), &json!("x"))
+    );
     let label = json!({"metadata": {"labels": {"a": "b"}}});
-    let written = server.patch(&format!("{newer}/a"), "merge-patch", label).await.expect(200);
+    let written =
+        server.patch(&format!("{v2_collection}/a"), "merge-patch", label).await.expect(200);
     assert_eq!(written["spec"], json!({"size": 1, "new": "n"}));
-    for uri in [WIDGETS, newer.as_str()] {
+    for uri in [WIDGETS, v2_collection.as_str()] {
         let list = server.get(uri).await.expect(200);
         let version = uri.split('/').nth(3).unwrap();
         assert_eq!(list["items"][0]["apiVersion"], format!("a.example/{version}"));
     }
     // An empty patch migrates an object, once.
     for is_written in [true, false] {
-        let now = server.patch(&format!("{WIDGETS}/b"), "merge-patch", json!({})).await.expect(200);
-        let [before, after] = [&last, &now].map(|one| &one["metadata"]["resourceVersion"]);
+        let patched =
+            server.patch(&format!("{WIDGETS}/b"), "merge-patch", json!({})).await.expect(200);
+        let [before, after] =
+            [&last, &patched].map(|object| &object["metadata"]["resourceVersion"]);
         assert_eq!(before != after, is_written);
-        last = now;
+        last = patched;
     }
     // A version that may still be stored cannot go.
-    let mut without = moved.clone();
-    without["spec"]["versions"].as_array_mut().unwrap().remove(0);
-    let refused =
-        server.put(&format!("{DEFINITIONS}/widgets.a.example"), without).await.expect(422);
+    let mut without_v1 = moved.clone();
+    without_v1["spec"]["versions"].as_array_mut().unwrap().remove(0);
+    let refused = server.put(&format!("{CRDS}/widgets.a.example"), without_v1).await.expect(422);
     assert!(refused["message"].as_str().unwrap().contains("missing from spec.versions; v1 was"));
 }
 
@@ -315,39 +340,41 @@ async fn a_webhook_converts_between_versions() {
         Box::pin(async { answer })
     })
     .await;
-    let plain = |name: &str, storage: bool, field: &str| {
-        let mut version = version(name, storage, json!({field: {"type": "string"}}));
+    let version_with_field = |name: &str, storage: bool, field: &str| {
+        let mut version = crd_version(name, storage, json!({field: {"type": "string"}}));
         version["selectableFields"] = json!([{"jsonPath": format!(".spec.{field}")}]);
         version
     };
-    let mut kind = definition(
+    let mut crd = namespaced_crd(
         "widgets",
         "Widget",
-        json!([plain("v1", true, "old"), plain("v2", false, "new")]),
+        json!([version_with_field("v1", true, "old"), version_with_field("v2", false, "new")]),
     );
-    kind["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {
+    crd["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {
         "conversionReviewVersions": ["v1"], "clientConfig": hook.by_url("/convert")}});
-    server.post(DEFINITIONS, kind).await.expect(201);
-    let newer = WIDGETS.replace("v1", "v2");
+    server.post(CRDS, crd).await.expect(201);
+    let v2_collection = WIDGETS.replace("v1", "v2");
     server.post(WIDGETS, widget("a", json!({"old": "a"}))).await.expect(201);
     assert_eq!(hook.calls(), 0, "the stored version needs no webhook");
-    let mut made = widget("b", json!({"new": "b"}));
-    made["apiVersion"] = json!("a.example/v2");
-    let made = server.post(&newer, made).await.expect(201);
-    assert_eq!(made["spec"], json!({"new": "b"}));
-    let before = hook.calls();
-    let list = server.get(&newer).await.expect(200);
+    let mut v2_widget = widget("b", json!({"new": "b"}));
+    v2_widget["apiVersion"] = json!("a.example/v2");
+    let created = server.post(&v2_collection, v2_widget).await.expect(201);
+    assert_eq!(created["spec"], json!({"new": "b"}));
+    let calls_before = hook.calls();
+    let list = server.get(&v2_collection).await.expect(200);
     let specs: Vec<&Value> =
-        list["items"].as_array().unwrap().iter().map(|one| &one["spec"]).collect();
+        list["items"].as_array().unwrap().iter().map(|item| &item["spec"]).collect();
     assert_eq!(specs, [&json!({"new": "a"}), &json!({"new": "b"})]);
-    assert_eq!(hook.calls(), before + 1, "a list is converted at once");
-    let selected = server.get(&format!("{newer}?fieldSelector=spec.new%3Db")).await.expect(200);
+    assert_eq!(hook.calls(), calls_before + 1, "a list is converted at once");
+    let selected =
+        server.get(&format!("{v2_collection}?fieldSelector=spec.new%3Db")).await.expect(200);
     assert_eq!(selected["items"], json!([list["items"][1]]));
     // An admission webhook for `v1` gets objects of `v2` in its version.
-    let guard = serve(|_, review| {
+    let admission_hook = serve(|_, review| {
         let request = &review["request"];
-        let old = [&request["object"], &request["oldObject"]].map(|one| &one["spec"]["old"]);
-        let allowed = old == [&json!("c"), &json!("a")];
+        let v1_values =
+            [&request["object"], &request["oldObject"]].map(|object| &object["spec"]["old"]);
+        let allowed = v1_values == [&json!("c"), &json!("a")];
         let answer = reviewed(&review, json!({"allowed": allowed}));
         Box::pin(async { answer })
     })
@@ -355,17 +382,17 @@ async fn a_webhook_converts_between_versions() {
     let hooks = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     let configuration = json!({"metadata": {"name": "guard"}, "webhooks": [{
         "name": "guard.a.example", "sideEffects": "None", "admissionReviewVersions": ["v1"],
-        "clientConfig": guard.by_url("/"),
+        "clientConfig": admission_hook.by_url("/"),
         "rules": [{"operations": ["UPDATE"], "apiGroups": ["a.example"], "apiVersions": ["v1"],
                    "resources": ["widgets"]}],
     }]});
     server.post(hooks, configuration).await.expect(201);
     let change = json!({"spec": {"new": "c"}});
-    server.patch(&format!("{newer}/a"), "merge-patch", change).await.expect(200);
-    assert_eq!(guard.calls(), 1);
+    server.patch(&format!("{v2_collection}/a"), "merge-patch", change).await.expect(200);
+    assert_eq!(admission_hook.calls(), 1);
     server.delete(&format!("{hooks}/guard"), Value::Null).await.expect(200);
-    let seen = server.get(&format!("{WIDGETS}/a")).await.expect(200);
-    assert_eq!(seen["spec"], json!({"old": "c"}));
+    let as_v1 = server.get(&format!("{WIDGETS}/a")).await.expect(200);
+    assert_eq!(as_v1["spec"], json!({"old": "c"}));
     // So do policies, and their parameters.
     let rules = json!({"resourceRules": [{"operations": ["UPDATE"], "apiGroups": ["a.example"],
         "apiVersions": ["v1"], "resources": ["widgets"]}]});
@@ -375,37 +402,40 @@ async fn a_webhook_converts_between_versions() {
     let validating = json!({"matchConstraints": rules,
         "paramKind": {"apiVersion": "a.example/v2", "kind": "Widget"},
         "validations": [{"expression": "object.spec.old.startsWith(params.spec.new)"}]});
-    let bound = json!({"policyName": "p", "validationActions": ["Deny"],
+    let binding_spec = json!({"policyName": "p", "validationActions": ["Deny"],
         "paramRef": {"name": "b", "parameterNotFoundAction": "Deny"}});
     for (path, spec) in [
         ("v1beta1/mutatingadmissionpolicies", mutating),
         ("v1beta1/mutatingadmissionpolicybindings", json!({"policyName": "p"})),
         ("v1/validatingadmissionpolicies", validating),
-        ("v1/validatingadmissionpolicybindings", bound),
+        ("v1/validatingadmissionpolicybindings", binding_spec),
     ] {
         let object = json!({"metadata": {"name": "p"}, "spec": spec});
         server.post(&format!("{ADMISSION}/{path}"), object).await.expect(201);
     }
-    let one = format!("{newer}/a");
-    let to = |new: &str| json!({"spec": {"new": new}});
-    server.patch(&one, "merge-patch", to("x")).await.expect(422);
-    assert_eq!(server.patch(&one, "merge-patch", to("b")).await.expect(200)["spec"]["new"], "bc");
+    let widget_uri = format!("{v2_collection}/a");
+    let set_new_field = |value: &str| json!({"spec": {"new": value}});
+    server.patch(&widget_uri, "merge-patch", set_new_field("x")).await.expect(422);
+    assert_eq!(
+        server.patch(&widget_uri, "merge-patch", set_new_field("b")).await.expect(200)["spec"]["new"],
+        "bc"
+    );
     drop(hook);
-    let failed = server.get(&format!("{newer}/a")).await.expect(500);
+    let failed = server.get(&format!("{v2_collection}/a")).await.expect(500);
     assert!(failed["message"].as_str().unwrap().contains("conversion webhook for a.example/v1"));
 }
 
 /// A kind that is stored in `v2`, which `hook` converts to `v1`.
-fn converted_by(hook: &crate::common::https::Https) -> Value {
+fn crd_with_conversion_webhook(hook: &crate::common::https::Https) -> Value {
     let spec = json!({"size": {"type": "integer"}, "color": {"type": "string"}});
-    let versions = json!([version("v1", false, spec.clone()), version("v2", true, spec)]);
-    let mut kind = definition("widgets", "Widget", versions);
-    kind["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {
+    let versions = json!([crd_version("v1", false, spec.clone()), crd_version("v2", true, spec)]);
+    let mut crd = namespaced_crd("widgets", "Widget", versions);
+    crd["spec"]["conversion"] = json!({"strategy": "Webhook", "webhook": {
         "conversionReviewVersions": ["v1"], "clientConfig": hook.by_url("/convert")}});
-    kind
+    crd
 }
 
-async fn create_stored(server: &Server, name: &str) {
+async fn create_v2_widget(server: &Server, name: &str) {
     let mut stored = widget(name, json!({}));
     stored["apiVersion"] = json!("a.example/v2");
     server.post(&WIDGETS.replace("v1", "v2"), stored).await.expect(201);
@@ -432,14 +462,14 @@ async fn bad_answers_of_a_conversion_webhook_are_named() {
         Box::pin(async { answer })
     })
     .await;
-    server.post(DEFINITIONS, converted_by(&hook)).await.expect(201);
+    server.post(CRDS, crd_with_conversion_webhook(&hook)).await.expect(201);
     for (name, cause) in [
         ("garbage", "Post "),
         ("silence", "Post "),
         ("nothing", "0 objects"),
         ("another", "stranger"),
     ] {
-        create_stored(&server, name).await;
+        create_v2_widget(&server, name).await;
         let failed = server.get(&format!("{WIDGETS}/{name}")).await.expect(500);
         let message = failed["message"].as_str().unwrap();
         assert!(message.contains("conversion webhook") && message.contains(cause), "{message}");
@@ -450,8 +480,8 @@ async fn bad_answers_of_a_conversion_webhook_are_named() {
 async fn a_definition_is_deleted_after_its_webhooks_are_gone() {
     let server = start().await;
     let hook = serve(|_, _| Box::pin(async { http::Response::new(Body::empty()) })).await;
-    server.post(DEFINITIONS, converted_by(&hook)).await.expect(201);
-    create_stored(&server, "a").await;
+    server.post(CRDS, crd_with_conversion_webhook(&hook)).await.expect(201);
+    create_v2_widget(&server, "a").await;
     let configuration = json!({"metadata": {"name": "guard"}, "webhooks": [{
         "name": "guard.a.example", "sideEffects": "None", "admissionReviewVersions": ["v1"],
         "clientConfig": hook.by_url("/"),
@@ -462,9 +492,9 @@ async fn a_definition_is_deleted_after_its_webhooks_are_gone() {
     server.post(&hooks, configuration).await.expect(201);
     drop(hook);
     server.delete(&format!("{}/a", WIDGETS.replace("v1", "v2")), Value::Null).await.expect(500);
-    let one = format!("{DEFINITIONS}/widgets.a.example");
-    server.delete(&one, Value::Null).await.expect(200);
-    gone(&server, &one).await;
+    let crd_uri = format!("{CRDS}/widgets.a.example");
+    server.delete(&crd_uri, Value::Null).await.expect(200);
+    wait_until_deleted(&server, &crd_uri).await;
 }
 
 #[tokio::test]
@@ -472,26 +502,26 @@ async fn an_object_that_defaults_make_too_large_is_refused() {
     let server = start().await;
     let item = json!({"type": "object", "properties": {"a": {"type": "string", "default": "x".repeat(100_000)}}});
     let spec = json!({"size": {"type": "integer"}, "color": {"type": "string"}, "list": {"type": "array", "items": item}});
-    let kind = definition("widgets", "Widget", json!([version("v1", true, spec)]));
-    server.post(DEFINITIONS, kind).await.expect(201);
+    let crd = namespaced_crd("widgets", "Widget", json!([crd_version("v1", true, spec)]));
+    server.post(CRDS, crd).await.expect(201);
     server.post(WIDGETS, widget("a", json!({"list": vec![json!({}); 50_000]}))).await.expect(413);
 }
 
 #[tokio::test]
 async fn validation_rules_compare_with_the_stored_object() {
     let server = start().await;
-    let mut kind = widgets();
-    let schema = &mut kind["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+    let mut crd = widgets_crd();
+    let schema = &mut crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["properties"]["spec"]["x-kubernetes-validations"] = json!([
         {"rule": "self.size >= oldSelf.size", "message": "it cannot shrink"},
         {"rule": "self.size < 10"},
     ]);
-    let mut broken = kind.clone();
+    let mut broken = crd.clone();
     let schema = &mut broken["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["properties"]["spec"]["x-kubernetes-validations"][1]["rule"] = json!("self.sise < 10");
-    let refused = server.post(DEFINITIONS, broken).await.expect(422);
+    let refused = server.post(CRDS, broken).await.expect(422);
     assert!(refused["message"].as_str().unwrap().contains("undefined field 'sise'"), "{refused}");
-    server.post(DEFINITIONS, kind).await.expect(201);
+    server.post(CRDS, crd).await.expect(201);
     let refused = server.post(WIDGETS, widget("a", json!({"size": 10}))).await.expect(422);
     assert!(refused["message"].as_str().unwrap().contains("self.size < 10"), "{refused}");
     server.post(WIDGETS, widget("a", json!({"size": 5}))).await.expect(201);
@@ -506,111 +536,111 @@ async fn validation_rules_compare_with_the_stored_object() {
 #[tokio::test]
 async fn objects_are_deleted_before_their_definition() {
     let server = start().await;
-    server.post(DEFINITIONS, widgets()).await.expect(201);
-    let mut held = widget("held", json!({}));
-    held["metadata"]["finalizers"] = json!(["a.example/hold"]);
-    server.post(WIDGETS, held).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
+    let mut with_finalizer = widget("held", json!({}));
+    with_finalizer["metadata"]["finalizers"] = json!(["a.example/hold"]);
+    server.post(WIDGETS, with_finalizer).await.expect(201);
     server.post(WIDGETS, widget("free", json!({}))).await.expect(201);
     let events = server.watch(&format!("{WIDGETS}?watch=1")).await;
-    let one = format!("{DEFINITIONS}/widgets.a.example");
-    let deleted = server.delete(&one, Value::Null).await.expect(200);
-    assert_eq!(condition(&deleted, "Terminating"), "True");
-    gone(&server, &format!("{WIDGETS}/free")).await;
+    let crd_uri = format!("{CRDS}/widgets.a.example");
+    let deleted = server.delete(&crd_uri, Value::Null).await.expect(200);
+    assert_eq!(condition_status(&deleted, "Terminating"), "True");
+    wait_until_deleted(&server, &format!("{WIDGETS}/free")).await;
     let refused = server.post(WIDGETS, widget("late", json!({}))).await.expect(405);
     assert!(refused["message"].as_str().unwrap().contains("is terminating"));
-    server.get(&one).await.expect(200);
-    let release = json!({"metadata": {"finalizers": null}});
-    server.patch(&format!("{WIDGETS}/held"), "merge-patch", release).await.expect(200);
-    gone(&server, &one).await;
+    server.get(&crd_uri).await.expect(200);
+    let remove_finalizers = json!({"metadata": {"finalizers": null}});
+    server.patch(&format!("{WIDGETS}/held"), "merge-patch", remove_finalizers).await.expect(200);
+    wait_until_deleted(&server, &crd_uri).await;
     // The watch reports the last object before it ends.
     let events = drain(events).await;
     let deleted = events.iter().filter(|event| event["type"] == "DELETED").count();
     assert_eq!(deleted, 2, "{events:?}");
     // Nothing is left for the next definition of that name.
-    server.post(DEFINITIONS, widgets()).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
     assert_eq!(server.get(WIDGETS).await.expect(200)["items"], json!([]));
 }
 
 #[tokio::test]
 async fn a_watch_ends_when_the_definition_changes() {
     let server = start().await;
-    server.post(DEFINITIONS, widgets()).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
     let mut events = server.watch(&format!("{WIDGETS}?watch=1")).await;
     server.post(WIDGETS, widget("a", json!({}))).await.expect(201);
     assert_eq!(events.brief().await, "ADDED a");
     let names = json!({"spec": {"names": {"shortNames": ["wdg"]}}});
-    server
-        .patch(&format!("{DEFINITIONS}/widgets.a.example"), "merge-patch", names)
-        .await
-        .expect(200);
+    server.patch(&format!("{CRDS}/widgets.a.example"), "merge-patch", names).await.expect(200);
     assert_eq!(events.brief().await, "END");
 }
 
 #[tokio::test]
 async fn names_belong_to_the_first_definition() {
     let server = start().await;
-    server.post(DEFINITIONS, widgets()).await.expect(201);
-    let other = definition("widgetry", "Widget", widgets()["spec"]["versions"].clone());
-    let made = server.post(DEFINITIONS, other).await.expect(201);
+    server.post(CRDS, widgets_crd()).await.expect(201);
+    let other = namespaced_crd("widgetry", "Widget", widgets_crd()["spec"]["versions"].clone());
+    let created = server.post(CRDS, other).await.expect(201);
     assert_eq!(
-        (condition(&made, "NamesAccepted"), condition(&made, "Established")),
+        (condition_status(&created, "NamesAccepted"), condition_status(&created, "Established")),
         ("False", "False")
     );
     let path = "/apis/a.example/v1/namespaces/default/widgetry";
     server.get(path).await.expect(404);
-    server.delete(&format!("{DEFINITIONS}/widgets.a.example"), Value::Null).await.expect(200);
+    server.delete(&format!("{CRDS}/widgets.a.example"), Value::Null).await.expect(200);
     let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(path).await.code != 200 {
         assert!(Instant::now() < deadline, "the names were not given on");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     // Built-in kinds keep theirs, too.
-    let mut leases = definition("leases", "Lease", widgets()["spec"]["versions"].clone());
+    let mut leases = namespaced_crd("leases", "Lease", widgets_crd()["spec"]["versions"].clone());
     leases["metadata"] = json!({"name": "leases.coordination.k8s.io",
         "annotations": {"api-approved.kubernetes.io": "unapproved, a test"}});
     leases["spec"]["group"] = json!("coordination.k8s.io");
-    let made = server.post(DEFINITIONS, leases).await.expect(201);
-    assert_eq!(condition(&made, "Established"), "False");
+    let created = server.post(CRDS, leases).await.expect(201);
+    assert_eq!(condition_status(&created, "Established"), "False");
 }
 
 #[tokio::test]
 async fn every_master_serves_a_new_kind() {
-    let one = start().await;
-    let two = join_on(one.store.clone(), |config| config).await;
-    one.post(DEFINITIONS, widgets()).await.expect(201);
-    two.post(WIDGETS, widget("a", json!({}))).await.expect(201);
-    one.get(&format!("{WIDGETS}/a")).await.expect(200);
+    let first_master = start().await;
+    let second_master = join_on(first_master.store.clone(), |config| config).await;
+    first_master.post(CRDS, widgets_crd()).await.expect(201);
+    second_master.post(WIDGETS, widget("a", json!({}))).await.expect(201);
+    first_master.get(&format!("{WIDGETS}/a")).await.expect(200);
 }
 
 #[tokio::test]
 async fn bad_definitions_are_refused_quickly() {
     let server = start().await;
     // Each request has a deadline.
-    let with = |schema: Value| {
-        let mut bad = widgets();
+    let crd_with_spec_schema = |schema: Value| {
+        let mut bad = widgets_crd();
         bad["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"] = schema;
         bad["spec"]["versions"][0]["selectableFields"] = Value::Null;
         bad
     };
     let headers = [("content-type", "application/json")];
     let deep = r#"{"type":"object","properties":{"a":"#.repeat(1000) + "{}" + &"}}".repeat(1000);
-    let text = with(json!("DEEP")).to_string().replace("\"DEEP\"", &deep);
-    server.send(Method::POST, DEFINITIONS, &headers, Body::from(text)).await.expect(400);
+    let text = crd_with_spec_schema(json!("DEEP")).to_string().replace("\"DEEP\"", &deep);
+    server.send(Method::POST, CRDS, &headers, Body::from(text)).await.expect(400);
 
-    let slow = with(
+    let slow = crd_with_spec_schema(
         json!({"type": "object", "properties": {"a": {"type": "string", "pattern": "(((a{1,999}){1,999}){1,999})"}}}),
     );
-    server.post(DEFINITIONS, slow).await.expect(422);
+    server.post(CRDS, slow).await.expect(422);
 
     let values: Vec<u32> = (0..1_000_000).collect();
-    server.post(DEFINITIONS, with(json!({"type": "integer", "enum": values}))).await.expect(413);
+    server
+        .post(CRDS, crd_with_spec_schema(json!({"type": "integer", "enum": values})))
+        .await
+        .expect(413);
 
     // As many as etcd takes in one request.
     let values: Vec<u32> = (0..200_000).collect();
-    let many = with(
+    let many = crd_with_spec_schema(
         json!({"type": "object", "properties": {"size": {"type": "integer", "enum": values}}}),
     );
-    server.post(DEFINITIONS, many).await.expect(201);
+    server.post(CRDS, many).await.expect(201);
     server.post(WIDGETS, widget("a", json!({"size": 199_999}))).await.expect(201);
     let refused = server.post(WIDGETS, widget("b", json!({"size": -1}))).await.expect(422);
     assert!(refused["message"].as_str().unwrap().len() < 10_000);
@@ -619,12 +649,12 @@ async fn bad_definitions_are_refused_quickly() {
 #[tokio::test]
 async fn an_object_without_replicas_can_be_scaled() {
     let server = start().await;
-    let versions = json!([version(
+    let versions = json!([crd_version(
         "v1",
         true,
         json!({"size": {"type": "integer"}, "color": {"type": "string"}})
     )]);
-    server.post(DEFINITIONS, definition("widgets", "Widget", versions)).await.expect(201);
+    server.post(CRDS, namespaced_crd("widgets", "Widget", versions)).await.expect(201);
     server.post(WIDGETS, widget("a", json!({}))).await.expect(201);
     let scale = format!("{WIDGETS}/a/scale");
     server.get(&scale).await.expect(500);

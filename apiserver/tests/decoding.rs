@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::common::{configmap, deployment, pod, start};
 
-const CORE: &str = "/api/v1/namespaces/default";
-const APPS: &str = "/apis/apps/v1/namespaces/default";
+const CORE_PREFIX: &str = "/api/v1/namespaces/default";
+const APPS_PREFIX: &str = "/apis/apps/v1/namespaces/default";
 
 /// Method or type of patch, path, code and body.
 const CASES: &str = r#"
@@ -54,19 +54,22 @@ POST subjectaccessreviews? 201 {"spec": {"user": "u", "resourceAttributes": {}}}
 #[tokio::test]
 async fn requests_get_the_codes_of_kubernetes() {
     let server = start().await;
-    server.post(&format!("{CORE}/configmaps"), configmap("a")).await.expect(201);
-    server.post(&format!("{CORE}/pods"), pod("a")).await.expect(201);
-    server.post(&format!("{APPS}/deployments"), deployment("a")).await.expect(201);
+    server.post(&format!("{CORE_PREFIX}/configmaps"), configmap("a")).await.expect(201);
+    server.post(&format!("{CORE_PREFIX}/pods"), pod("a")).await.expect(201);
+    server.post(&format!("{APPS_PREFIX}/deployments"), deployment("a")).await.expect(201);
     for case in CASES.trim().lines() {
-        let [how, path, code, body] = case.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!() };
-        let (method, media) = match how.starts_with(char::is_lowercase) {
-            true => (Method::PATCH, format!("application/{how}-patch+json")),
-            false => (how.parse().unwrap(), "application/json".to_owned()),
+        let [method_or_patch_type, path, code, body] = case.splitn(4, ' ').collect::<Vec<_>>()[..]
+        else {
+            panic!()
+        };
+        let (method, media) = match method_or_patch_type.starts_with(char::is_lowercase) {
+            true => (Method::PATCH, format!("application/{method_or_patch_type}-patch+json")),
+            false => (method_or_patch_type.parse().unwrap(), "application/json".to_owned()),
         };
         let base = match path {
             "subjectaccessreviews?" => "/apis/authorization.k8s.io/v1",
-            _ if path.starts_with("deployments") => APPS,
-            _ => CORE,
+            _ if path.starts_with("deployments") => APPS_PREFIX,
+            _ => CORE_PREFIX,
         };
         let uri = format!("{base}/{path}&dryRun=All");
         let answer = server.send(method, &uri, &[("content-type", &media)], body).await;
@@ -82,12 +85,12 @@ async fn pods_get_the_zone_of_their_node() {
     server.post("/api/v1/nodes", node).await.expect(201);
     let mut placed = pod("placed");
     placed["spec"]["nodeName"] = json!("n");
-    server.post(&format!("{CORE}/pods"), placed).await.expect(201);
-    server.post(&format!("{CORE}/pods"), pod("bound")).await.expect(201);
+    server.post(&format!("{CORE_PREFIX}/pods"), placed).await.expect(201);
+    server.post(&format!("{CORE_PREFIX}/pods"), pod("bound")).await.expect(201);
     let binding = json!({"metadata": {"name": "bound"}, "target": {"kind": "Node", "name": "n"}});
-    server.post(&format!("{CORE}/pods/bound/binding"), binding).await.expect(201);
+    server.post(&format!("{CORE_PREFIX}/pods/bound/binding"), binding).await.expect(201);
     for name in ["placed", "bound"] {
-        let pod = server.get(&format!("{CORE}/pods/{name}")).await.expect(200);
+        let pod = server.get(&format!("{CORE_PREFIX}/pods/{name}")).await.expect(200);
         let labels = &pod["metadata"]["labels"];
         assert_eq!((&labels[ZONE], &labels["other"]), (&json!("z"), &Value::Null), "{name}");
     }
@@ -96,7 +99,7 @@ async fn pods_get_the_zone_of_their_node() {
 #[tokio::test]
 async fn managed_fields_have_the_version_and_the_fields_of_the_request() {
     let server = start().await;
-    let owned = |object: Value| {
+    let version_and_owned_fields = |object: Value| {
         let entry = &object["metadata"]["managedFields"][0];
         let fields = entry["fieldsV1"]["f:spec"]
             .to_string()
@@ -112,14 +115,22 @@ async fn managed_fields_have_the_version_and_the_fields_of_the_request() {
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}}});
     let common = r#""autoscaling/v1" maxReplicas,minReplicas,scaleTargetRef"#;
     let created = server.post(&uri("v1"), scaler).await.expect(201);
-    assert_eq!(owned(created), format!("{common},targetCPUUtilizationPercentage"));
-    let one = uri("v2") + "/a";
-    let patched = server.patch(&one, "merge-patch", json!({"spec": {"metrics": null}})).await;
-    assert_eq!(owned(patched.expect(200)), common);
-    let cleared = server.patch(&one, "merge-patch", json!({"metadata": {"managedFields": []}}));
+    assert_eq!(
+        version_and_owned_fields(created),
+        format!("{common},targetCPUUtilizationPercentage")
+    );
+    let autoscaler_uri = uri("v2") + "/a";
+    let patched =
+        server.patch(&autoscaler_uri, "merge-patch", json!({"spec": {"metrics": null}})).await;
+    assert_eq!(version_and_owned_fields(patched.expect(200)), common);
+    let cleared =
+        server.patch(&autoscaler_uri, "merge-patch", json!({"metadata": {"managedFields": []}}));
     assert_eq!(cleared.await.expect(200)["metadata"]["managedFields"], Value::Null);
 
     let headless = json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "None"}});
-    let service = server.post(&format!("{CORE}/services"), headless).await.expect(201);
-    assert_eq!(owned(service), r#""v1" clusterIP,internalTrafficPolicy,sessionAffinity,type"#);
+    let service = server.post(&format!("{CORE_PREFIX}/services"), headless).await.expect(201);
+    assert_eq!(
+        version_and_owned_fields(service),
+        r#""v1" clusterIP,internalTrafficPolicy,sessionAffinity,type"#
+    );
 }

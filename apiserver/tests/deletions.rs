@@ -11,7 +11,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 
 #[track_caller]
-fn names(list: &Value) -> Vec<&str> {
+fn item_names(list: &Value) -> Vec<&str> {
     let items = list["items"].as_array().unwrap_or_else(|| panic!("no list: {list}")).iter();
     items.map(|item| item["metadata"]["name"].as_str().unwrap()).collect()
 }
@@ -36,13 +36,13 @@ async fn collections_are_deleted_in_pages() {
     for name in ["a", "b", "c", "d", "e"] {
         server.post(MAPS, configmap(name)).await.expect(201);
     }
-    let gone = server.delete(&format!("{MAPS}?limit=2"), Value::Null).await.expect(200);
-    assert_eq!(names(&gone), ["a", "b"]);
-    let next = gone["metadata"]["continue"].as_str().unwrap();
-    assert_eq!(names(&server.get(MAPS).await.expect(200)), ["c", "d", "e"]);
+    let deleted = server.delete(&format!("{MAPS}?limit=2"), Value::Null).await.expect(200);
+    assert_eq!(item_names(&deleted), ["a", "b"]);
+    let next = deleted["metadata"]["continue"].as_str().unwrap();
+    assert_eq!(item_names(&server.get(MAPS).await.expect(200)), ["c", "d", "e"]);
     let uri = format!("{MAPS}?limit=2&continue={next}");
-    assert_eq!(names(&server.delete(&uri, Value::Null).await.expect(200)), ["c", "d"]);
-    assert_eq!(names(&server.delete(MAPS, Value::Null).await.expect(200)), ["e"]);
+    assert_eq!(item_names(&server.delete(&uri, Value::Null).await.expect(200)), ["c", "d"]);
+    assert_eq!(item_names(&server.delete(MAPS, Value::Null).await.expect(200)), ["e"]);
 }
 
 #[tokio::test]
@@ -52,7 +52,7 @@ async fn deleting_a_job_keeps_its_pods_with_a_warning() {
         let pod = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}});
         json!({"metadata": {"name": name}, "spec": {"template": pod}})
     };
-    for (name, options, held) in [
+    for (name, options, orphans_pods) in [
         ("plain", json!({}), true),
         ("background", json!({"propagationPolicy": "Background"}), false),
         ("old", json!({"orphanDependents": false}), false),
@@ -61,11 +61,11 @@ async fn deleting_a_job_keeps_its_pods_with_a_warning() {
         let uri = format!("{JOBS}/{name}");
         let answer = server.delete(&uri, options).await;
         let warned = answer.warnings().iter().any(|text| text.contains("child pods are preserved"));
-        assert_eq!((answer.code, warned), (200, held), "{name}");
-        let left = server.get(&uri).await;
-        assert_eq!(left.code == 200, held, "{name}");
-        if held {
-            assert_eq!(left.body["metadata"]["finalizers"], json!(["orphan"]), "{name}");
+        assert_eq!((answer.code, warned), (200, orphans_pods), "{name}");
+        let remaining = server.get(&uri).await;
+        assert_eq!(remaining.code == 200, orphans_pods, "{name}");
+        if orphans_pods {
+            assert_eq!(remaining.body["metadata"]["finalizers"], json!(["orphan"]), "{name}");
         }
     }
 }
@@ -83,16 +83,16 @@ async fn deletions_without_a_period_keep_the_grace_period() {
     let ended = json!({"status": {"phase": "Succeeded"}});
     server.patch(&format!("{uri}/status"), "merge-patch", ended).await.expect(200);
     server.delete(&uri, Value::Null).await.expect(200);
-    let left = server.get(&uri).await.expect(200);
+    let remaining = server.get(&uri).await.expect(200);
     for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
-        assert_eq!(left["metadata"][field], first["metadata"][field], "{field}");
+        assert_eq!(remaining["metadata"][field], first["metadata"][field], "{field}");
     }
     let again = server.post(PODS, pod("db")).await.expect(409);
     assert_eq!(again["message"], "object is being deleted: pods \"db\" already exists");
 }
 
 /// Managed fields with this depth.
-fn deep(levels: usize) -> Value {
+fn nested_managed_fields(levels: usize) -> Value {
     let fields = (0..levels).fold(json!({}), |inner, _| json!({"f:a": inner}));
     json!([{"manager": "m", "operation": "Update", "apiVersion": "v1", "time": "2026-01-01T00:00:00Z",
         "fieldsType": "FieldsV1", "fieldsV1": fields}])
@@ -102,22 +102,23 @@ fn deep(levels: usize) -> Value {
 async fn a_damaged_object_does_not_block_others() {
     let server = start().await;
     let mut refused = pod("deep");
-    refused["metadata"]["managedFields"] = deep(110);
+    refused["metadata"]["managedFields"] = nested_managed_fields(110);
     let answer = server.post(PODS, refused).await.expect(400);
     assert!(answer["message"].as_str().unwrap().contains("levels deep"), "{answer}");
 
     // An older release may have stored such an object.
     let mut bound = pod("good");
     bound["spec"]["nodeName"] = json!("n1");
-    let made = server.post(PODS, bound).await.expect(201);
-    let from = made["metadata"]["resourceVersion"].as_str().unwrap();
+    let created = server.post(PODS, bound).await.expect(201);
+    let start_version = created["metadata"]["resourceVersion"].as_str().unwrap();
     let on_node = "fieldSelector=spec.nodeName%3Dn1";
-    let mut events =
-        server.watch(&format!("/api/v1/pods?watch=1&{on_node}&resourceVersion={from}")).await;
-    let mut stored = made.clone();
+    let mut events = server
+        .watch(&format!("/api/v1/pods?watch=1&{on_node}&resourceVersion={start_version}"))
+        .await;
+    let mut stored = created.clone();
     stored["metadata"]["name"] = json!("bad");
     stored["metadata"]["labels"] = json!({"app": "bad"});
-    stored["metadata"]["managedFields"] = deep(200);
+    stored["metadata"]["managedFields"] = nested_managed_fields(200);
     let draft = Draft { bytes: stored.to_string().into(), revision_at: None, encrypted: false };
     let write = Write::Put("/core/pods/default/bad".into(), draft);
     server.store.commit(Txn { compares: Vec::new(), writes: vec![write] }).await.unwrap();
@@ -125,13 +126,13 @@ async fn a_damaged_object_does_not_block_others() {
     for query in [on_node, "labelSelector=app%3Dgood", "fieldSelector=status.phase%3DPending"] {
         for _ in 0..2 {
             let list = server.get(&format!("/api/v1/pods?{query}")).await.expect(200);
-            assert!(names(&list).contains(&"good"), "{query}");
+            assert!(item_names(&list).contains(&"good"), "{query}");
         }
     }
     let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
     assert_eq!(server.get_as(PODS, table).await.expect(200)["rows"].as_array().unwrap().len(), 1);
     let metadata = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
-    assert_eq!(names(&server.get_as(PODS, metadata).await.expect(200)), ["good"]);
+    assert_eq!(item_names(&server.get_as(PODS, metadata).await.expect(200)), ["good"]);
     server.delete(&format!("{PODS}/good"), json!({"gracePeriodSeconds": 0})).await.expect(200);
     assert_eq!(events.brief().await, "DELETED good");
 
@@ -152,16 +153,16 @@ async fn the_kubernetes_service_is_restored() {
     for uri in [&endpoints, &slice, &service] {
         let before = server.get(uri).await.expect(200);
         server.delete(uri, Value::Null).await.expect(200);
-        let back = async {
+        let restored = async {
             loop {
-                let found = server.get(uri).await;
-                if found.code == 200 {
-                    return found.body;
+                let response = server.get(uri).await;
+                if response.code == 200 {
+                    return response.body;
                 }
                 tokio::task::yield_now().await;
             }
         };
-        let after = tokio::time::timeout(scaled(DEADLINE), back).await.expect(uri);
+        let after = tokio::time::timeout(scaled(DEADLINE), restored).await.expect(uri);
         assert_ne!(after["metadata"]["uid"], before["metadata"]["uid"]);
         for part in ["subsets", "endpoints"] {
             assert_eq!(after[part], before[part], "{uri}");

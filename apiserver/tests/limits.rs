@@ -15,7 +15,7 @@ const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 /// Starts the server again with other limits.
-async fn restart(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
+async fn restart_with_limits(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
     let dir = api.server.kubeconfig().parent().unwrap();
     let config = skiff_apiserver::Config::new(
         dir,
@@ -31,31 +31,31 @@ async fn restart(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
     api
 }
 
-fn large(name: &str) -> Value {
+fn large_configmap(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"k": "v".repeat(600_000)}})
 }
 
-fn node() -> UserInfo {
+fn node_user() -> UserInfo {
     UserInfo::new("system:node:n", ["system:nodes", "system:authenticated"])
 }
 
 #[tokio::test]
 async fn writes_stop_at_the_quota_and_resume_after_a_deletion() {
     let api = common::start().await;
-    api.post(MAPS, large("a")).await.expect(201);
+    api.post(MAPS, large_configmap("a")).await.expect(201);
     let quota = api.store.bytes() - 10_000;
-    let api = restart(api, |limits| limits.store_bytes = Some(quota)).await;
+    let api = restart_with_limits(api, |limits| limits.store_bytes = Some(quota)).await;
 
     let refusal = api.post(MAPS, configmap("b")).await.expect(507);
     assert!(refusal["message"].as_str().unwrap().contains("--store-quota"), "{refusal}");
-    let a = format!("{MAPS}/a");
-    let more = |bytes| json!({"data": {"more": "v".repeat(bytes)}});
-    api.patch(&a, "merge-patch", more(5_000)).await.expect(507);
-    api.patch(&a, "merge-patch", more(5)).await.expect(200);
+    let configmap_uri = format!("{MAPS}/a");
+    let grow_by = |bytes| json!({"data": {"more": "v".repeat(bytes)}});
+    api.patch(&configmap_uri, "merge-patch", grow_by(5_000)).await.expect(507);
+    api.patch(&configmap_uri, "merge-patch", grow_by(5)).await.expect(200);
     let metrics = api.get("/metrics").await.expect(200);
     assert!(metrics.as_str().unwrap().contains(&format!("skiff_store_quota_bytes {quota}\n")));
 
-    api.delete(&a, Value::Null).await.expect(200);
+    api.delete(&configmap_uri, Value::Null).await.expect(200);
     api.post(MAPS, configmap("b")).await.expect(201);
 }
 
@@ -63,7 +63,7 @@ async fn writes_stop_at_the_quota_and_resume_after_a_deletion() {
 async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
     let api = common::start().await;
     for name in ["a", "b"] {
-        api.post(MAPS, large(name)).await.expect(201);
+        api.post(MAPS, large_configmap(name)).await.expect(201);
         let mut pod = pod(name);
         pod["spec"]["nodeName"] = json!("n");
         pod["metadata"]["finalizers"] = json!(["example.com/a", "example.com/b"]);
@@ -71,17 +71,19 @@ async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
     }
     let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 0, "selector": {}}});
     api.post(BUDGETS, budget).await.expect(201);
-    let allows = json!({"status": {
+    let allow_one_disruption = json!({"status": {
         "observedGeneration": 1, "disruptionsAllowed": 1,
         "currentHealthy": 1, "desiredHealthy": 0, "expectedPods": 1,
     }});
-    api.patch(&format!("{BUDGETS}/b/status"), "merge-patch", allows).await.expect(200);
+    api.patch(&format!("{BUDGETS}/b/status"), "merge-patch", allow_one_disruption)
+        .await
+        .expect(200);
     let running = json!({"status": {"phase": "Running"}});
     api.patch(&format!("{PODS}/b/status"), "merge-patch", running).await.expect(200);
-    let api = restart(api, |limits| limits.store_bytes = Some(1)).await;
-    let a = format!("{PODS}/a");
+    let api = restart_with_limits(api, |limits| limits.store_bytes = Some(1)).await;
+    let pod_uri = format!("{PODS}/a");
     let label = json!({"metadata": {"labels": {"x": "y"}}});
-    api.patch(&a, "merge-patch", label).await.expect(507);
+    api.patch(&pod_uri, "merge-patch", label).await.expect(507);
     api.patch(&format!("{MAPS}/a"), "merge-patch", json!({"data": {"k": "v".repeat(590_000)}}))
         .await
         .expect(200);
@@ -89,17 +91,17 @@ async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
     let eviction =
         json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "b"}});
     api.post(&format!("{PODS}/b/eviction"), eviction).await.expect(201);
-    api.delete(&a, Value::Null).await.expect(200);
-    for left in [json!(["example.com/b"]), json!([])] {
-        let patch = json!({"metadata": {"finalizers": left}});
-        api.patch(&format!("{a}?fieldManager=other"), "merge-patch", patch).await.expect(200);
+    api.delete(&pod_uri, Value::Null).await.expect(200);
+    for remaining_finalizers in [json!(["example.com/b"]), json!([])] {
+        let patch = json!({"metadata": {"finalizers": remaining_finalizers}});
+        api.patch(&format!("{pod_uri}?fieldManager=other"), "merge-patch", patch).await.expect(200);
     }
-    api.delete(&a, json!({"gracePeriodSeconds": 0})).await.expect(200);
-    api.get(&a).await.expect(404);
+    api.delete(&pod_uri, json!({"gracePeriodSeconds": 0})).await.expect(200);
+    api.get(&pod_uri).await.expect(404);
 
     let headers = [("content-type", "application/json")];
     let lease = json!({"metadata": {"name": "n"}});
-    api.send_as(node(), Method::POST, LEASES, &headers, lease.to_string()).await.expect(201);
+    api.send_as(node_user(), Method::POST, LEASES, &headers, lease.to_string()).await.expect(201);
     let holder = json!({"spec": {"holderIdentity": "another"}});
     api.patch(&format!("{LEASES}/n"), "merge-patch", holder).await.expect(200);
 }
@@ -107,21 +109,22 @@ async fn a_store_beyond_its_reserve_deletes_and_renews_leases() {
 #[tokio::test]
 async fn watches_are_limited_for_each_user() {
     const WATCH: &str = "/api/v1/services?watch=true";
-    let api = restart(common::start().await, |limits| limits.watches_per_user = 1).await;
+    let api =
+        restart_with_limits(common::start().await, |limits| limits.watches_per_user = 1).await;
     let first = api.watch(WATCH).await;
     for path in [WATCH, "/api/v1/watch/pods"] {
         let refusal = api.get(path).await.expect(429);
         assert!(refusal["message"].as_str().unwrap().contains("\"admin\" has 1 open"), "{refusal}");
     }
-    let mut others = Vec::new();
+    let mut other_watches = Vec::new();
     for user in [
         UserInfo::new("ada", ["system:masters"]),
-        node(),
-        node(),
+        node_user(),
+        node_user(),
         UserInfo::loopback(),
         UserInfo::loopback(),
     ] {
-        others.push(api.watch_by(user, WATCH).await);
+        other_watches.push(api.watch_by(user, WATCH).await);
     }
     drop(first);
     api.get("/api/v1/nothing?watch=true").await.expect(404);
@@ -148,18 +151,18 @@ async fn a_class_keeps_its_dashboards_open_and_still_gets_traces() {
         api.post(&format!("{rbac}/clusterrolebindings"), binding).await.expect(201);
     }
     let student = |number| UserInfo::new(&format!("s{number}"), ["class", "system:authenticated"]);
-    let mut open = Vec::new();
+    let mut open_streams = Vec::new();
     for _ in 0..64 {
-        open.push(api.watch_by(student(0), PICTURE).await);
+        open_streams.push(api.watch_by(student(0), PICTURE).await);
     }
     let refusal = api.send_as(student(0), Method::GET, PICTURE, &[], "").await.expect(429);
     assert!(refusal["message"].as_str().unwrap().contains("\"s0\" has too many"), "{refusal}");
     for number in (1..=40).flat_map(|number| [number; 3]) {
-        open.push(api.watch_by(student(number), PICTURE).await);
-        open.push(api.watch_by(student(number), &format!("{TRACE}&watch=true")).await);
+        open_streams.push(api.watch_by(student(number), PICTURE).await);
+        open_streams.push(api.watch_by(student(number), &format!("{TRACE}&watch=true")).await);
     }
     for _ in 0..65 {
-        open.push(api.watch_by(UserInfo::new("teacher", ["teachers"]), PICTURE).await);
+        open_streams.push(api.watch_by(UserInfo::new("teacher", ["teachers"]), PICTURE).await);
     }
     api.send_as(student(0), Method::GET, TRACE, &[], "").await.expect(200);
 }

@@ -7,50 +7,68 @@ use skiff_apiserver::user::UserInfo;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
-const GROUP: &str = "/apis/admissionregistration.k8s.io";
+const ADMISSION_GROUP: &str = "/apis/admissionregistration.k8s.io";
 
 /// Constraints that match all operations on these resources in all groups.
-fn constraints(resources: &[&str]) -> Value {
+fn match_constraints(resources: &[&str]) -> Value {
     json!({ "resourceRules": [{
         "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources,
     }] })
 }
 
 /// Creates a ValidatingAdmissionPolicy and a binding with the same name.
-async fn validating(server: &Server, name: &str, resources: &[&str], spec: Value, bound: Value) {
-    let mut policy = json!({ "matchConstraints": constraints(resources) });
+async fn create_validating_policy(
+    server: &Server,
+    name: &str,
+    resources: &[&str],
+    spec: Value,
+    binding_spec: Value,
+) {
+    let mut policy = json!({ "matchConstraints": match_constraints(resources) });
     policy.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
     let mut binding = json!({ "policyName": name, "validationActions": ["Deny"] });
-    binding.as_object_mut().unwrap().extend(bound.as_object().unwrap().clone());
-    create(server, "v1/validatingadmissionpolic", name, policy, binding).await;
+    binding.as_object_mut().unwrap().extend(binding_spec.as_object().unwrap().clone());
+    create_policy_and_binding(server, "v1/validatingadmissionpolic", name, policy, binding).await;
 }
 
 /// Creates a MutatingAdmissionPolicy with one mutation and a binding with the same name.
-async fn mutating(server: &Server, name: &str, resources: &[&str], expression: &str, spec: Value) {
+async fn create_mutating_policy(
+    server: &Server,
+    name: &str,
+    resources: &[&str],
+    expression: &str,
+    spec: Value,
+) {
     let expression = json!({ "expression": expression });
     let mutation = match expression["expression"].as_str().unwrap().starts_with('[') {
         true => json!({ "patchType": "JSONPatch", "jsonPatch": expression }),
         false => json!({ "patchType": "ApplyConfiguration", "applyConfiguration": expression }),
     };
-    let mut constraints = constraints(resources);
+    let mut constraints = match_constraints(resources);
     constraints["resourceRules"][0]["operations"] = json!(["CREATE", "UPDATE"]);
     let mut policy = json!({
         "matchConstraints": constraints, "mutations": [mutation], "reinvocationPolicy": "Never",
     });
     policy.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
     let binding = json!({ "policyName": name });
-    create(server, "v1/mutatingadmissionpolic", name, policy, binding).await;
+    create_policy_and_binding(server, "v1/mutatingadmissionpolic", name, policy, binding).await;
 }
 
-async fn create(server: &Server, kind: &str, name: &str, policy: Value, binding: Value) {
+async fn create_policy_and_binding(
+    server: &Server,
+    path_prefix: &str,
+    name: &str,
+    policy: Value,
+    binding: Value,
+) {
     for (suffix, spec) in [("ies", policy), ("ybindings", binding)] {
         let object = json!({ "metadata": { "name": name }, "spec": spec });
-        server.post(&format!("{GROUP}/{kind}{suffix}"), object).await.expect(201);
+        server.post(&format!("{ADMISSION_GROUP}/{path_prefix}{suffix}"), object).await.expect(201);
     }
 }
 
 #[track_caller]
-fn refused(response: Answer, code: u16, message: &str) {
+fn assert_refused(response: Answer, code: u16, message: &str) {
     let status = response.expect(code);
     assert_eq!(status["message"], message);
 }
@@ -74,7 +92,7 @@ async fn a_policy_refuses_warns_and_explains() {
         ],
         "matchConditions": [{ "name": "no-deletions", "expression": "request.operation != 'DELETE'" }],
     });
-    validating(&server, "strict", &["configmaps"], rules.clone(), json!({})).await;
+    create_validating_policy(&server, "strict", &["configmaps"], rules.clone(), json!({})).await;
     server.post(MAPS, configmap("a")).await.expect(201);
     let mut bad = configmap("b");
     bad["data"]["k"] = json!("bad");
@@ -87,31 +105,31 @@ async fn a_policy_refuses_warns_and_explains() {
     let change = json!({ "data": { "k": "w" } });
     let text = "configmaps \"a\" is forbidden: ValidatingAdmissionPolicy 'strict' with binding 'strict' denied request: k never changes";
     let path = format!("{MAPS}/a");
-    refused(server.patch(&path, "merge-patch", change.clone()).await, 403, text);
+    assert_refused(server.patch(&path, "merge-patch", change.clone()).await, 403, text);
     server.delete(&path, Value::Null).await.expect(200);
 
     // The same rules only warn in another binding.
-    let path = format!("{GROUP}/v1/validatingadmissionpolicybindings/strict");
+    let path = format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicybindings/strict");
     let warn = json!({ "spec": { "validationActions": ["Warn", "Audit"] } });
     server.patch(&path, "merge-patch", warn).await.expect(200);
-    let made = server.post(MAPS, bad).await;
+    let response = server.post(MAPS, bad).await;
     let warning = "299 - \"Validation failed for ValidatingAdmissionPolicy 'strict' with binding 'strict': no bad\"";
-    assert_eq!(made.warnings(), [warning]);
-    made.expect(201);
+    assert_eq!(response.warnings(), [warning]);
+    response.expect(201);
 }
 
 #[tokio::test]
 async fn errors_follow_the_failure_policy() {
     let server = start().await;
     let rules = |policy: &str| json!({ "failurePolicy": policy, "validations": [{ "expression": "object.data.nope == 'x'" }] });
-    validating(&server, "open", &["configmaps"], rules("Ignore"), json!({})).await;
+    create_validating_policy(&server, "open", &["configmaps"], rules("Ignore"), json!({})).await;
     server.post(MAPS, configmap("a")).await.expect(201);
-    validating(&server, "closed", &["configmaps"], rules("Fail"), json!({})).await;
+    create_validating_policy(&server, "closed", &["configmaps"], rules("Fail"), json!({})).await;
     let text = "configmaps \"b\" is forbidden: ValidatingAdmissionPolicy 'closed' with binding 'closed' denied request: expression 'object.data.nope == 'x'' resulted in error: no such key: nope";
-    refused(server.post(MAPS, configmap("b")).await, 422, text);
+    assert_refused(server.post(MAPS, configmap("b")).await, 422, text);
     // Policies themselves are exempt, so that this one can be removed.
     server
-        .delete(&format!("{GROUP}/v1/validatingadmissionpolicies/closed"), Value::Null)
+        .delete(&format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicies/closed"), Value::Null)
         .await
         .expect(200);
     server.post(MAPS, configmap("b")).await.expect(201);
@@ -124,17 +142,17 @@ async fn selectors_and_wildcards_guard_scaling_and_streams() {
     web["metadata"]["labels"] = json!({ "app": "web" });
     server.post(DEPLOYMENTS, web).await.expect(201);
     server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
-    let mut matching = constraints(&["deployments/scale", "pods/exec"]);
+    let mut matching = match_constraints(&["deployments/scale", "pods/exec"]);
     matching["resourceRules"][0]["resourceNames"] = json!(["*"]);
     let rules = json!({ "matchConstraints": matching, "validations": [{ "expression": "false" }] });
-    validating(&server, "never", &[], rules, json!({})).await;
-    let binding = format!("{GROUP}/v1/validatingadmissionpolicybindings/never");
+    create_validating_policy(&server, "never", &[], rules, json!({})).await;
+    let binding = format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicybindings/never");
     for (key, operator, code) in
         [("other", "Exists", 200), ("app", "Exists", 422), ("app", "DoesNotExist", 422)]
     {
         let selector = json!({ "matchExpressions": [{ "key": key, "operator": operator }] });
-        let bound = json!({ "spec": { "matchResources": { "objectSelector": selector } } });
-        server.patch(&binding, "merge-patch", bound).await.expect(200);
+        let binding_patch = json!({ "spec": { "matchResources": { "objectSelector": selector } } });
+        server.patch(&binding, "merge-patch", binding_patch).await.expect(200);
         let scale = json!({ "spec": { "replicas": code } });
         server.patch(&format!("{DEPLOYMENTS}/d/scale"), "merge-patch", scale).await.expect(code);
     }
@@ -151,12 +169,12 @@ async fn parameters_come_from_the_binding() {
             "messageExpression": "'at most ' + params.data.most",
         }],
     });
-    let bound = json!({
+    let binding_spec = json!({
         "paramRef": { "name": "limits", "parameterNotFoundAction": "Deny" },
         "matchResources": { "objectSelector": { "matchLabels": { "app": "web" } } },
     });
-    validating(&server, "replicas", &["deployments"], rules, bound).await;
-    let many = |name: &str, replicas: u32| {
+    create_validating_policy(&server, "replicas", &["deployments"], rules, binding_spec).await;
+    let web_deployment = |name: &str, replicas: u32| {
         let mut object = deployment(name);
         object["metadata"]["labels"] = json!({ "app": "web" });
         object["spec"]["replicas"] = json!(replicas);
@@ -168,13 +186,17 @@ async fn parameters_come_from_the_binding() {
         )
     };
     let missing = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
-    refused(server.post(DEPLOYMENTS, many("a", 1)).await, 422, &denied(missing));
+    assert_refused(server.post(DEPLOYMENTS, web_deployment("a", 1)).await, 422, &denied(missing));
     let mut limits = configmap("limits");
     limits["data"] = json!({ "most": "3" });
     server.post(MAPS, limits).await.expect(201);
-    refused(server.post(DEPLOYMENTS, many("a", 4)).await, 422, &denied("at most 3"));
-    server.post(DEPLOYMENTS, many("a", 3)).await.expect(201);
-    let mut other = many("b", 4);
+    assert_refused(
+        server.post(DEPLOYMENTS, web_deployment("a", 4)).await,
+        422,
+        &denied("at most 3"),
+    );
+    server.post(DEPLOYMENTS, web_deployment("a", 3)).await.expect(201);
+    let mut other = web_deployment("b", 4);
     other["metadata"]["labels"] = json!({ "app": "db" });
     server.post(DEPLOYMENTS, other).await.expect(201);
 }
@@ -189,10 +211,10 @@ async fn a_policy_changes_objects_before_defaults_and_validation() {
     let once = json!({ "matchConditions": [{
         "name": "once", "expression": "!object.spec.containers.exists(c, c.name == 'sidecar')",
     }] });
-    mutating(&server, "inject", &["pods"], sidecar, once).await;
-    let made = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
-    assert_eq!(made["metadata"]["labels"]["injected"], "yes");
-    let containers = made["spec"]["containers"].as_array().unwrap();
+    create_mutating_policy(&server, "inject", &["pods"], sidecar, once).await;
+    let created = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
+    assert_eq!(created["metadata"]["labels"]["injected"], "yes");
+    let containers = created["spec"]["containers"].as_array().unwrap();
     assert_eq!(containers.len(), 2);
     assert_eq!(containers[1]["name"], "sidecar");
     assert_eq!(containers[1]["terminationMessagePath"], "/dev/termination-log");
@@ -203,11 +225,11 @@ async fn a_policy_changes_objects_before_defaults_and_validation() {
         JSONPatch{op: 'add', path: '/metadata/labels', value: {'a/b': ''}},
         JSONPatch{op: 'replace', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: request.operation}
     ]";
-    mutating(&server, "patch", &["configmaps"], patch, json!({})).await;
-    let made = server.post(MAPS, configmap("a")).await.expect(201);
-    assert_eq!(made["data"], json!({ "k": "v!" }));
-    assert_eq!(made["metadata"]["labels"], json!({ "a/b": "CREATE" }));
-    assert!(made["metadata"]["uid"].is_string());
+    create_mutating_policy(&server, "patch", &["configmaps"], patch, json!({})).await;
+    let created = server.post(MAPS, configmap("a")).await.expect(201);
+    assert_eq!(created["data"], json!({ "k": "v!" }));
+    assert_eq!(created["metadata"]["labels"], json!({ "a/b": "CREATE" }));
+    assert!(created["metadata"]["uid"].is_string());
     // The test fails for the changed value.
     let change = json!({ "data": { "x": "y" } });
     let changed = server.patch(&format!("{MAPS}/a"), "merge-patch", change).await.expect(200);
@@ -220,15 +242,15 @@ async fn a_policy_cannot_replace_what_it_has_not_seen() {
     let server = start().await;
     let selector =
         "Object{spec: Object.spec{selector: Object.spec.selector{matchLabels: {'a': 'b'}}}}";
-    mutating(&server, "atomic", &["deployments"], selector, json!({})).await;
+    create_mutating_policy(&server, "atomic", &["deployments"], selector, json!({})).await;
     let text = "policy 'atomic' with binding 'atomic' denied request: error applying patch: invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: .spec.selector";
-    refused(server.post(DEPLOYMENTS, deployment("a")).await, 403, text);
+    assert_refused(server.post(DEPLOYMENTS, deployment("a")).await, 403, text);
 }
 
 #[tokio::test]
 async fn types_are_checked_and_parameters_must_be_readable() {
     let server = start().await;
-    let path = format!("{GROUP}/v1/validatingadmissionpolicies");
+    let path = format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicies");
     let policy = |name: &str, spec: Value| {
         let mut policy = json!({
             "matchConstraints": { "resourceRules": [{
@@ -240,9 +262,9 @@ async fn types_are_checked_and_parameters_must_be_readable() {
         policy.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
         json!({ "metadata": { "name": name }, "spec": policy })
     };
-    let made = server.post(&path, policy("typed", json!({}))).await.expect(201);
-    let warnings = &made["status"]["typeChecking"]["expressionWarnings"];
-    assert_eq!(made["status"]["observedGeneration"], 1);
+    let created = server.post(&path, policy("typed", json!({}))).await.expect(201);
+    let warnings = &created["status"]["typeChecking"]["expressionWarnings"];
+    assert_eq!(created["status"]["observedGeneration"], 1);
     assert_eq!(warnings.as_array().unwrap().len(), 1);
     assert_eq!(warnings[0]["fieldRef"], "spec.validations[1].expression");
 
@@ -285,25 +307,25 @@ async fn match_conditions_spare_a_webhook() {
         "sideEffects": "None",
         "admissionReviewVersions": ["v1"],
         "clientConfig": { "url": "https://localhost:1/" },
-        "rules": constraints(&["configmaps"])["resourceRules"],
+        "rules": match_constraints(&["configmaps"])["resourceRules"],
         "matchConditions": [{ "name": "never", "expression": "object.data.k == 'other'" }],
     });
     let configuration = json!({ "metadata": { "name": "never" }, "webhooks": [hook] });
     server
-        .post(&format!("{GROUP}/v1/validatingwebhookconfigurations"), configuration)
+        .post(&format!("{ADMISSION_GROUP}/v1/validatingwebhookconfigurations"), configuration)
         .await
         .expect(201);
     server.post(MAPS, configmap("a")).await.expect(201);
-    let mut empty = configmap("b");
-    empty["data"] = json!({ "l": "v" });
+    let mut without_key = configmap("b");
+    without_key["data"] = json!({ "l": "v" });
     let text = "configmaps \"b\" is forbidden: expression 'object.data.k == 'other'' resulted in error: no such key: k";
-    refused(server.post(MAPS, empty).await, 403, text);
+    assert_refused(server.post(MAPS, without_key).await, 403, text);
 }
 
 #[tokio::test]
 async fn custom_kinds_are_matched_and_can_be_parameters() {
     let server = start().await;
-    let kind = |plural: &str, kind: &str, spec: Value| {
+    let crd = |plural: &str, kind: &str, spec: Value| {
         json!({
             "metadata": { "name": format!("{plural}.a.example") },
             "spec": {
@@ -321,9 +343,9 @@ async fn custom_kinds_are_matched_and_can_be_parameters() {
     let integer = json!({ "type": "integer" });
     let tags =
         json!({ "type": "array", "x-kubernetes-list-type": "set", "items": { "type": "string" } });
-    let widgets = kind("widgets", "Widget", json!({ "size": integer, "tags": tags }));
+    let widgets = crd("widgets", "Widget", json!({ "size": integer, "tags": tags }));
     server.post(definitions, widgets).await.expect(201);
-    let limits = kind("limits", "Limit", json!({ "most": integer }));
+    let limits = crd("limits", "Limit", json!({ "most": integer }));
     server.post(definitions, limits).await.expect(201);
     let base = "/apis/a.example/v1/namespaces/default";
     let limit = json!({ "apiVersion": "a.example/v1", "kind": "Limit",
@@ -341,24 +363,25 @@ async fn custom_kinds_are_matched_and_can_be_parameters() {
             { "expression": "!has(object.spec.siz) || object.metadata.labels == {}" },
         ],
     });
-    let bound = json!({ "paramRef": { "name": "few", "parameterNotFoundAction": "Deny" } });
-    validating(&server, "size", &[], rules, bound).await;
-    let policy = server.get(&format!("{GROUP}/v1/validatingadmissionpolicies/size")).await;
+    let binding_spec = json!({ "paramRef": { "name": "few", "parameterNotFoundAction": "Deny" } });
+    create_validating_policy(&server, "size", &[], rules, binding_spec).await;
+    let policy =
+        server.get(&format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicies/size")).await;
     let warnings = &policy.expect(200)["status"]["typeChecking"]["expressionWarnings"];
     assert_eq!(warnings.as_array().unwrap().len(), 1, "{warnings}");
     assert_eq!(warnings[0]["fieldRef"], "spec.validations[1].expression");
 
     let tag = "Object{spec: Object.spec{tags: ['new']}}";
-    mutating(&server, "tag", &["widgets"], tag, json!({})).await;
+    create_mutating_policy(&server, "tag", &["widgets"], tag, json!({})).await;
     let widget = |name: &str, size: u32| {
         json!({ "apiVersion": "a.example/v1", "kind": "Widget",
             "metadata": { "name": name }, "spec": { "size": size, "tags": ["old"] } })
     };
     let path = format!("{base}/widgets");
-    let made = server.post(&path, widget("a", 3)).await.expect(201);
-    assert_eq!(made["spec"]["tags"], json!(["old", "new"]));
+    let created = server.post(&path, widget("a", 3)).await.expect(201);
+    assert_eq!(created["spec"]["tags"], json!(["old", "new"]));
     let text = "widgets.a.example \"b\" is forbidden: ValidatingAdmissionPolicy 'size' with binding 'size' denied request: large";
-    refused(server.post(&path, widget("b", 4)).await, 422, text);
+    assert_refused(server.post(&path, widget("b", 4)).await, 422, text);
 }
 
 #[tokio::test]
@@ -366,7 +389,7 @@ async fn policies_see_webhook_configurations_but_no_reviews_or_policies() {
     let server = start().await;
     let refuse = json!({ "validations": [{ "expression": "false" }] });
     for name in ["first", "second"] {
-        validating(&server, name, &["*"], refuse.clone(), json!({})).await;
+        create_validating_policy(&server, name, &["*"], refuse.clone(), json!({})).await;
     }
     let spec = json!({ "token": "t", "user": "u", "resourceAttributes": { "verb": "get" } });
     for (path, code) in [
@@ -396,7 +419,7 @@ async fn a_long_chain_of_variables_is_evaluated() {
     }));
     let rules =
         json!({ "variables": variables, "validations": [{ "expression": "variables.v150" }] });
-    validating(&server, "chain", &["configmaps"], rules, json!({})).await;
+    create_validating_policy(&server, "chain", &["configmaps"], rules, json!({})).await;
     for (value, code) in [("good", 201), ("bad", 422)] {
         let object = json!({ "metadata": { "name": value }, "data": { "k": value } });
         server.post(MAPS, object).await.expect(code);
@@ -416,7 +439,7 @@ async fn mutations_cannot_grow_an_object_without_end() {
         let patch = format!("[JSONPatch{{op: 'add', path: '/x', value: {value}}}]");
         let step = json!({ "patchType": "JSONPatch", "jsonPatch": { "expression": patch } });
         let steps = json!({ "mutations": vec![step; 60] });
-        mutating(&server, "grow", &["configmaps"], &patch, steps).await;
+        create_mutating_policy(&server, "grow", &["configmaps"], &patch, steps).await;
         let object = json!({ "metadata": { "name": "a" }, "data": { "k": "x".repeat(20_000) } });
         let status = server.post(MAPS, object).await.expect(403);
         assert!(status["message"].as_str().unwrap().contains(expected), "{status}");
@@ -430,10 +453,10 @@ async fn streams_cannot_pass_for_something_else() {
     server.post(pods, pod("p")).await.expect(201);
     let rules =
         json!({ "validations": [{ "expression": "request.dryRun || !has(object.stdin)" }] });
-    validating(&server, "no-input", &["pods/exec"], rules, json!({})).await;
+    create_validating_policy(&server, "no-input", &["pods/exec"], rules, json!({})).await;
     let exec = format!("{pods}/p/exec?command=sh&input=1");
     server.get(&exec).await.expect(422);
-    refused(server.get(&format!("{exec}&dryRun=All")).await, 400, "dryRun is not supported");
+    assert_refused(server.get(&format!("{exec}&dryRun=All")).await, 400, "dryRun is not supported");
 }
 
 #[tokio::test]
@@ -441,20 +464,26 @@ async fn policies_see_the_addresses_and_ports_that_a_service_gets() {
     let server = start().await;
     let rule = "object.spec.clusterIP + ':' + string(object.spec.ports[0].?nodePort.orValue(0))";
     let rules = json!({ "validations": [{ "expression": "false", "messageExpression": rule }] });
-    validating(&server, "tell", &["services"], rules, json!({ "validationActions": ["Warn"] }))
-        .await;
+    create_validating_policy(
+        &server,
+        "tell",
+        &["services"],
+        rules,
+        json!({ "validationActions": ["Warn"] }),
+    )
+    .await;
     let services = "/api/v1/namespaces/default/services";
     let service = json!({ "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80 }] } });
     let created = server.post(services, service).await;
     let change = json!({ "spec": { "type": "NodePort" } });
     let changed = server.patch(&format!("{services}/s"), "merge-patch", change).await;
     for (answer, code) in [(created, 201), (changed, 200)] {
-        let told = answer.warnings().concat();
+        let warnings = answer.warnings().concat();
         let spec = answer.expect(code)["spec"].clone();
         let port = spec["ports"][0]["nodePort"].as_u64().unwrap_or(0);
         assert!(
-            told.contains(&format!("{}:{port}", spec["clusterIP"].as_str().unwrap())),
-            "{told}"
+            warnings.contains(&format!("{}:{port}", spec["clusterIP"].as_str().unwrap())),
+            "{warnings}"
         );
     }
 }
@@ -463,10 +492,10 @@ async fn policies_see_the_addresses_and_ports_that_a_service_gets() {
 async fn names_are_generated_from_the_mutated_prefix() {
     let server = start().await;
     let patch = "[JSONPatch{op: 'add', path: '/metadata/generateName', value: 'team-'}]";
-    mutating(&server, "prefix", &["configmaps"], patch, json!({})).await;
+    create_mutating_policy(&server, "prefix", &["configmaps"], patch, json!({})).await;
     for (field, start) in [("generateName", "team-"), ("name", "own")] {
-        let made = server.post(MAPS, json!({ "metadata": { field: "own" } })).await.expect(201);
-        assert!(made["metadata"]["name"].as_str().unwrap().starts_with(start), "{made}");
+        let created = server.post(MAPS, json!({ "metadata": { field: "own" } })).await.expect(201);
+        assert!(created["metadata"]["name"].as_str().unwrap().starts_with(start), "{created}");
     }
 }
 
@@ -485,11 +514,22 @@ async fn policies_see_what_the_server_fills_in() {
         ("namespaces/status", "dyn(namespaceObject) == null"),
     ] {
         let rules = json!({ "validations": [{ "expression": expression }] });
-        validating(&server, &resource.replace('/', "-"), &[resource], rules, json!({})).await;
+        create_validating_policy(
+            &server,
+            &resource.replace('/', "-"),
+            &[resource],
+            rules,
+            json!({}),
+        )
+        .await;
     }
-    let one = format!("{DEPLOYMENTS}/d");
-    server.put(&one, deployment("d")).await.expect(200);
-    for path in [one.as_str(), &format!("{one}/scale"), "/api/v1/namespaces/default/status"] {
+    let deployment_uri = format!("{DEPLOYMENTS}/d");
+    server.put(&deployment_uri, deployment("d")).await.expect(200);
+    for path in [
+        deployment_uri.as_str(),
+        &format!("{deployment_uri}/scale"),
+        "/api/v1/namespaces/default/status",
+    ] {
         server.patch(path, "merge-patch", json!({})).await.expect(200);
     }
     server.post(&format!("{accounts}/a/token"), json!({ "spec": {} })).await.expect(201);
@@ -499,13 +539,16 @@ async fn policies_see_what_the_server_fills_in() {
 async fn derived_fields_follow_a_mutation() {
     let server = start().await;
     let labels = "[JSONPatch{op: 'add', path: '/metadata/labels', value: {'team': 'a'}}]";
-    mutating(&server, "labels", &["namespaces"], labels, json!({})).await;
+    create_mutating_policy(&server, "labels", &["namespaces"], labels, json!({})).await;
     let unnamed = json!({ "metadata": { "generateName": "n-" } });
-    let made = &server.post("/api/v1/namespaces", unnamed).await.expect(201)["metadata"];
-    assert_eq!(made["labels"], json!({ "team": "a", "kubernetes.io/metadata.name": made["name"] }));
+    let metadata = &server.post("/api/v1/namespaces", unnamed).await.expect(201)["metadata"];
+    assert_eq!(
+        metadata["labels"],
+        json!({ "team": "a", "kubernetes.io/metadata.name": metadata["name"] })
+    );
 
     let expose = "[JSONPatch{op: 'add', path: '/spec/type', value: 'NodePort'}]";
-    mutating(&server, "expose", &["services"], expose, json!({})).await;
+    create_mutating_policy(&server, "expose", &["services"], expose, json!({})).await;
     let services = "/api/v1/namespaces/default/services";
     let mut service = json!({
         "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80, "nodePort": 30001 }] },
@@ -532,7 +575,8 @@ async fn the_server_itself_charges_an_eviction_to_the_budget() {
     }
     let rule = json!({ "expression": "request.userInfo.username == 'system:apiserver'" });
     let rules = json!({ "validations": [rule] });
-    validating(&server, "own", &["poddisruptionbudgets/status"], rules, json!({})).await;
+    create_validating_policy(&server, "own", &["poddisruptionbudgets/status"], rules, json!({}))
+        .await;
     let eviction = json!({ "metadata": { "name": "a" } });
     server.post(&format!("{pods}/a/eviction"), eviction).await.expect(201);
     let budget = server.get(&format!("{budgets}/a")).await.expect(200);

@@ -32,13 +32,9 @@ async fn pages_of_a_list_have_one_state() {
     loop {
         let page = server.get(&format!("{MAPS}?limit=2&continue={token}")).await.expect(200);
         assert_eq!(page["metadata"]["resourceVersion"], revision);
-        names.extend(
-            page["items"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|i| i["metadata"]["name"].as_str().unwrap().to_owned()),
-        );
+        for item in page["items"].as_array().unwrap() {
+            names.push(item["metadata"]["name"].as_str().unwrap().to_owned());
+        }
         match page["metadata"]["continue"].as_str() {
             Some(next) => next.clone_into(&mut token),
             None => break,
@@ -58,22 +54,23 @@ async fn pages_of_a_list_have_one_state() {
 #[tokio::test]
 async fn lists_are_as_new_as_asked_for() {
     let server = start().await;
-    let old = server.post(MAPS, configmap("a")).await.expect(201)["metadata"]["resourceVersion"]
-        .as_str()
-        .unwrap()
-        .to_owned();
+    let old_version =
+        server.post(MAPS, configmap("a")).await.expect(201)["metadata"]["resourceVersion"]
+            .as_str()
+            .unwrap()
+            .to_owned();
     server.post(MAPS, configmap("b")).await.expect(201);
     let count = |list: Value| list["items"].as_array().unwrap().len();
     let exact = server
-        .get(&format!("{MAPS}?resourceVersion={old}&resourceVersionMatch=Exact"))
+        .get(&format!("{MAPS}?resourceVersion={old_version}&resourceVersionMatch=Exact"))
         .await
         .expect(200);
     assert_eq!(
         (count(exact.clone()), exact["metadata"]["resourceVersion"].clone()),
-        (1, json!(old))
+        (1, json!(old_version))
     );
     let newer = server
-        .get(&format!("{MAPS}?resourceVersion={old}&resourceVersionMatch=NotOlderThan"))
+        .get(&format!("{MAPS}?resourceVersion={old_version}&resourceVersionMatch=NotOlderThan"))
         .await
         .expect(200);
     assert_eq!(count(newer), 2);
@@ -96,7 +93,7 @@ async fn selectors_choose() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|i| i["metadata"]["name"].as_str().unwrap().to_owned())
+            .map(|item| item["metadata"]["name"].as_str().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
     assert_eq!(names("labelSelector=app%3Da").await, ["a"]);
@@ -150,9 +147,9 @@ async fn watches_begin_with_existing_objects() {
     let mut old_path = server.watch("/api/v1/watch/namespaces/default/configmaps/b").await;
     assert_eq!(old_path.brief().await, "ADDED b");
 
-    let asked =
+    let streaming_list_query =
         "watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
-    let mut events = server.watch(&format!("{MAPS}?{asked}")).await;
+    let mut events = server.watch(&format!("{MAPS}?{streaming_list_query}")).await;
     assert_eq!(events.brief().await, "ADDED a");
     assert_eq!(events.brief().await, "ADDED b");
     let end = events.next().await.unwrap();
@@ -223,18 +220,18 @@ async fn watches_that_lag_behind_the_history_expire_in_the_stream() {
     let mut config = StoreConfig::new(dir.path(), [7; 32]);
     config.history_bytes = 64 << 10;
     let server = start_on(Store::open(config).await.unwrap(), |config| config).await;
-    let made = server.post(MAPS, configmap("a")).await.expect(201);
-    let from = made["metadata"]["resourceVersion"].as_str().unwrap();
-    let mut events = server.watch(&format!("{MAPS}?watch=1&resourceVersion={from}")).await;
+    let created = server.post(MAPS, configmap("a")).await.expect(201);
+    let start_version = created["metadata"]["resourceVersion"].as_str().unwrap();
+    let mut events = server.watch(&format!("{MAPS}?watch=1&resourceVersion={start_version}")).await;
     let change = |text: String| json!({"data": {"k": text}});
-    let one = format!("{MAPS}/a");
-    server.patch(&one, "merge-patch", change("first".into())).await.expect(200);
+    let configmap_uri = format!("{MAPS}/a");
+    server.patch(&configmap_uri, "merge-patch", change("first".into())).await.expect(200);
     assert_eq!(events.brief().await, "MODIFIED a", "the stream runs");
 
     // Many more changes than fit into the history, while the client reads nothing.
     for n in 0..64 {
         let text = format!("{n}{}", "x".repeat(8 << 10));
-        server.patch(&one, "merge-patch", change(text)).await.expect(200);
+        server.patch(&configmap_uri, "merge-patch", change(text)).await.expect(200);
     }
     let last = drain(events).await.pop().unwrap();
     let status = &last["object"];
@@ -249,8 +246,8 @@ async fn selectors_cannot_widen_a_request_for_one_name() {
         server.post(MAPS, configmap(name)).await.expect(201);
     }
     // The first value of a repeated parameter counts, for authorization and response.
-    let twice = "fieldSelector=metadata.name%3Da&fieldSelector=metadata.name%3Db";
-    let list = server.get(&format!("{MAPS}?{twice}")).await.expect(200);
+    let two_selectors = "fieldSelector=metadata.name%3Da&fieldSelector=metadata.name%3Db";
+    let list = server.get(&format!("{MAPS}?{two_selectors}")).await.expect(200);
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
     assert_eq!(list["items"][0]["metadata"]["name"], "a");
     // No continue token names another object.
@@ -260,9 +257,9 @@ async fn selectors_cannot_widen_a_request_for_one_name() {
     let list = server.get(&format!("/api/v1/configmaps?{paged}")).await.expect(200);
     let token = BASE64_URL_SAFE_NO_PAD.decode(list["metadata"]["continue"].as_str().unwrap());
     assert_eq!(serde_json::from_slice::<Value>(&token.unwrap()).unwrap()["start"], "default/a\0");
-    let one = "/api/v1/watch/namespaces/default/configmaps/a";
-    let other = "fieldSelector=metadata.name%3Db&timeoutSeconds=1";
-    assert!(drain(server.watch(&format!("{one}?{other}")).await).await.is_empty());
+    let watch_uri = "/api/v1/watch/namespaces/default/configmaps/a";
+    let other_name_query = "fieldSelector=metadata.name%3Db&timeoutSeconds=1";
+    assert!(drain(server.watch(&format!("{watch_uri}?{other_name_query}")).await).await.is_empty());
 }
 
 #[tokio::test]
@@ -277,8 +274,8 @@ async fn tables_and_partial_metadata_are_served() {
     assert_eq!(table["rows"][0]["object"]["kind"], "PartialObjectMetadata");
     let whole = server.get_as(&format!("{uri}?includeObject=Object"), TABLE).await.expect(200);
     assert_eq!(whole["rows"][0]["object"]["kind"], "Deployment");
-    let one = server.get_as(&format!("{uri}/d"), TABLE).await.expect(200);
-    assert_eq!(one["rows"].as_array().unwrap().len(), 1);
+    let single_table = server.get_as(&format!("{uri}/d"), TABLE).await.expect(200);
+    assert_eq!(single_table["rows"].as_array().unwrap().len(), 1);
 
     let partial = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
     let list = server.get_as(uri, partial).await.expect(200);
@@ -335,7 +332,7 @@ async fn non_resource_pages_are_served() {
 }
 
 /// Creates a user with all permissions, to whom the in-flight limits apply.
-async fn worker(server: &crate::common::Server, name: &str) -> UserInfo {
+async fn create_limited_admin(server: &crate::common::Server, name: &str) -> UserInfo {
     let binding = json!({
         "metadata": {"name": format!("test-{name}")},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"},
@@ -349,15 +346,15 @@ async fn worker(server: &crate::common::Server, name: &str) -> UserInfo {
 #[tokio::test]
 async fn requests_without_a_complete_body_are_not_in_flight() {
     let server = start_with(|config| skiff_apiserver::Config { max_writing: 4, ..config }).await;
-    let worker = worker(&server, "worker").await;
+    let worker = create_limited_admin(&server, "worker").await;
     let never = futures::stream::pending::<Result<axum::body::Bytes, std::convert::Infallible>>;
-    let mut held: futures::stream::FuturesUnordered<_> = (0..20)
+    let mut stalled_requests: futures::stream::FuturesUnordered<_> = (0..20)
         .map(|_| {
             let body = axum::body::Body::from_stream(never());
             server.send_as(worker.clone(), Method::POST, MAPS, &[], body)
         })
         .collect();
-    assert!(futures::poll!(futures::StreamExt::next(&mut held)).is_pending());
+    assert!(futures::poll!(futures::StreamExt::next(&mut stalled_requests)).is_pending());
     let body = crate::common::configmap("others").to_string();
     server.send_as(worker, Method::POST, MAPS, &[], body).await.expect(201);
 }
@@ -365,19 +362,24 @@ async fn requests_without_a_complete_body_are_not_in_flight() {
 #[tokio::test]
 async fn excess_requests_get_429_except_from_administrators() {
     let server = start_with(|config| skiff_apiserver::Config { max_writing: 1, ..config }).await;
-    let one = worker(&server, "one").await;
-    let scheduler = worker(&server, "system:kube-scheduler").await;
+    let limited_user = create_limited_admin(&server, "one").await;
+    let scheduler = create_limited_admin(&server, "system:kube-scheduler").await;
     server.post("/api/v1/namespaces", json!({"metadata": {"name": "new"}})).await.expect(201);
     let write = |user: &UserInfo| {
         server.send_as(user.clone(), Method::DELETE, MAPS, &[], axum::body::Body::empty())
     };
-    let full = async || loop {
-        let answer = write(&one).await;
+    let write_until_throttled = async || loop {
+        let answer = write(&limited_user).await;
         if answer.code == 429 {
             // The control plane, reads and administrators are not affected.
             write(&scheduler).await.expect(200);
-            let read =
-                server.send_as(one.clone(), Method::GET, MAPS, &[], axum::body::Body::empty());
+            let read = server.send_as(
+                limited_user.clone(),
+                Method::GET,
+                MAPS,
+                &[],
+                axum::body::Body::empty(),
+            );
             read.await.expect(200);
             server.post(MAPS, crate::common::configmap("by-admin")).await.expect(201);
             return answer;
@@ -386,15 +388,15 @@ async fn excess_requests_get_429_except_from_administrators() {
     };
     // A pod in a new namespace waits a second for its ServiceAccount, which no controller
     // creates here.
-    let slow = || {
+    let slow_write = || {
         let body = crate::common::pod("slow").to_string();
-        server.send_as(one.clone(), Method::POST, "/api/v1/namespaces/new/pods", &[], body)
+        server.send_as(limited_user.clone(), Method::POST, "/api/v1/namespaces/new/pods", &[], body)
     };
     let answer = async {
         loop {
             tokio::select! {
-                answer = full() => return answer,
-                _ = slow() => {}
+                answer = write_until_throttled() => return answer,
+                _ = slow_write() => {}
             }
             let _ = server.delete(&format!("{MAPS}/by-admin"), Value::Null).await;
         }
@@ -426,10 +428,10 @@ async fn component_statuses_show_a_leader() {
     assert_eq!(list.warnings(), ["299 - \"v1 ComponentStatus is deprecated in v1.19+\""]);
     let list = list.expect(200);
     let names: Vec<&Value> =
-        list["items"].as_array().unwrap().iter().map(|one| &one["metadata"]["name"]).collect();
+        list["items"].as_array().unwrap().iter().map(|item| &item["metadata"]["name"]).collect();
     assert_eq!(names, ["controller-manager", "etcd-0", "scheduler"]);
-    let one = server.get("/api/v1/componentstatuses/scheduler").await.expect(200);
-    assert_eq!(one["conditions"][0]["status"], "True");
+    let scheduler = server.get("/api/v1/componentstatuses/scheduler").await.expect(200);
+    assert_eq!(scheduler["conditions"][0]["status"], "True");
     server.get("/api/v1/componentstatuses/none").await.expect(404);
 }
 

@@ -3,19 +3,19 @@
 use std::path::{Path, PathBuf};
 
 /// Files that only write by index into JSON that they have created themselves.
-const OWN: [&str; 2] = ["apiserver/src/discovery/mod.rs", "apiserver/src/pki"];
+const EXEMPT_PATHS: [&str; 2] = ["apiserver/src/discovery/mod.rs", "apiserver/src/pki"];
 
 /// Code that writes if it follows an index.
-const WRITES: [&str; 6] =
+const WRITE_OPERATIONS: [&str; 6] =
     [" = ", ".take()", ".as_array_mut()", ".as_object_mut()", ".get_mut(", ".insert("];
 
-fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
+fn collect_rust_files(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() && !path.ends_with("tests") {
-            sources(&path, found);
+            collect_rust_files(&path, files);
         } else if path.extension().is_some_and(|ext| ext == "rs") {
-            found.push(path);
+            files.push(path);
         }
     }
 }
@@ -27,15 +27,16 @@ fn writes_by_index(line: &str) -> bool {
     if code.starts_with("//") {
         return false;
     }
-    let followed = code.match_indices("\"]").any(|(at, end)| {
-        let rest = &code[at + end.len()..];
-        WRITES.iter().any(|write| rest.starts_with(write))
+    let has_write_after_index = code.match_indices("\"]").any(|(position, end)| {
+        let after_index = &code[position + end.len()..];
+        WRITE_OPERATIONS.iter().any(|write| after_index.starts_with(write))
     });
-    let assigned = followed && !code.starts_with("let ") && !code.starts_with("const ");
-    let borrowed = code.match_indices("&mut ").any(|(at, word)| {
-        let rest = &code[at + word.len()..];
-        let name = rest.find(|c: char| !c.is_alphanumeric() && c != '_' && c != '.');
-        name.is_some_and(|end| rest[end..].starts_with("[\""))
+    let assigned =
+        has_write_after_index && !code.starts_with("let ") && !code.starts_with("const ");
+    let borrowed = code.match_indices("&mut ").any(|(position, word)| {
+        let after_borrow = &code[position + word.len()..];
+        let name_end = after_borrow.find(|c: char| !c.is_alphanumeric() && c != '_' && c != '.');
+        name_end.is_some_and(|end| after_borrow[end..].starts_with("[\""))
     });
     assigned || borrowed
 }
@@ -55,23 +56,25 @@ fn untyped_json_is_not_written_by_index() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut files = Vec::new();
     for part in ["apiserver/src", "controllers/src"] {
-        sources(&root.join(part), &mut files);
+        collect_rust_files(&root.join(part), &mut files);
     }
     assert!(files.len() > 100, "{}", files.len());
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for file in files {
         let name = file.strip_prefix(root).unwrap().display().to_string();
-        if name.ends_with("tests.rs") || OWN.iter().any(|own| name.starts_with(own)) {
+        if name.ends_with("tests.rs") || EXEMPT_PATHS.iter().any(|exempt| name.starts_with(exempt))
+        {
             continue;
         }
         let text = std::fs::read_to_string(&file).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         let lines = code.lines().enumerate().filter(|(_, line)| writes_by_index(line));
-        found.extend(lines.map(|(at, line)| format!("{name}:{}: {}", at + 1, line.trim())));
+        violations
+            .extend(lines.map(|(index, line)| format!("{name}:{}: {}", index + 1, line.trim())));
     }
     assert!(
-        found.is_empty(),
+        violations.is_empty(),
         "this ends the program where the JSON is of another shape; use skiff_api::untyped::Place:\n{}",
-        found.join("\n")
+        violations.join("\n")
     );
 }

@@ -15,28 +15,34 @@ use skiff_test_needs::scaled;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// Registers a webhook for all operations on `resources` of all groups. `change` replaces
+/// Registers a webhook for all operations on `resources` of all groups. `overrides` replaces
 /// fields of the webhook.
-async fn register(server: &Server, kind: &str, name: &str, resources: Value, change: Value) {
+async fn register_webhook(
+    server: &Server,
+    kind: &str,
+    name: &str,
+    resources: Value,
+    overrides: Value,
+) {
     let mut hook = json!({
         "name": format!("{name}.example.com"),
         "sideEffects": "None",
         "admissionReviewVersions": ["v1"],
         "rules": [{ "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources }],
     });
-    hook.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+    hook.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
     let configuration = json!({ "metadata": { "name": name }, "webhooks": [hook] });
     let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
     server.post(&path, configuration).await.expect(201);
 }
 
-fn patch(operations: Value) -> Value {
+fn allow_with_patch(operations: Value) -> Value {
     let patch = base64::engine::general_purpose::STANDARD.encode(operations.to_string());
     json!({ "allowed": true, "patch": patch, "patchType": "JSONPatch" })
 }
 
 /// A webhook that gives the same answer each time.
-async fn always(response: Value) -> Https {
+async fn serve_fixed_response(response: Value) -> Https {
     serve(move |_, review| {
         let answer = reviewed(&review, response.clone());
         Box::pin(async { answer })
@@ -56,11 +62,11 @@ async fn a_validating_webhook_refuses_warns_and_sees_the_request() {
     })
     .await;
     let change = json!({ "clientConfig": hook.by_url("/check") });
-    register(&server, "validating", "check", json!(["configmaps"]), change).await;
+    register_webhook(&server, "validating", "check", json!(["configmaps"]), change).await;
 
-    let made = server.post(MAPS, configmap("a")).await;
-    assert_eq!(made.warnings(), ["299 - \"look out\""]);
-    made.expect(201);
+    let response = server.post(MAPS, configmap("a")).await;
+    assert_eq!(response.warnings(), ["299 - \"look out\""]);
+    response.expect(201);
     let mut bad = configmap("b");
     bad["data"]["k"] = json!("bad");
     let refused = server.post(MAPS, bad).await.expect(403);
@@ -72,8 +78,8 @@ async fn a_validating_webhook_refuses_warns_and_sees_the_request() {
     assert_eq!(hook.calls(), calls + 1, "one attempt asks once");
     server.delete(&format!("{MAPS}/a"), Value::Null).await.expect(200);
 
-    let heard = hook.heard.lock().unwrap();
-    let (parts, review) = &heard[0];
+    let received = hook.heard.lock().unwrap();
+    let (parts, review) = &received[0];
     assert_eq!(parts.uri, "/check?timeout=10s");
     let request = &review["request"];
     let kind = json!({ "group": "", "version": "v1", "kind": "ConfigMap" });
@@ -92,7 +98,7 @@ async fn a_validating_webhook_refuses_warns_and_sees_the_request() {
     }
     assert_eq!(request["userInfo"]["username"], "admin");
     assert_eq!(request["options"]["kind"], "CreateOptions");
-    let last = &heard.last().unwrap().1["request"];
+    let last = &received.last().unwrap().1["request"];
     assert_eq!(last["operation"], "DELETE");
     assert_eq!((&last["object"], &last["oldObject"]["data"]["k"]), (&Value::Null, &json!("v")));
     assert_eq!(hook.connections.load(Ordering::SeqCst), 1, "the connection is reused");
@@ -102,7 +108,7 @@ async fn a_validating_webhook_refuses_warns_and_sees_the_request() {
 async fn a_mutating_webhook_changes_objects_before_defaults_and_validation() {
     let server = start().await;
     let sidecar = json!({ "name": "sidecar", "image": "busybox" });
-    let hook = always(patch(json!([
+    let hook = serve_fixed_response(allow_with_patch(json!([
         { "op": "add", "path": "/spec/containers/-", "value": sidecar },
         { "op": "add", "path": "/metadata/labels/injected", "value": "yes" },
     ])))
@@ -111,21 +117,21 @@ async fn a_mutating_webhook_changes_objects_before_defaults_and_validation() {
         "clientConfig": hook.by_url("/"),
         "rules": [{ "operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"] }],
     });
-    register(&server, "mutating", "inject", json!([]), change).await;
-    let made = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
-    assert_eq!(made["spec"]["containers"][1]["imagePullPolicy"], "Always");
-    assert_eq!(made["metadata"]["labels"]["injected"], "yes");
+    register_webhook(&server, "mutating", "inject", json!([]), change).await;
+    let created = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
+    assert_eq!(created["spec"]["containers"][1]["imagePullPolicy"], "Always");
+    assert_eq!(created["metadata"]["labels"]["injected"], "yes");
     // The plug-in ServiceAccount runs again for the new container.
-    let mounts = made["spec"]["containers"][1]["volumeMounts"].as_array().unwrap();
+    let mounts = created["spec"]["containers"][1]["volumeMounts"].as_array().unwrap();
     assert_eq!(mounts.len(), 1);
 
     let mut unnamed = pod("");
     unnamed["metadata"] = json!({ "generateName": "g-", "labels": { "a": "b" } });
-    let made = server.post("/api/v1/namespaces/default/pods", unnamed).await.expect(201);
-    assert!(made["metadata"]["name"].as_str().unwrap().starts_with("g-"));
-    assert!(made["metadata"]["uid"].is_string());
-    let heard = hook.heard.lock().unwrap();
-    let request = &heard.last().unwrap().1["request"];
+    let created = server.post("/api/v1/namespaces/default/pods", unnamed).await.expect(201);
+    assert!(created["metadata"]["name"].as_str().unwrap().starts_with("g-"));
+    assert!(created["metadata"]["uid"].is_string());
+    let received = hook.heard.lock().unwrap();
+    let request = &received.last().unwrap().1["request"];
     assert_eq!((request.get("name"), request["object"]["metadata"].get("name")), (None, None));
 }
 
@@ -137,7 +143,7 @@ async fn changed_objects_are_shown_again_to_those_who_want_it() {
         let data = &review["request"]["object"]["data"];
         let response = match (&data["b"], &data["a"]) {
             (Value::String(b), Value::Null) => {
-                patch(json!([{ "op": "add", "path": "/data/a", "value": b }]))
+                allow_with_patch(json!([{ "op": "add", "path": "/data/a", "value": b }]))
             }
             _ => json!({ "allowed": true }),
         };
@@ -145,21 +151,25 @@ async fn changed_objects_are_shown_again_to_those_who_want_it() {
         Box::pin(async { answer })
     })
     .await;
-    let second = always(patch(json!([{ "op": "add", "path": "/data/b", "value": "x" }]))).await;
+    let second = serve_fixed_response(allow_with_patch(
+        json!([{ "op": "add", "path": "/data/b", "value": "x" }]),
+    ))
+    .await;
     for (name, hook, policy) in [("a", &first, "IfNeeded"), ("b", &second, "Never")] {
         let change = json!({ "clientConfig": hook.by_url("/"), "reinvocationPolicy": policy });
-        register(&server, "mutating", name, json!(["configmaps"]), change).await;
+        register_webhook(&server, "mutating", name, json!(["configmaps"]), change).await;
     }
-    let made = server.post(MAPS, configmap("m")).await.expect(201);
-    assert_eq!(made["data"], json!({ "k": "v", "a": "x", "b": "x" }));
+    let created = server.post(MAPS, configmap("m")).await.expect(201);
+    assert_eq!(created["data"], json!({ "k": "v", "a": "x", "b": "x" }));
     assert_eq!((first.calls(), second.calls()), (2, 1));
 
     let label = json!([{ "op": "add", "path": "/metadata/labels/x", "value": "y" }]);
-    let only = always(patch(label)).await;
-    let change = json!({ "clientConfig": only.by_url("/"), "reinvocationPolicy": "IfNeeded" });
-    register(&server, "mutating", "c", json!(["pods"]), change).await;
+    let label_hook = serve_fixed_response(allow_with_patch(label)).await;
+    let change =
+        json!({ "clientConfig": label_hook.by_url("/"), "reinvocationPolicy": "IfNeeded" });
+    register_webhook(&server, "mutating", "c", json!(["pods"]), change).await;
     server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
-    assert_eq!(only.calls(), 1, "the plug-ins change nothing in their second round");
+    assert_eq!(label_hook.calls(), 1, "the plug-ins change nothing in their second round");
 }
 
 #[tokio::test]
@@ -172,7 +182,7 @@ async fn failures_end_as_the_failure_policy_says() {
         })
     })
     .await;
-    let moved = serve(|_, _| {
+    let redirecting = serve(|_, _| {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         response.headers_mut().insert(header::LOCATION, "https://localhost:1/".parse().unwrap());
@@ -180,32 +190,32 @@ async fn failures_end_as_the_failure_policy_says() {
     })
     .await;
     let garbage = serve(|_, _| Box::pin(async { Response::new(Body::from("<html>")) })).await;
-    let other = always(json!({ "allowed": true })).await;
+    let other = serve_fixed_response(json!({ "allowed": true })).await;
     let mut wrong_ca = other.by_url("/");
     wrong_ca["caBundle"] = json!(slow.bundle());
-    let nowhere = json!({ "service": { "namespace": "default", "name": "none" } });
+    let missing_service = json!({ "service": { "namespace": "default", "name": "none" } });
     let cases = [
         ("slow", slow.by_url("//delay"), "/delay?timeout=1s\": context deadline exceeded"),
-        ("moved", moved.by_url("/"), "redirects are not followed"),
-        ("garbage", garbage.by_url("/"), "the answer is no JSON"),
+        ("moved", redirecting.by_url("/"), "redirects are not followed"),
+        ("garbage", garbage.by_url("/"), "the response is not valid JSON"),
         ("ca", wrong_ca, "x509: certificate signed by unknown authority"),
         (
             "nowhere",
-            nowhere,
+            missing_service,
             "\"https://none.default.svc:443/?timeout=1s\": service \"none\" not found",
         ),
     ];
     for (name, client, expected) in cases {
         let change = json!({ "clientConfig": client, "timeoutSeconds": 1 });
-        register(&server, "validating", name, json!(["configmaps"]), change).await;
+        register_webhook(&server, "validating", name, json!(["configmaps"]), change).await;
         let refused = server.post(MAPS, configmap(name)).await.expect(500);
         assert!(name != "slow" || slow.calls() <= 1, "a time-out is not retried");
         let message = refused["message"].as_str().unwrap();
         assert!(!message.contains("//delay"), "repeated slashes are sent as one: {message}");
-        let start = format!(
+        let expected_prefix = format!(
             "Internal error occurred: failed calling webhook \"{name}.example.com\": failed to call webhook: Post "
         );
-        assert!(message.starts_with(&start) && message.contains(expected), "{message}");
+        assert!(message.starts_with(&expected_prefix) && message.contains(expected), "{message}");
         assert_eq!(refused["reason"], "InternalError");
 
         // Configurations are never sent to webhooks, so that this always works.
@@ -222,10 +232,10 @@ async fn failures_end_as_the_failure_policy_says() {
 #[tokio::test]
 async fn services_are_called_through_the_agent_of_an_endpoint() {
     let server = start().await;
-    let hook = always(json!({ "allowed": true })).await;
+    let hook = serve_fixed_response(json!({ "allowed": true })).await;
     let agent = crate::common::https::service(&server, hook.port).await;
     let change = json!({ "clientConfig": hook.by_service("/check"), "timeoutSeconds": 2 });
-    register(&server, "validating", "check", json!(["configmaps"]), change).await;
+    register_webhook(&server, "validating", "check", json!(["configmaps"]), change).await;
     for number in 0..5 {
         server.post(MAPS, configmap(&format!("m{number}"))).await.expect(201);
     }
@@ -249,7 +259,7 @@ async fn services_are_called_through_the_agent_of_an_endpoint() {
 #[tokio::test]
 async fn rules_and_selectors_choose_the_requests() {
     let server = start().await;
-    let hook = always(json!({ "allowed": false })).await;
+    let hook = serve_fixed_response(json!({ "allowed": false })).await;
     let rule = |group: &str, version: &str, resources: Value| json!([{ "operations": ["*"], "apiGroups": [group], "apiVersions": [version], "resources": resources }]);
     let apps = rule("apps", "v1beta1", json!(["deployments", "deployments/scale"]));
     let label = json!({ "matchLabels": { "guarded": "yes" } });
@@ -269,7 +279,7 @@ async fn rules_and_selectors_choose_the_requests() {
     ];
     for (name, mut change, expected) in cases {
         change["clientConfig"] = hook.by_url("/");
-        register(&server, "validating", name, json!(["deployments"]), change).await;
+        register_webhook(&server, "validating", name, json!(["deployments"]), change).await;
         let made = server.post(DEPLOYMENTS, deployment(name)).await;
         assert_eq!(made.code, expected, "{name}: {}", made.body);
         let path =
@@ -277,8 +287,8 @@ async fn rules_and_selectors_choose_the_requests() {
         server.delete(&path, Value::Null).await.expect(200);
     }
     // The object came in the version of the rule.
-    let heard = hook.heard.lock().unwrap();
-    let request = &heard[0].1["request"];
+    let received = hook.heard.lock().unwrap();
+    let request = &received[0].1["request"];
     assert_eq!(request["object"]["apiVersion"], "apps/v1beta1");
     assert_eq!(request["kind"]["version"], "v1beta1");
     assert_eq!(request["requestKind"]["version"], "v1");
@@ -293,7 +303,7 @@ async fn subresources_and_streams_are_reviewed_with_their_own_objects() {
         let request = &review["request"];
         let response = match request["subResource"].as_str() {
             Some("scale") => {
-                patch(json!([{ "op": "replace", "path": "/spec/replicas", "value": 7 }]))
+                allow_with_patch(json!([{ "op": "replace", "path": "/spec/replicas", "value": 7 }]))
             }
             _ => json!({ "allowed": false, "status": { "message": "not here" } }),
         };
@@ -303,7 +313,7 @@ async fn subresources_and_streams_are_reviewed_with_their_own_objects() {
     .await;
     let change = json!({ "clientConfig": hook.by_url("/") });
     let resources = json!(["deployments/scale", "pods/exec", "pods/binding", "pods/eviction"]);
-    register(&server, "mutating", "sub", resources, change).await;
+    register_webhook(&server, "mutating", "sub", resources, change).await;
 
     let scale = json!({ "spec": { "replicas": 3 } });
     let scaled = server.patch(&format!("{DEPLOYMENTS}/d/scale"), "merge-patch", scale).await;
@@ -319,8 +329,8 @@ async fn subresources_and_streams_are_reviewed_with_their_own_objects() {
     let refused = server.send(Method::POST, &exec, &[], Body::empty()).await.expect(400);
     let message = "admission webhook \"sub.example.com\" denied the request: not here";
     assert_eq!(refused["message"], message);
-    let heard = hook.heard.lock().unwrap();
-    let seen = heard.iter().map(|(_, review)| {
+    let received = hook.heard.lock().unwrap();
+    let seen = received.iter().map(|(_, review)| {
         let request = &review["request"];
         (request["operation"].as_str().unwrap(), request["object"]["kind"].as_str().unwrap())
     });
@@ -331,19 +341,19 @@ async fn subresources_and_streams_are_reviewed_with_their_own_objects() {
         ("CONNECT", "PodExecOptions"),
     ];
     assert_eq!(seen.collect::<Vec<_>>(), expected);
-    let options = &heard[3].1["request"]["object"];
+    let options = &received[3].1["request"]["object"];
     assert_eq!((&options["command"], &options["stdin"]), (&json!(["ls", "-l"]), &json!(true)));
 }
 
 #[tokio::test]
 async fn dry_runs_skip_no_webhook_with_side_effects() {
     let server = start().await;
-    let hook = always(json!({ "allowed": true })).await;
+    let hook = serve_fixed_response(json!({ "allowed": true })).await;
     let change = json!({ "clientConfig": hook.by_url("/"), "sideEffects": "None" });
-    register(&server, "validating", "w", json!(["configmaps"]), change).await;
+    register_webhook(&server, "validating", "w", json!(["configmaps"]), change).await;
     server.post(&format!("{MAPS}?dryRun=All"), configmap("a")).await.expect(201);
-    let heard = hook.heard.lock().unwrap();
-    let request = &heard[0].1["request"];
+    let received = hook.heard.lock().unwrap();
+    let request = &received[0].1["request"];
     assert_eq!(
         (&request["dryRun"], &request["options"]["dryRun"]),
         (&json!(true), &json!(["All"]))
@@ -361,15 +371,15 @@ async fn a_webhook_that_calls_itself_ends_in_a_status() {
         Box::pin(async move {
             let object = json!({ "metadata": { "generateName": "again-" } }).to_string();
             let again = http::Request::post(MAPS).header("content-type", "application/json");
-            let made = client.request::<Value>(again.body(object.into_bytes()).unwrap()).await;
-            let status = json!({ "message": made.err().map(|error| error.to_string()) });
+            let result = client.request::<Value>(again.body(object.into_bytes()).unwrap()).await;
+            let status = json!({ "message": result.err().map(|error| error.to_string()) });
             reviewed(&review, json!({ "allowed": false, "status": status }))
         })
     })
     .await;
     client.set(server.admin()).ok().unwrap();
     let change = json!({ "clientConfig": hook.by_url("/"), "timeoutSeconds": 2 });
-    register(&server, "validating", "loop", json!(["configmaps"]), change).await;
+    register_webhook(&server, "validating", "loop", json!(["configmaps"]), change).await;
     let refused =
         tokio::time::timeout(scaled(crate::common::DEADLINE), server.post(MAPS, configmap("a")));
     let refused = refused.await.expect("the time-out of the webhook ends the loop");
@@ -386,24 +396,24 @@ async fn a_webhook_that_calls_itself_ends_in_a_status() {
 #[tokio::test]
 async fn a_creation_fails_if_its_namespace_is_deleted_during_admission() {
     let server = start().await;
-    let meeting = Arc::new(tokio::sync::Barrier::new(2));
-    let shared = Arc::clone(&meeting);
+    let barrier = Arc::new(tokio::sync::Barrier::new(2));
+    let shared = Arc::clone(&barrier);
     let hook = serve(move |_, review| {
-        let meeting = Arc::clone(&shared);
+        let barrier = Arc::clone(&shared);
         Box::pin(async move {
-            meeting.wait().await;
-            meeting.wait().await;
+            barrier.wait().await;
+            barrier.wait().await;
             reviewed(&review, json!({ "allowed": true }))
         })
     })
     .await;
     server.post("/api/v1/namespaces", json!({ "metadata": { "name": "a" } })).await.expect(201);
     let change = json!({ "clientConfig": hook.by_url("/"), "timeoutSeconds": 30 });
-    register(&server, "validating", "slow", json!(["deployments"]), change).await;
+    register_webhook(&server, "validating", "slow", json!(["deployments"]), change).await;
     let delete = async {
-        meeting.wait().await;
+        barrier.wait().await;
         server.delete("/api/v1/namespaces/a", Value::Null).await.expect(200);
-        meeting.wait().await;
+        barrier.wait().await;
     };
     let create = server.post("/apis/apps/v1/namespaces/a/deployments", deployment("late"));
     tokio::join!(create, delete).0.expect(403);

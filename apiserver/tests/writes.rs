@@ -11,12 +11,15 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 #[tokio::test]
 async fn created_objects_get_server_metadata() {
     let server = start().await;
-    let made = server.post(MAPS, configmap("a")).await.expect(201);
-    assert_eq!(made["metadata"]["namespace"], "default");
+    let created = server.post(MAPS, configmap("a")).await.expect(201);
+    assert_eq!(created["metadata"]["namespace"], "default");
     for field in ["uid", "creationTimestamp", "resourceVersion"] {
-        assert!(made["metadata"][field].as_str().is_some_and(|text| !text.is_empty()), "{field}");
+        assert!(
+            created["metadata"][field].as_str().is_some_and(|text| !text.is_empty()),
+            "{field}"
+        );
     }
-    assert_eq!(server.get(&format!("{MAPS}/a")).await.expect(200), made);
+    assert_eq!(server.get(&format!("{MAPS}/a")).await.expect(200), created);
     let again = server.post(MAPS, configmap("a")).await.expect(409);
     assert_eq!(again["reason"], "AlreadyExists");
     assert_eq!(again["message"], "configmaps \"a\" already exists");
@@ -48,36 +51,36 @@ async fn an_unknown_type_of_patch_is_refused_before_its_options() {
 #[tokio::test]
 async fn invalid_creates_have_upstreams_errors() {
     let server = start().await;
-    let elsewhere = json!({"metadata": {"name": "a", "namespace": "other"}});
+    let other_namespace = json!({"metadata": {"name": "a", "namespace": "other"}});
     let versioned = json!({"metadata": {"name": "a", "resourceVersion": "1"}});
-    let mut unknown = deployment("d");
-    unknown["spec"]["replcias"] = json!(1);
-    let mut typed = deployment("d");
-    typed["spec"]["replicas"] = json!("two");
-    let mut empty = deployment("d");
-    empty["spec"]["selector"] = json!({"matchLabels": {"app": "other"}});
-    empty["spec"]["replicas"] = json!(-1);
+    let mut unknown_field = deployment("d");
+    unknown_field["spec"]["replcias"] = json!(1);
+    let mut wrong_type = deployment("d");
+    wrong_type["spec"]["replicas"] = json!("two");
+    let mut invalid_spec = deployment("d");
+    invalid_spec["spec"]["selector"] = json!({"matchLabels": {"app": "other"}});
+    invalid_spec["spec"]["replicas"] = json!(-1);
     let strict = format!("{DEPLOYMENTS}?fieldValidation=Strict");
     #[rustfmt::skip]
     let cases: Vec<(&str, Value, u16, &str)> = vec![
-        (MAPS, elsewhere, 400, "the namespace of the provided object does not match the namespace sent on the request"),
+        (MAPS, other_namespace, 400, "the namespace of the provided object does not match the namespace sent on the request"),
         (MAPS, versioned, 400, "resourceVersion should not be set on objects to be created"),
         (MAPS, json!([]), 400, "couldn't get version/kind"),
         (MAPS, json!({"apiVersion": "v2", "metadata": {"name": "a"}}), 400, "the API version in the data (v2) does not match the expected API version (v1)"),
         (MAPS, json!({"kind": "Secret", "metadata": {"name": "a"}}), 400, "Secret in version \"v1\" cannot be handled as a ConfigMap"),
         ("/api/v1/namespaces/default/secrets", json!({"data": {"password": "hunter2"}}), 400, "Secret in version \"v1\" cannot be handled as a Secret: illegal base64 data in data[\"password\"]; encode it, or move it to stringData"),
         ("/api/v1/namespaces/nope/configmaps", configmap("a"), 404, "namespaces \"nope\" not found"),
-        (&strict, unknown, 400, "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: unknown field \"spec.replcias\""),
-        (DEPLOYMENTS, typed, 400, "json: cannot unmarshal string into Go struct field"),
-        (DEPLOYMENTS, empty, 422, "Deployment.apps \"d\" is invalid: ["),
+        (&strict, unknown_field, 400, "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: unknown field \"spec.replcias\""),
+        (DEPLOYMENTS, wrong_type, 400, "json: cannot unmarshal string into Go struct field"),
+        (DEPLOYMENTS, invalid_spec, 422, "Deployment.apps \"d\" is invalid: ["),
         ("/api/v1/configmaps", configmap("a"), 405, "the server does not allow this method on the requested resource"),
         ("/api/v1/namespaces/default/nodes", json!({"metadata": {"name": "n"}}), 404, "the server could not find the requested resource"),
     ];
     for (uri, body, code, message) in cases {
         let status = server.post(uri, body).await.expect(code);
         assert_eq!(status["kind"], "Status");
-        let seen = status["message"].as_str().unwrap();
-        assert!(seen.contains(message), "{uri}: {seen}");
+        let actual_message = status["message"].as_str().unwrap();
+        assert!(actual_message.contains(message), "{uri}: {actual_message}");
     }
 }
 
@@ -120,10 +123,11 @@ async fn unknown_and_duplicate_fields_warn_by_default() {
 async fn all_writes_report_duplicate_fields() {
     let server = start().await;
     server.post(MAPS, configmap("m")).await.expect(201);
-    let one = format!("{MAPS}/m");
+    let configmap_uri = format!("{MAPS}/m");
     let merge = r#"{"data": {"a": "1", "a": "2"}, "extra": {"b": 1, "b": 2}}"#;
     let json = r#"[{"op": "add", "op": "add", "path": "/data", "value": {}, "odd": 1}]"#;
-    let twice = r#"duplicate field "data.a", duplicate field "extra.b", unknown field "extra""#;
+    let merge_errors =
+        r#"duplicate field "data.a", duplicate field "extra.b", unknown field "extra""#;
     let cases = [
         (
             Method::PUT,
@@ -132,8 +136,8 @@ async fn all_writes_report_duplicate_fields() {
             400,
             "yaml: unmarshal errors:\n  line 1: key \"a\" already set in map, unknown field \"extra\"",
         ),
-        (Method::PATCH, "application/merge-patch+json", merge, 422, twice),
-        (Method::PATCH, "application/strategic-merge-patch+json", merge, 422, twice),
+        (Method::PATCH, "application/merge-patch+json", merge, 422, merge_errors),
+        (Method::PATCH, "application/strategic-merge-patch+json", merge, 422, merge_errors),
         (
             Method::PATCH,
             "application/json-patch+json",
@@ -149,20 +153,25 @@ async fn all_writes_report_duplicate_fields() {
             "error strict decoding YAML: yaml: unmarshal errors:\n  line 3: key \"a\" already set in map",
         ),
     ];
-    for (method, media, body, code, why) in cases {
-        let options = |level: &str| format!("{one}?fieldManager=t&fieldValidation={level}");
+    for (method, media, body, code, expected_errors) in cases {
+        let options =
+            |level: &str| format!("{configmap_uri}?fieldManager=t&fieldValidation={level}");
         let send = async |level: &str| {
             server.send(method.clone(), &options(level), &[("content-type", media)], body).await
         };
         let refused = send("Strict").await.expect(code);
         let message = refused["message"].as_str().unwrap();
-        assert!(message.ends_with(why), "{media}: {message}");
-        assert_eq!(server.get(&one).await.expect(200)["data"], configmap("m")["data"], "{media}");
+        assert!(message.ends_with(expected_errors), "{media}: {message}");
+        assert_eq!(
+            server.get(&configmap_uri).await.expect(200)["data"],
+            configmap("m")["data"],
+            "{media}"
+        );
         let dry = format!("{}&dryRun=All&force=true", options("Warn"));
         let dry = if media.contains("apply") { dry } else { dry.replace("&force=true", "") };
         let warned = server.send(method.clone(), &dry, &[("content-type", media)], body).await;
         assert_eq!(warned.code, 200, "{media}: {}", warned.body);
-        assert_eq!(warned.warnings().len(), why.matches(", ").count() + 1, "{media}");
+        assert_eq!(warned.warnings().len(), expected_errors.matches(", ").count() + 1, "{media}");
         let ignored = dry.replace("=Warn", "=Ignore");
         let ignored = server.send(method, &ignored, &[("content-type", media)], body).await;
         assert_eq!(ignored.warnings(), Vec::<String>::new(), "{media}");
@@ -196,28 +205,28 @@ spec:
   volumes: [{name: v, configMap: {name: m, defaultMode: 0644}}]";
     let pods = "/api/v1/namespaces/default/pods";
     let yaml = "application/yaml";
-    let made = server.send(Method::POST, pods, &[("content-type", yaml)], pod).await;
-    let made = made.expect(201);
-    assert_eq!(made["spec"]["containers"][0]["stdin"], true);
-    assert_eq!(made["spec"]["securityContext"]["runAsUser"], 5);
-    assert_eq!(made["spec"]["volumes"][0]["configMap"]["defaultMode"], 420);
+    let response = server.send(Method::POST, pods, &[("content-type", yaml)], pod).await;
+    let created = response.expect(201);
+    assert_eq!(created["spec"]["containers"][0]["stdin"], true);
+    assert_eq!(created["spec"]["securityContext"]["runAsUser"], 5);
+    assert_eq!(created["spec"]["volumes"][0]["configMap"]["defaultMode"], 420);
 
     let request = http::Request::get(format!("{pods}/p")).header("accept", yaml);
     let answer = server.raw(request.body(axum::body::Body::empty()).unwrap()).await;
     let text = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
-    assert_eq!(skiff_yaml::read_untrusted(&text).unwrap().value, made);
+    assert_eq!(skiff_yaml::read_untrusted(&text).unwrap().value, created);
 }
 
 #[tokio::test]
 async fn updates_are_checked_against_the_stored_object() {
     let server = start().await;
     let uri = format!("{MAPS}/u");
-    let made = server.post(MAPS, configmap("u")).await.expect(201);
+    let created = server.post(MAPS, configmap("u")).await.expect(201);
 
-    let mut first = made.clone();
+    let mut first = created.clone();
     first["data"]["k"] = json!("1");
     let changed = server.put(&uri, first.clone()).await.expect(200);
-    assert_ne!(changed["metadata"]["resourceVersion"], made["metadata"]["resourceVersion"]);
+    assert_ne!(changed["metadata"]["resourceVersion"], created["metadata"]["resourceVersion"]);
     let stale = server.put(&uri, first).await.expect(409);
     assert_eq!(
         stale["message"],
@@ -302,27 +311,27 @@ async fn deletions_wait_for_finalizers() {
     let uri = format!("{MAPS}/d");
     let wrong = json!({"preconditions": {"uid": "x"}});
     server.delete(&uri, wrong).await.expect(409);
-    let gone = server.delete(&uri, Value::Null).await.expect(200);
+    let status = server.delete(&uri, Value::Null).await.expect(200);
     assert_eq!(
-        (&gone["kind"], &gone["status"], &gone["details"]["name"]),
+        (&status["kind"], &status["status"], &status["details"]["name"]),
         (&json!("Status"), &json!("Success"), &json!("d"))
     );
     server.delete(&uri, Value::Null).await.expect(404);
 
-    let mut held = configmap("held");
-    held["metadata"]["finalizers"] = json!(["example.com/hold"]);
-    server.post(MAPS, held).await.expect(201);
+    let mut with_finalizer = configmap("held");
+    with_finalizer["metadata"]["finalizers"] = json!(["example.com/hold"]);
+    server.post(MAPS, with_finalizer).await.expect(201);
     let uri = format!("{MAPS}/held");
-    let marked = server.delete(&uri, Value::Null).await.expect(200);
-    assert!(marked["metadata"]["deletionTimestamp"].is_string());
+    let terminating = server.delete(&uri, Value::Null).await.expect(200);
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string());
     let released = json!({"metadata": {"finalizers": null}});
     server.patch(&uri, "merge-patch", released).await.expect(200);
     server.get(&uri).await.expect(404);
 
     server.post(DEPLOYMENTS, deployment("fg")).await.expect(201);
     let foreground = json!({"propagationPolicy": "Foreground"});
-    let marked = server.delete(&format!("{DEPLOYMENTS}/fg"), foreground).await.expect(200);
-    assert_eq!(marked["metadata"]["finalizers"], json!(["foregroundDeletion"]));
+    let terminating = server.delete(&format!("{DEPLOYMENTS}/fg"), foreground).await.expect(200);
+    assert_eq!(terminating["metadata"]["finalizers"], json!(["foregroundDeletion"]));
 }
 
 #[tokio::test]
@@ -335,15 +344,15 @@ async fn pods_on_a_node_have_a_grace_period() {
     assert_eq!(bound["spec"]["nodeName"], "node-1");
     assert_eq!(bound["status"]["conditions"][0]["type"], "PodScheduled");
     assert!(bound["status"]["conditions"][0]["observedGeneration"].is_null());
-    let twice = server.post(&format!("{PODS}/p/binding"), binding).await.expect(409);
+    let second_binding = server.post(&format!("{PODS}/p/binding"), binding).await.expect(409);
     assert_eq!(
-        twice["message"],
+        second_binding["message"],
         "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \"node-1\""
     );
 
-    let marked =
+    let terminating =
         server.delete(&format!("{PODS}/p?gracePeriodSeconds=7"), Value::Null).await.expect(200);
-    assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 7);
+    assert_eq!(terminating["metadata"]["deletionGracePeriodSeconds"], 7);
     server.delete(&format!("{PODS}/p"), json!({"gracePeriodSeconds": 0})).await.expect(200);
     server.get(&format!("{PODS}/p")).await.expect(404);
 }
@@ -356,12 +365,12 @@ async fn a_collection_is_deleted_by_selector() {
         map["metadata"]["labels"] = json!({"keep": if name == "b" { "yes" } else { "no" }});
         server.post(MAPS, map).await.expect(201);
     }
-    let gone =
+    let deleted =
         server.delete(&format!("{MAPS}?labelSelector=keep%3Dno"), Value::Null).await.expect(200);
-    assert_eq!(gone["items"].as_array().unwrap().len(), 2);
-    let left = server.get(MAPS).await.expect(200);
-    assert_eq!(left["items"][0]["metadata"]["name"], "b");
-    assert_eq!(left["items"].as_array().unwrap().len(), 1);
+    assert_eq!(deleted["items"].as_array().unwrap().len(), 2);
+    let remaining = server.get(MAPS).await.expect(200);
+    assert_eq!(remaining["items"][0]["metadata"]["name"], "b");
+    assert_eq!(remaining["items"].as_array().unwrap().len(), 1);
 }
 
 #[tokio::test]
@@ -369,21 +378,21 @@ async fn a_dry_run_writes_nothing() {
     let server = start().await;
     // The revisions of all objects. The store's own revision also includes writes of the
     // server's background tasks.
-    let maps = async || server.get(MAPS).await.expect(200)["items"].clone();
-    let before = maps().await;
-    let shown = server.post(&format!("{MAPS}?dryRun=All"), configmap("dry")).await.expect(201);
-    assert_eq!(shown["metadata"]["name"], "dry");
+    let list_configmaps = async || server.get(MAPS).await.expect(200)["items"].clone();
+    let before = list_configmaps().await;
+    let dry_run = server.post(&format!("{MAPS}?dryRun=All"), configmap("dry")).await.expect(201);
+    assert_eq!(dry_run["metadata"]["name"], "dry");
     server.get(&format!("{MAPS}/dry")).await.expect(404);
-    assert_eq!(maps().await, before);
+    assert_eq!(list_configmaps().await, before);
     server.post(MAPS, configmap("dry")).await.expect(201);
-    let after = maps().await;
+    let after = list_configmaps().await;
     assert_ne!(after, before);
     let uri = format!("{MAPS}/dry?dryRun=All");
     let patched = server.patch(&uri, "merge-patch", json!({"data": {"x": "y"}})).await.expect(200);
     assert_eq!(patched["data"]["x"], "y");
     server.delete(&uri, Value::Null).await.expect(200);
     server.post(&format!("{MAPS}?dryRun=All"), configmap("dry")).await.expect(409);
-    assert_eq!(maps().await, after);
+    assert_eq!(list_configmaps().await, after);
 }
 
 #[tokio::test]
@@ -401,13 +410,13 @@ async fn status_and_scale_write_only_their_part() {
 
     let scale = server.get(&format!("{uri}/scale")).await.expect(200);
     assert_eq!(scale["status"], json!({"replicas": 2, "selector": "app=s"}));
-    let mut more = scale.clone();
-    more["spec"]["replicas"] = json!(4);
+    let mut scaled_up = scale.clone();
+    scaled_up["spec"]["replicas"] = json!(4);
     assert_eq!(
-        server.put(&format!("{uri}/scale"), more.clone()).await.expect(200)["spec"]["replicas"],
+        server.put(&format!("{uri}/scale"), scaled_up.clone()).await.expect(200)["spec"]["replicas"],
         4
     );
-    server.put(&format!("{uri}/scale"), more).await.expect(409);
+    server.put(&format!("{uri}/scale"), scaled_up).await.expect(409);
     let patch = json!({"spec": {"replicas": 0}});
     server.patch(&format!("{uri}/scale"), "merge-patch", patch).await.expect(200);
     let stored = server.get(&uri).await.expect(200);
@@ -422,16 +431,16 @@ async fn status_and_scale_write_only_their_part() {
 #[tokio::test]
 async fn namespaces_are_deleted_in_two_steps() {
     let server = start().await;
-    let made =
+    let created =
         server.post("/api/v1/namespaces", json!({"metadata": {"name": "temp"}})).await.expect(201);
-    assert_eq!(made["spec"]["finalizers"], json!(["kubernetes"]));
-    assert_eq!(made["status"]["phase"], "Active");
+    assert_eq!(created["spec"]["finalizers"], json!(["kubernetes"]));
+    assert_eq!(created["status"]["phase"], "Active");
     let uri = "/api/v1/namespaces/temp";
-    let marked = server.delete(uri, Value::Null).await.expect(200);
-    assert_eq!(marked["status"]["phase"], "Terminating");
+    let terminating = server.delete(uri, Value::Null).await.expect(200);
+    assert_eq!(terminating["status"]["phase"], "Terminating");
     let refused = server.post("/api/v1/namespaces/temp/configmaps", configmap("late")).await;
     assert_eq!(refused.code, 403, "{}", refused.body);
-    let mut finalized = marked;
+    let mut finalized = terminating;
     finalized["spec"]["finalizers"] = json!([]);
     server.put(&format!("{uri}/finalize"), finalized).await.expect(200);
     server.get(uri).await.expect(404);
@@ -446,24 +455,24 @@ async fn services_get_unique_addresses() {
         let server = &server;
         async move { server.post(uri, service(&format!("s{n}"))).await.expect(201) }
     });
-    let made = futures::future::join_all(creates).await;
+    let created = futures::future::join_all(creates).await;
     let addresses: std::collections::HashSet<String> =
-        made.iter().map(|s| s["spec"]["clusterIP"].to_string()).collect();
+        created.iter().map(|service| service["spec"]["clusterIP"].to_string()).collect();
     let ports: std::collections::HashSet<String> =
-        made.iter().map(|s| s["spec"]["ports"][0]["nodePort"].to_string()).collect();
+        created.iter().map(|service| service["spec"]["ports"][0]["nodePort"].to_string()).collect();
     assert_eq!((addresses.len(), ports.len()), (20, 20));
 
-    let mut same = service("same");
-    same["spec"]["clusterIP"] = made[0]["spec"]["clusterIP"].clone();
-    let message = server.post(uri, same.clone()).await.expect(422)["message"].to_string();
+    let mut same_address = service("same");
+    same_address["spec"]["clusterIP"] = created[0]["spec"]["clusterIP"].clone();
+    let message = server.post(uri, same_address.clone()).await.expect(422)["message"].to_string();
     assert!(message.contains("provided IP is already allocated"), "{message}");
     server.delete(&format!("{uri}/s0"), Value::Null).await.expect(200);
-    server.post(uri, same).await.expect(201);
+    server.post(uri, same_address).await.expect(201);
 
     // An update that omits them keeps them.
-    let kept = server.put(&format!("{uri}/s1"), service("s1")).await.expect(200);
-    assert_eq!(kept["spec"]["clusterIP"], made[1]["spec"]["clusterIP"]);
-    assert_eq!(kept["spec"]["ports"][0]["nodePort"], made[1]["spec"]["ports"][0]["nodePort"]);
+    let updated = server.put(&format!("{uri}/s1"), service("s1")).await.expect(200);
+    assert_eq!(updated["spec"]["clusterIP"], created[1]["spec"]["clusterIP"]);
+    assert_eq!(updated["spec"]["ports"][0]["nodePort"], created[1]["spec"]["ports"][0]["nodePort"]);
 }
 
 #[tokio::test]
@@ -489,9 +498,9 @@ async fn qos_class_includes_requests_from_a_limit_range() {
     let limits = json!([{"type": "Container", "default": {"cpu": "1", "memory": "64Mi"}}]);
     let range = json!({"metadata": {"name": "l"}, "spec": {"limits": limits}});
     server.post("/api/v1/namespaces/default/limitranges", range).await.expect(201);
-    let made = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
-    assert_eq!(made["status"]["qosClass"], "Guaranteed", "{}", made["spec"]["containers"]);
-    assert_eq!(made["status"]["conditions"], Value::Null);
+    let created = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
+    assert_eq!(created["status"]["qosClass"], "Guaranteed", "{}", created["spec"]["containers"]);
+    assert_eq!(created["status"]["conditions"], Value::Null);
 }
 
 #[tokio::test]
@@ -499,12 +508,12 @@ async fn new_gated_pods_have_a_scheduling_condition() {
     let server = start().await;
     let mut gated = pod("p");
     gated["spec"]["schedulingGates"] = json!([{"name": "example.com/wait"}]);
-    let made = server.post("/api/v1/namespaces/default/pods", gated).await.expect(201);
-    let told = &made["status"]["conditions"];
-    assert_eq!(told[0]["type"], "PodScheduled", "{told}");
-    assert_eq!(told[0]["status"], "False");
-    assert_eq!(told[0]["reason"], "SchedulingGated");
-    assert_eq!(told[0]["lastTransitionTime"], made["metadata"]["creationTimestamp"]);
+    let created = server.post("/api/v1/namespaces/default/pods", gated).await.expect(201);
+    let conditions = &created["status"]["conditions"];
+    assert_eq!(conditions[0]["type"], "PodScheduled", "{conditions}");
+    assert_eq!(conditions[0]["status"], "False");
+    assert_eq!(conditions[0]["reason"], "SchedulingGated");
+    assert_eq!(conditions[0]["lastTransitionTime"], created["metadata"]["creationTimestamp"]);
 }
 
 #[tokio::test]
@@ -513,9 +522,9 @@ async fn evictions_respect_the_disruption_budget() {
     let pods = "/api/v1/namespaces/default/pods";
     let ready = json!([{"type": "Ready", "status": "True"}]);
     for name in ["a", "b"] {
-        let mut one = pod(name);
-        one["metadata"]["labels"] = json!({"app": "web"});
-        server.post(pods, one).await.expect(201);
+        let mut web_pod = pod(name);
+        web_pod["metadata"]["labels"] = json!({"app": "web"});
+        server.post(pods, web_pod).await.expect(201);
         let status = json!({"status": {"phase": "Running", "conditions": ready}});
         server.patch(&format!("{pods}/{name}/status"), "merge-patch", status).await.expect(200);
     }
@@ -547,11 +556,11 @@ async fn evictions_respect_the_disruption_budget() {
     server.get(&format!("{pods}/b")).await.expect(200);
     server.get(&format!("{pods}/a")).await.expect(404);
 
-    let web = format!("{budgets}/web");
+    let budget_uri = format!("{budgets}/web");
     let recounted = json!({"status": {"disruptionsAllowed": 1}});
-    server.patch(&format!("{web}/status"), "merge-patch", recounted).await.expect(200);
+    server.patch(&format!("{budget_uri}/status"), "merge-patch", recounted).await.expect(200);
     evict("b", "").await.expect(201);
-    let budget = server.get(&web).await.expect(200);
+    let budget = server.get(&budget_uri).await.expect(200);
     assert_eq!((&budget["kind"], &budget["spec"]), (&json!("PodDisruptionBudget"), &spec));
 }
 
@@ -573,13 +582,16 @@ async fn a_resource_version_of_zero_counts_as_unset() {
         map["metadata"]["resourceVersion"] = json!(version);
         server.post(MAPS, map).await.expect(201);
     }
-    let one = format!("{MAPS}/zero");
+    let configmap_uri = format!("{MAPS}/zero");
     let mut map = configmap("zero");
     map["metadata"]["resourceVersion"] = json!("0");
     map["data"]["k"] = json!("put");
-    assert_eq!(server.put(&one, map).await.expect(200)["data"]["k"], "put");
+    assert_eq!(server.put(&configmap_uri, map).await.expect(200)["data"]["k"], "put");
     let patch = json!({"metadata": {"resourceVersion": "0"}, "data": {"k": "patched"}});
-    assert_eq!(server.patch(&one, "merge-patch", patch).await.expect(200)["data"]["k"], "patched");
+    assert_eq!(
+        server.patch(&configmap_uri, "merge-patch", patch).await.expect(200)["data"]["k"],
+        "patched"
+    );
 }
 
 #[tokio::test]
@@ -599,8 +611,8 @@ async fn large_bodies_get_the_same_response() {
     let server = start().await;
     let mut map = configmap("large");
     map["data"]["k"] = json!("x".repeat(500_000));
-    let made = server.post(MAPS, map.clone()).await.expect(201);
-    assert_eq!(made["data"], map["data"]);
+    let created = server.post(MAPS, map.clone()).await.expect(201);
+    assert_eq!(created["data"], map["data"]);
     map["data"] = json!({"k": "x".repeat(1 << 20), "l": "y"});
     let refused = server.put(&format!("{MAPS}/large"), map).await.expect(422);
     assert_eq!(refused["reason"], "Invalid");

@@ -18,10 +18,10 @@ use crate::error::ApiError;
 pub const PATH: &str = "/skiff/v1/backup";
 
 /// Starts a backup that contains all acknowledged writes.
-pub(crate) async fn answer(store: &Store) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn stream_backup(store: &Store) -> Result<Response<Body>, ApiError> {
     let backup = store.backup().await?;
     let mut response = Response::new(Body::from_stream(futures::stream::iter(backup)));
-    let kind = HeaderValue::from_static("application/octet-stream");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/octet-stream");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(response)
 }

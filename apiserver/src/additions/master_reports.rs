@@ -21,10 +21,10 @@ use crate::pki::Pki;
 pub const PATH: &str = "/skiff/v1/masters";
 
 /// Time-out for another master's report.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for which a slow sync is reported.
-const RECENT: Duration = Duration::from_secs(300);
+const SLOW_SYNC_MAX_AGE: Duration = Duration::from_secs(300);
 
 /// The report of one master.
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,24 +75,24 @@ pub struct Backups {
 }
 
 /// Makes and collects reports.
-pub(crate) struct Reports {
+pub(crate) struct MasterReports {
     store: Store,
     pki: Arc<Pki>,
-    own: SocketAddr,
+    local_address: SocketAddr,
     /// Those without volumes, and those with them.
     backups: Mutex<[Option<Backups>; 2]>,
 }
 
-impl Reports {
-    pub(crate) fn new(store: Store, pki: Arc<Pki>, own: SocketAddr) -> Self {
-        Self { store, pki, own, backups: Mutex::default() }
+impl MasterReports {
+    pub(crate) fn new(store: Store, pki: Arc<Pki>, local_address: SocketAddr) -> Self {
+        Self { store, pki, local_address, backups: Mutex::default() }
     }
 
     pub(crate) fn set_backups(&self, has_volumes: bool, backups: Backups) {
         self.backups.lock()[usize::from(has_volumes)] = Some(backups);
     }
 
-    pub(crate) fn metrics(&self) -> [Family; 2] {
+    pub(crate) fn backup_metrics(&self) -> [Family; 2] {
         let mut failed =
             Family::gauge("skiff_backup_failed", "Whether the latest scheduled backup has failed.");
         let mut time = Family::gauge(
@@ -107,13 +107,15 @@ impl Reports {
         [failed, time]
     }
 
-    pub(crate) fn own(&self) -> Report {
+    pub(crate) fn local_report(&self) -> Report {
         let id = self.store.stats().member;
         let member = self.store.members().into_iter().find(|member| member.id == id);
-        let slow_sync = self.store.slow_sync().filter(|sync| sync.ended.elapsed() < RECENT);
+        let slow_sync =
+            self.store.slow_sync().filter(|sync| sync.ended.elapsed() < SLOW_SYNC_MAX_AGE);
         let [backups, volume_backups] = self.backups.lock().clone();
         Report {
-            name: member.map_or_else(|| self.own.to_string(), |member| member.contact.name),
+            name: member
+                .map_or_else(|| self.local_address.to_string(), |member| member.contact.name),
             slow_sync: slow_sync.map(|sync| SlowSync {
                 seconds: sync.took.as_secs_f32(),
                 seconds_ago: sync.ended.elapsed().as_secs() as u32,
@@ -124,17 +126,20 @@ impl Reports {
     }
 
     /// The reports of this master and of the others that answer.
-    pub(crate) async fn all(&self) -> Vec<Report> {
-        let id = self.store.stats().member;
-        let others = masters::known(&self.store).into_iter().filter(|other| other.0 != id);
-        let reports = join_all(Vec::from_iter(others.map(|(_, at, _)| self.ask(at)))).await;
-        std::iter::once(self.own()).chain(reports.into_iter().flatten()).collect()
+    pub(crate) async fn collect_all_reports(&self) -> Vec<Report> {
+        let local_id = self.store.stats().member;
+        let other_masters =
+            masters::known_masters(&self.store).into_iter().filter(|(id, ..)| *id != local_id);
+        let requests = other_masters.map(|(_, address, _)| self.fetch_report(address));
+        let reports = join_all(Vec::from_iter(requests)).await;
+        std::iter::once(self.local_report()).chain(reports.into_iter().flatten()).collect()
     }
 
-    async fn ask(&self, master: SocketAddr) -> Option<Report> {
+    async fn fetch_report(&self, master: SocketAddr) -> Option<Report> {
         let request = http::Request::get(masters::OWN_REPORT_PATH).body(Vec::new()).ok()?;
         let client = self.pki.master_client(master).ok()?;
-        let text = tokio::time::timeout(TIMEOUT, client.request_text(request)).await.ok()?.ok()?;
+        let text =
+            tokio::time::timeout(FETCH_TIMEOUT, client.request_text(request)).await.ok()?.ok()?;
         serde_json::from_str(&text).ok()
     }
 }

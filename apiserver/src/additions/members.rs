@@ -29,10 +29,10 @@ use skiff_store::{Change, Contact, MAX_VOTERS, MemberStatus, Store, StoreError};
 use crate::config::Config;
 use crate::error::ApiError;
 pub use crate::masters::JOIN_PATH;
-use crate::masters::can_read;
+use crate::masters::can_read_from_store;
 use crate::pki::encryption_key::HISTORY;
 use crate::pki::{self, files};
-use crate::request::response::json;
+use crate::request::response::ok_json_response;
 use crate::stored::object;
 use crate::stored::object_keys;
 
@@ -40,15 +40,15 @@ use crate::stored::object_keys;
 pub const MEMBERS_PATH: &str = "/skiff/v1/members";
 
 /// Greatest length of a body in bytes.
-const LIMIT: usize = 16 << 10;
+const MAX_BODY_BYTES: usize = 16 << 10;
 
 /// Attempts to change a group that is busy, and the pause between them. It is busy
 /// while its leader hands over or another change is in progress.
-const TRIES: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(250);
+const MAX_RETRIES: u32 = 20;
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Longer than the time between two heartbeats of a node.
-const HEARTBEAT: std::time::Duration = std::time::Duration::from_secs(1000);
+const MAX_HEARTBEAT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1000);
 
 /// State of the group, as seen by one member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -186,41 +186,45 @@ pub struct JoinAnswer {
 const SHARED_KEYS: [&str; 4] = ["ca.crt", "ca.key", "sa.key", "sealing.key"];
 
 /// Answers requests for these paths; `None` for other paths.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     method: &Method,
     path: &str,
     body: Body,
     store: &Store,
     config: &Config,
 ) -> Option<Result<Response<Body>, ApiError>> {
-    let rest = match path.strip_prefix(MEMBERS_PATH) {
-        Some(rest) if rest.is_empty() || rest.starts_with('/') => rest,
+    let subpath = match path.strip_prefix(MEMBERS_PATH) {
+        Some(subpath) if subpath.is_empty() || subpath.starts_with('/') => subpath,
         _ if path == JOIN_PATH && *method == Method::POST => {
-            return Some(join(body, store, config).await);
+            return Some(handle_join_request(body, store, config).await);
         }
         _ => return None,
     };
-    let parts: Vec<&str> = rest.split('/').skip(1).collect();
-    let id = |text: &str| {
+    let segments: Vec<&str> = subpath.split('/').skip(1).collect();
+    let parse_id = |text: &str| {
         text.parse::<u64>().map_err(|_| ApiError::bad_request("a member's id is a number"))
     };
-    let answer = async {
-        match (method, &parts[..]) {
-            (&Method::GET, []) => return json(&status(store).await),
-            (&Method::DELETE, [member]) => remove(store, id(member)?).await?,
+    let response = async {
+        match (method, &segments[..]) {
+            (&Method::GET, []) => return ok_json_response(&read_group_status(store).await),
+            (&Method::DELETE, [member]) => remove(store, parse_id(member)?).await?,
             (&Method::POST, [member, "promote"]) => {
-                apply(store, Change::Promote { id: id(member)?, replaces: None }).await?;
+                apply_membership_change(
+                    store,
+                    Change::Promote { id: parse_id(member)?, replaces: None },
+                )
+                .await?;
             }
             _ => return Err(ApiError::method_not_allowed()),
         }
-        json(&group(store))
+        ok_json_response(&describe_raft_group(store))
     };
-    Some(answer.await)
+    Some(response.await)
 }
 
 /// Removes a member, which may be this one. On success the others go on without it.
 pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
-    match apply(store, Change::Remove { id }).await {
+    match apply_membership_change(store, Change::Remove { id }).await {
         // A survivor has told this member, before the change arrived here.
         Err(StoreError::Removed) if id == store.stats().member => Ok(()),
         result => result.map(drop),
@@ -231,21 +235,22 @@ pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
 /// leaders of all releases follow.
 pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
     let id = store.stats().member;
-    let mut changed = store.members_changed();
+    let mut members_changed_rx = store.members_changed();
     while !store.is_etcd() {
         let members = store.members();
-        let is_full = members.iter().filter(|member| member.voter).count() >= MAX_VOTERS;
+        let has_max_voters = members.iter().filter(|member| member.voter).count() >= MAX_VOTERS;
         match members.into_iter().find(|member| member.id == id) {
-            Some(own) if own.voter || own.contact.promote && is_full => break,
-            Some(own) if !own.contact.promote => {
-                let contact = Contact { promote: true, ..own.contact };
-                match apply(store, Change::Contact { id, contact }).await {
-                    Err(error) if error.is_retryable() => tokio::time::sleep(PAUSE).await,
-                    asked => _ = asked?,
+            Some(member) if member.voter || member.contact.promote && has_max_voters => break,
+            Some(member) if !member.contact.promote => {
+                let contact = Contact { promote: true, ..member.contact };
+                match apply_membership_change(store, Change::Contact { id, contact }).await {
+                    Ok(_) => {}
+                    Err(error) if error.is_retryable() => tokio::time::sleep(RETRY_PAUSE).await,
+                    Err(error) => return Err(error),
                 }
             }
             _ => tokio::select! {
-                _ = changed.changed() => {}
+                _ = members_changed_rx.changed() => {}
                 error = store.failed() => return Err(error),
             },
         }
@@ -253,29 +258,29 @@ pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-async fn status(store: &Store) -> GroupStatus {
+async fn read_group_status(store: &Store) -> GroupStatus {
     let has_leader = store.leadership().borrow().leader.is_some();
-    let has_quorum = Some(has_leader && can_read(store).await);
+    let has_quorum = Some(has_leader && can_read_from_store(store).await);
     let last_index = Some(store.stats().last_index);
     let last_term = Some(store.last_term());
-    GroupStatus { group: group(store), last_index, last_term, has_quorum }
+    GroupStatus { group: describe_raft_group(store), last_index, last_term, has_quorum }
 }
 
 /// Changes the group. Retries while it is busy.
-async fn apply(store: &Store, change: Change) -> Result<u64, StoreError> {
-    let mut tries = 0;
+async fn apply_membership_change(store: &Store, change: Change) -> Result<u64, StoreError> {
+    let mut retries = 0;
     loop {
         match store.change_members(change.clone()).await {
-            Err(StoreError::MembershipBusy(_)) if tries < TRIES => {
-                tries += 1;
-                tokio::time::sleep(PAUSE).await;
+            Err(StoreError::MembershipBusy(_)) if retries < MAX_RETRIES => {
+                retries += 1;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             result => return result,
         }
     }
 }
 
-fn group(store: &Store) -> Group {
+fn describe_raft_group(store: &Store) -> Group {
     let stats = store.stats();
     Group {
         member: if store.is_etcd() { 0 } else { stats.member },
@@ -304,63 +309,72 @@ impl From<MemberStatus> for Member {
     }
 }
 
-async fn join(body: Body, store: &Store, config: &Config) -> Result<Response<Body>, ApiError> {
+async fn handle_join_request(
+    body: Body,
+    store: &Store,
+    config: &Config,
+) -> Result<Response<Body>, ApiError> {
     let MasterJoin { join, asks_for_vote, takes_address } =
-        serde_json::from_slice(&read(body).await?)
+        serde_json::from_slice(&read_request_body(body).await?)
             .map_err(|error| ApiError::bad_request(format!("not a request to join: {error}")))?;
     let NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node } = join;
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
         return Err(ApiError::bad_request("the address of a master is HOST:PORT"));
     }
     if runs_node {
-        check_node_name(&request, store).await?;
+        check_node_name_is_free(&request, store).await?;
     }
     // A master without its keys adds no member.
-    shared_keys(&config.data_dir)?;
+    read_shared_keys(&config.data_dir)?;
     store.snapshot_latest().await?;
     for MemberStatus { id, contact, voter, leader, .. } in store.members() {
-        let is_there = contact.address == request.address;
-        let is_living = leader || id == store.stats().member;
-        if is_there && (is_living || voter && !takes_address) {
-            let way_out = match is_living {
+        let has_same_address = contact.address == request.address;
+        let is_known_alive = leader || id == store.stats().member;
+        if has_same_address && (is_known_alive || voter && !takes_address) {
+            let advice = match is_known_alive {
                 true => "give this master its own address with --node-ip".to_owned(),
                 false => format!("if it is lost, run `skiff member remove {id}` on another master"),
             };
-            let why = format!("member {id} is at {} already; {way_out}", contact.address);
-            return Err(StoreError::Membership(why).into());
+            let message = format!("member {id} is at {} already; {advice}", contact.address);
+            return Err(StoreError::Membership(message).into());
         }
         // A learner may be left from an attempt whose answer was lost.
-        if is_there || !voter && Some(id) == replaces {
-            apply(store, Change::Remove { id }).await?;
+        if has_same_address || !voter && Some(id) == replaces {
+            apply_membership_change(store, Change::Remove { id }).await?;
         }
     }
     let contact = Contact { address: request.address, name: request.name, promote: !asks_for_vote };
-    let id = apply(store, Change::AddLearner { id: 0, contact }).await?;
+    let id = apply_membership_change(store, Change::AddLearner { id: 0, contact }).await?;
     // Read now, they include the key of any rotation that did not wait for the new member.
-    let keys = shared_keys(&config.data_dir)?;
+    let keys = read_shared_keys(&config.data_dir)?;
     let cluster_cidr = config.cluster_cidr;
     let service_cidr = config.service_cidr;
-    json(&JoinAnswer { id, keys, cluster_cidr, service_cidr })
+    ok_json_response(&JoinAnswer { id, keys, cluster_cidr, service_cidr })
 }
 
 /// Refuses the name of a living node at another address: both machines would run its pods.
-async fn check_node_name(request: &JoinRequest, store: &Store) -> Result<(), ApiError> {
+async fn check_node_name_is_free(request: &JoinRequest, store: &Store) -> Result<(), ApiError> {
     let key = object_keys::object("", "nodes", "", &request.name);
     let snapshot = store.snapshot_latest().await?;
     let Some(entry) = snapshot.get(&key) else { return Ok(()) };
     // A node that has been silent since a restore or a recovery is Ready only in the old state.
-    let lease =
+    let lease_key =
         object_keys::object("coordination.k8s.io", "leases", "kube-node-lease", &request.name);
-    let passed = snapshot.get(&lease).map(|lease| snapshot.revision().0.abs_diff(lease.modified.0));
-    if passed.is_some_and(|passed| skiff_api::restore::is_leap(passed, HEARTBEAT)) {
+    let revisions_since_heartbeat =
+        snapshot.get(&lease_key).map(|lease| snapshot.revision().0.abs_diff(lease.modified.0));
+    let is_silent_since_restore = revisions_since_heartbeat
+        .is_some_and(|revisions| skiff_api::restore::is_leap(revisions, MAX_HEARTBEAT_INTERVAL));
+    if is_silent_since_restore {
         return Ok(());
     }
     let status = &object::decode_entry(&entry)?["status"];
-    let own = request.address.parse::<SocketAddr>().ok().map(|own| own.ip().to_string());
-    let is_ready = |one: &Value| one["type"] == "Ready" && one["status"] == "True";
-    let is_own = |one: &Value| one["address"].as_str() == own.as_deref();
+    let joining_ip =
+        request.address.parse::<SocketAddr>().ok().map(|address| address.ip().to_string());
+    let is_ready =
+        |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
+    let is_joining_ip = |address: &Value| address["address"].as_str() == joining_ip.as_deref();
     if items(&status["conditions"]).iter().any(is_ready)
-        && !items(&status["addresses"]).iter().any(is_own)
+        && !items(&status["addresses"]).iter().any(is_joining_ip)
     {
         let why = "this node is Ready at another address; if it is this machine, give that address \
                    with --node-ip, and else choose another --node-name";
@@ -369,11 +383,11 @@ async fn check_node_name(request: &JoinRequest, store: &Store) -> Result<(), Api
     Ok(())
 }
 
-pub(super) fn is_shared_key(name: &str) -> bool {
+pub(super) fn is_shared_key_file(name: &str) -> bool {
     SHARED_KEYS.contains(&name) || name == HISTORY
 }
 
-pub(super) fn shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
+pub(super) fn read_shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
     let dir = pki::dir(data_dir);
     let read = |name: &str| match files::read(&dir.join(name)) {
         Ok(Some(text)) => Ok((name.to_owned(), text)),
@@ -392,7 +406,7 @@ pub fn save_keys(data_dir: &Path, keys: &[(String, String)]) -> Result<(), pki::
     let (certificates, secrets): (Vec<_>, Vec<_>) =
         keys.iter().partition(|(name, _)| name.ends_with(".crt"));
     for (name, text) in secrets.into_iter().chain(certificates) {
-        if !is_shared_key(name) {
+        if !is_shared_key_file(name) {
             continue;
         }
         let public = name.ends_with(".crt");
@@ -402,8 +416,8 @@ pub fn save_keys(data_dir: &Path, keys: &[(String, String)]) -> Result<(), pki::
     Ok(())
 }
 
-async fn read(body: Body) -> Result<Bytes, ApiError> {
-    let bytes = axum::body::to_bytes(body, LIMIT).await;
+async fn read_request_body(body: Body) -> Result<Bytes, ApiError> {
+    let bytes = axum::body::to_bytes(body, MAX_BODY_BYTES).await;
     bytes.map_err(|_| ApiError::bad_request("the request body could not be read"))
 }
 
@@ -411,8 +425,14 @@ async fn read(body: Body) -> Result<Bytes, ApiError> {
 mod tests {
     use super::*;
 
-    async fn ask(store: &Store, config: &Config, method: Method, path: &str, body: &str) -> u16 {
-        match answer(&method, path, Body::from(body.to_owned()), store, config).await {
+    async fn status_code_of_request(
+        store: &Store,
+        config: &Config,
+        method: Method,
+        path: &str,
+        body: &str,
+    ) -> u16 {
+        match handle_request(&method, path, Body::from(body.to_owned()), store, config).await {
             None => 0,
             Some(Ok(response)) => response.status().as_u16(),
             Some(Err(error)) => error.into_response().status().as_u16(),
@@ -437,40 +457,60 @@ mod tests {
         ];
         for (method, path, body, expected) in cases {
             let name = format!("{method} {path} {body}");
-            assert_eq!(ask(&store, &config, method, path, body).await, expected, "{name}");
+            assert_eq!(
+                status_code_of_request(&store, &config, method, path, body).await,
+                expected,
+                "{name}"
+            );
         }
-        assert_eq!(group(&store).members.len(), 1);
+        assert_eq!(describe_raft_group(&store).members.len(), 1);
         drop(crate::open_pki(&config).unwrap());
         pki::encryption_key(dir.path()).unwrap();
-        assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, join).await, 200);
-        let joined = group(&store).members;
+        assert_eq!(
+            status_code_of_request(&store, &config, Method::POST, JOIN_PATH, join).await,
+            200
+        );
+        let joined = describe_raft_group(&store).members;
         assert_eq!((joined[1].id, joined[1].voter, &*joined[1].name), (2, false, "two"));
         // The same master repeats its request after a lost response.
-        assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, join).await, 200);
-        let ids: Vec<_> = group(&store).members.iter().map(|member| member.id).collect();
+        assert_eq!(
+            status_code_of_request(&store, &config, Method::POST, JOIN_PATH, join).await,
+            200
+        );
+        let ids: Vec<_> =
+            describe_raft_group(&store).members.iter().map(|member| member.id).collect();
         assert_eq!(ids, [1, 3], "ids are not reused");
         let corrected =
             r#"{"name":"two","address":"10.0.0.3:6443","replaces":3,"asksForVote":true}"#;
         assert!(store.members()[1].contact.promote);
-        assert_eq!(ask(&store, &config, Method::POST, JOIN_PATH, corrected).await, 200);
+        assert_eq!(
+            status_code_of_request(&store, &config, Method::POST, JOIN_PATH, corrected).await,
+            200
+        );
         assert!(!store.members()[1].contact.promote);
-        assert_eq!(ask(&store, &config, Method::DELETE, "/skiff/v1/members/4", "").await, 200);
-        assert_eq!(group(&store).members.len(), 1);
+        assert_eq!(
+            status_code_of_request(&store, &config, Method::DELETE, "/skiff/v1/members/4", "")
+                .await,
+            200
+        );
+        assert_eq!(describe_raft_group(&store).members.len(), 1);
     }
 
     #[tokio::test]
     async fn the_leader_of_two_leaves_and_the_other_goes_on() {
         let stores = Store::memory_group(2, &Default::default()).await.unwrap();
-        assert_eq!(status(&stores[0]).await.has_quorum, Some(false));
-        let led = *stores[0].leadership().wait_for(|now| now.leader.is_some()).await.unwrap();
-        let id = led.leader.unwrap();
+        assert_eq!(read_group_status(&stores[0]).await.has_quorum, Some(false));
+        let leadership =
+            *stores[0].leadership().wait_for(|now| now.leader.is_some()).await.unwrap();
+        let id = leadership.leader.unwrap();
         let leader = &stores[id as usize - 1];
         let other = &stores[id as usize % 2];
         obtain_vote(other).await.unwrap();
         for _ in 0..2 {
             remove(leader, id).await.unwrap();
         }
-        let GroupStatus { group, last_index, last_term, has_quorum } = status(other).await;
+        let GroupStatus { group, last_index, last_term, has_quorum } =
+            read_group_status(other).await;
         assert_eq!((group.members.len(), has_quorum), (1, Some(true)));
         assert_eq!((last_index, last_term), (Some(group.applied_index), Some(group.term)));
     }
@@ -482,14 +522,14 @@ mod tests {
         let config = Config::new(from.path(), ([127, 0, 0, 1], 0).into(), [127, 0, 0, 1].into());
         drop(crate::open_pki(&config).unwrap());
         let key = pki::encryption_key(from.path()).unwrap();
-        let mut keys = shared_keys(from.path()).unwrap();
+        let mut keys = read_shared_keys(from.path()).unwrap();
         keys.push(("../elsewhere".into(), "no".into()));
         save_keys(to.path(), &keys).unwrap();
         assert_eq!(pki::encryption_key(to.path()).unwrap(), key);
         assert!(!to.path().join("elsewhere").exists());
         let joined = Config { data_dir: to.path().to_owned(), ..config.clone() };
-        let ours = crate::open_pki(&config).unwrap();
-        let theirs = crate::open_pki(&joined).unwrap();
-        assert_eq!(ours.ca_pem(), theirs.ca_pem());
+        let original_pki = crate::open_pki(&config).unwrap();
+        let joined_pki = crate::open_pki(&joined).unwrap();
+        assert_eq!(original_pki.ca_pem(), joined_pki.ca_pem());
     }
 }

@@ -23,9 +23,9 @@ use crate::stored::Objects;
 /// Key in the mesh's ConfigMap.
 const LIFETIME_KEY: &str = "certificate-lifetime";
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-const LIFETIME_SECONDS: RangeInclusive<u64> = 10..=720 * 3600;
+const ALLOWED_LIFETIME_SECONDS: RangeInclusive<u64> = 10..=720 * 3600;
 
-pub(crate) fn serves(info: &RequestInfo) -> bool {
+pub(crate) fn is_certificate_request(info: &RequestInfo) -> bool {
     (&*info.subresource, &*info.resource, &*info.api_group, info.verb)
         == ("meshcertificate", "serviceaccounts", "", "create")
 }
@@ -43,7 +43,7 @@ pub(crate) async fn authorize(
             "the gateway gets only its own certificate".to_owned()
         }
         (mesh::USER | gateway::USER, Some(node)) => {
-            if authorizer.runs_account(node, namespace, account).await {
+            if authorizer.node_runs_service_account(node, namespace, account).await {
                 return Ok(());
             }
             format!("no pod on node {node:?} runs with this account")
@@ -54,24 +54,29 @@ pub(crate) async fn authorize(
 }
 
 /// Answers an authorized request.
-pub(crate) async fn answer(
+pub(crate) async fn issue_certificate(
     pki: &Pki,
     objects: &Objects,
     info: &RequestInfo,
     body: Body,
 ) -> Result<Value, ApiError> {
-    let asked: Value = serde_json::from_slice(&read_body(body).await?).unwrap_or_default();
-    let request =
-        CertificateSigningRequestParams::from_pem(text(&asked["request"])).map_err(|error| {
+    let request_body: Value = serde_json::from_slice(&read_body(body).await?).unwrap_or_default();
+    let request = CertificateSigningRequestParams::from_pem(text(&request_body["request"]))
+        .map_err(|error| {
             ApiError::bad_request(format!("request must be a signed PKCS #10 in PEM: {error}"))
         })?;
     let settings = objects.get("", "configmaps", mesh::NAMESPACE, mesh::NAME).unwrap_or_default();
-    let lifetime = lifetime(settings["data"][LIFETIME_KEY].as_str());
+    let lifetime = lifetime_or_default(settings["data"][LIFETIME_KEY].as_str());
     let id = mesh::spiffe_id(&info.namespace, &info.name);
-    let authority = pki::mesh::authority(pki.ca()).map_err(internal)?;
+    let authority = pki::mesh::derive_mesh_ca(pki.ca()).map_err(internal)?;
     // Only the key comes from the request.
-    let certificate =
-        pki::mesh::sign(&authority, &request.public_key, &id, lifetime, skiff_clock::now());
+    let certificate = pki::mesh::issue_spiffe_certificate(
+        &authority,
+        &request.public_key,
+        &id,
+        lifetime,
+        skiff_clock::now(),
+    );
     Ok(json!({
         "certificate": certificate.map_err(internal)?,
         "roots": authority.certificate_pem(),
@@ -80,13 +85,16 @@ pub(crate) async fn answer(
 }
 
 /// A mistake in the setting must not stop renewals.
-fn lifetime(setting: Option<&str>) -> Duration {
+fn lifetime_or_default(setting: Option<&str>) -> Duration {
     match setting.map(skiff_duration::parse_lenient) {
         None => DEFAULT_LIFETIME,
-        Some(Some(time)) if LIFETIME_SECONDS.contains(&time.as_secs()) => time,
+        Some(Some(time)) if ALLOWED_LIFETIME_SECONDS.contains(&time.as_secs()) => time,
         Some(_) => {
-            let of = format!("ConfigMap {}/{}", mesh::NAMESPACE, mesh::NAME);
-            tracing::warn!(setting, "{LIFETIME_KEY} in {of} must be 10s to 720h; using 24h");
+            let config_map = format!("ConfigMap {}/{}", mesh::NAMESPACE, mesh::NAME);
+            tracing::warn!(
+                setting,
+                "{LIFETIME_KEY} in {config_map} must be 10s to 720h; using 24h"
+            );
             DEFAULT_LIFETIME
         }
     }

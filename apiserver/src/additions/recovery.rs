@@ -18,14 +18,14 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 use skiff_store::{BackupError, Store, key_id};
 
-use super::members::{is_shared_key, shared_keys};
-use crate::pki::encryption_key::{self, decode};
+use super::members::{is_shared_key_file, read_shared_keys};
+use crate::pki::encryption_key::{self, decode_base64_key};
 
 /// The master's copy of the key, in its data directory.
 pub const KEY_FILE: &str = "recovery.key";
 
 /// Bytes that are read of a key file, which may be a backup by mistake.
-const MAX_FILE: u64 = 16 << 10;
+const MAX_KEY_FILE_BYTES: u64 = 16 << 10;
 
 /// An error with a recovery key or with the keys in a backup.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +103,7 @@ pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
     let data_dir = data_dir.to_owned();
     store.set_recovery_source(Arc::new(move |needed| {
         // The objects alone are better than no backup, and the lack of the key is reported.
-        collect(&data_dir, &settings, needed).unwrap_or_else(|error| {
+        collect_recovery_data(&data_dir, &settings, needed).unwrap_or_else(|error| {
             tracing::error!(error = skiff_client::chain(&error), "this backup holds no keys");
             None
         })
@@ -115,8 +115,11 @@ impl RecoveryKey {
     pub fn create(file: &Path) -> Result<Self, RecoveryError> {
         let key = Self(rand::random());
         let create = || {
-            let mut new = File::options().write(true).create_new(true).mode(0o600).open(file)?;
-            let written = new.write_all(key.text().as_bytes()).and_then(|()| new.sync_all());
+            let mut new_file =
+                File::options().write(true).create_new(true).mode(0o600).open(file)?;
+            let written = new_file
+                .write_all(key.to_file_content().as_bytes())
+                .and_then(|()| new_file.sync_all());
             written.inspect_err(|_| drop(std::fs::remove_file(file)))?;
             skiff_files::sync_parent(file)
         };
@@ -127,11 +130,12 @@ impl RecoveryKey {
     /// Reads a key file in UTF-8 or UTF-16. White space and comments after `#` are ignored.
     pub fn read(file: &Path) -> Result<Self, RecoveryError> {
         let mut bytes = Vec::new();
-        let read = File::open(file).and_then(|open| open.take(MAX_FILE).read_to_end(&mut bytes));
+        let read = File::open(file)
+            .and_then(|opened_file| opened_file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes));
         read.map_err(|error| RecoveryError::Read(file.into(), error))?;
         let text = skiff_yaml::decode(&bytes).unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split('#').next());
-        let key = decode(&String::from_iter(lines.flat_map(str::split_whitespace)));
+        let key = decode_base64_key(&String::from_iter(lines.flat_map(str::split_whitespace)));
         key.map(Self).ok_or_else(|| RecoveryError::NotAKey(file.into()))
     }
 
@@ -147,9 +151,13 @@ impl RecoveryKey {
     pub fn save(&self, data_dir: &Path) -> Result<(), RecoveryError> {
         let file = data_dir.join(KEY_FILE);
         let save = || {
-            skiff_files::replace(&file, self.text().as_bytes(), skiff_files::Access::Private)?;
+            skiff_files::replace(
+                &file,
+                self.to_file_content().as_bytes(),
+                skiff_files::Access::Private,
+            )?;
             // Root may act for a master that runs as another user.
-            let owner = crate::pki::dir(data_dir).metadata().ok().map(|keys| keys.uid());
+            let owner = crate::pki::dir(data_dir).metadata().ok().map(|metadata| metadata.uid());
             std::os::unix::fs::lchown(&file, owner, None)
         };
         save().map_err(|error| RecoveryError::Write(file, error))
@@ -166,10 +174,12 @@ impl RecoveryKey {
             let needed = skiff_store::recovery_key_id(backup)?.ok_or(RecoveryError::Keyless)?;
             return Err(RecoveryError::OtherKey { needed, given: self.id() });
         };
-        Ok(serde_json::from_slice::<Saved>(&data).map_err(|_| unreadable())?.into_bundle())
+        Ok(serde_json::from_slice::<Saved>(&data)
+            .map_err(|_| unreadable_keys_error())?
+            .into_bundle())
     }
 
-    fn text(&self) -> String {
+    fn to_file_content(&self) -> String {
         format!("{}\n", BASE64_STANDARD.encode(self.0))
     }
 }
@@ -179,22 +189,23 @@ impl Bundle {
     pub fn sealing_keys(&self) -> Result<Vec<[u8; 32]>, RecoveryError> {
         let text = |name| str::from_utf8(self.pki.get(name)?).ok();
         let history = text(encryption_key::HISTORY).unwrap_or_default().split_whitespace();
-        let all = [text(encryption_key::FILE).unwrap_or_default()].into_iter().chain(history);
-        all.map(|line| decode(line).ok_or_else(unreadable)).collect()
+        let encoded_keys =
+            [text(encryption_key::FILE).unwrap_or_default()].into_iter().chain(history);
+        encoded_keys.map(|line| decode_base64_key(line).ok_or_else(unreadable_keys_error)).collect()
     }
 }
 
 impl Saved {
     fn into_bundle(self) -> Bundle {
         let mut pki = BTreeMap::new();
-        let known = self.pki.into_iter().filter(|(name, _)| is_shared_key(name));
-        pki.extend(known.map(|(name, text)| (name, text.into_bytes())));
+        let shared_files = self.pki.into_iter().filter(|(name, _)| is_shared_key_file(name));
+        pki.extend(shared_files.map(|(name, text)| (name, text.into_bytes())));
         Bundle { pki, settings: self.settings }
     }
 }
 
 /// The recovery key and the data for a backup whose Secrets need the key `needed`.
-fn collect(
+fn collect_recovery_data(
     data_dir: &Path,
     settings: &Settings,
     needed: &str,
@@ -202,16 +213,18 @@ fn collect(
     let Some(key) = RecoveryKey::of_master(data_dir).map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let pki = shared_keys(data_dir).map_err(|error| io::Error::other(error.message.clone()))?;
+    let pki =
+        read_shared_keys(data_dir).map_err(|error| io::Error::other(error.message.clone()))?;
     let saved = Saved { pki, settings: settings.clone() };
     let data = serde_json::to_vec(&saved)?;
-    if !saved.into_bundle().sealing_keys().iter().flatten().any(|key| key_id(key) == needed) {
+    let encryption_keys = saved.into_bundle().sealing_keys().unwrap_or_default();
+    if !encryption_keys.iter().any(|key| key_id(key) == needed) {
         return Err(io::Error::other(format!("pki lacks the key {needed}, which the store uses")));
     }
     Ok(Some((key.0, data)))
 }
 
-fn unreadable() -> RecoveryError {
+fn unreadable_keys_error() -> RecoveryError {
     BackupError::Damaged("its keys are unreadable".into()).into()
 }
 
@@ -270,9 +283,9 @@ mod tests {
         assert!(matches!(round_trip().await, Err(RecoveryError::Keyless)));
         key.save(data).unwrap();
         assert_eq!(round_trip().await.unwrap(), 4);
-        encryption_key::add(&keys, &new).unwrap();
+        encryption_key::add_key_to_history(&keys, &new).unwrap();
         assert_eq!(round_trip().await.unwrap(), 5);
-        encryption_key::switch(&keys, &key_id(&new)).unwrap();
+        encryption_key::switch_current_key(&keys, &key_id(&new)).unwrap();
         assert_eq!(round_trip().await.unwrap(), 5);
         store.use_key(&new).await.unwrap();
         assert_eq!(round_trip().await.unwrap(), 5);

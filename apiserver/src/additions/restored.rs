@@ -13,11 +13,11 @@ use skiff_store::{Compare, KeyRange, Snapshot, Store, StoreError, Txn, Write};
 use crate::error::ApiError;
 use crate::stored::{object, object_keys};
 
-const POLICY: &str = "persistentVolumeReclaimPolicy";
+const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
 const VOLUMES: &str = "persistentvolumes";
 const CLAIMS: &str = "persistentvolumeclaims";
 /// Objects in one transaction. etcd allows 128 operations by default.
-const ETCD_BATCH: usize = 50;
+const ETCD_BATCH_SIZE: usize = 50;
 
 /// Whether nothing was written since the store's revision leapt. A restored etcd has no other sign.
 pub fn is_just_restored(store: &Store) -> bool {
@@ -30,36 +30,42 @@ pub fn is_just_restored(store: &Store) -> bool {
 /// because nodes start pods as soon as the API is served. A missing volume is fine.
 pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
     let plan = |volume: Value| {
-        if volume["metadata"]["name"] == name { plan_reset(volume, true) } else { None }
+        if volume["metadata"]["name"] == name { plan_transfer_reset(volume, true) } else { None }
     };
     let snapshot = store.snapshot_latest().await?;
-    commit(store, changes(&snapshot, "", VOLUMES, &plan)?).await
+    commit_in_batches(store, plan_object_writes(&snapshot, "", VOLUMES, &plan)?).await
 }
 
 /// Like [`hold_volume`] for those in `held`. In all others, it ends the move, import or restore
 /// that was under way during the backup: no command is left to finish it. Also sets [`HELD_BY`].
 pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiError> {
     let snapshot = store.snapshot_latest().await?;
-    let mut all =
-        changes(&snapshot, "", VOLUMES, &|saved| Some(plan_volume(&snapshot, &saved, held)))?;
-    all.extend(changes(&snapshot, "", CLAIMS, &|claim| {
-        (claim["status"]["phase"] != "Bound").then(|| marked(claim))
+    let mut writes = plan_object_writes(&snapshot, "", VOLUMES, &|saved| {
+        Some(plan_restored_volume(&snapshot, &saved, held))
+    })?;
+    writes.extend(plan_object_writes(&snapshot, "", CLAIMS, &|claim| {
+        (claim["status"]["phase"] != "Bound").then(|| with_held_by_annotation(claim))
     })?);
     // Drivers attach again: a volume may have left its node, or become another device.
-    all.extend(changes(&snapshot, "storage.k8s.io", "volumeattachments", &|mut attachment| {
-        attachment.put(&["status"], json!({"attached": false}));
-        // A later pod may have attached it anew.
-        attachment
-            .place(&["metadata"])
-            .as_object_mut()?
-            .retain(|key, _| !key.starts_with("deletion"));
-        Some(attachment)
-    })?);
-    commit(store, all).await
+    writes.extend(plan_object_writes(
+        &snapshot,
+        "storage.k8s.io",
+        "volumeattachments",
+        &|mut attachment| {
+            attachment.put(&["status"], json!({"attached": false}));
+            // A later pod may have attached it anew.
+            attachment
+                .place(&["metadata"])
+                .as_object_mut()?
+                .retain(|key, _| !key.starts_with("deletion"));
+            Some(attachment)
+        },
+    )?);
+    commit_in_batches(store, writes).await
 }
 
 /// The writes that apply `plan` to the objects of a kind.
-fn changes(
+fn plan_object_writes(
     snapshot: &Snapshot,
     group: &str,
     plural: &str,
@@ -67,24 +73,27 @@ fn changes(
 ) -> Result<Vec<(Compare, Write)>, ApiError> {
     let kind = skiff_api::catalogue::find(group, "v1", plural);
     let kind = kind.ok_or_else(ApiError::no_such_resource)?;
-    let mut found = Vec::new();
+    let mut writes = Vec::new();
     for entry in snapshot.range(&object_keys::range(group, plural, "")) {
         let saved = object::decode_entry(entry)?;
         if let Some(new) = plan(saved.clone()).filter(|new| *new != saved) {
-            let write = Write::Put(entry.key.clone(), object::draft(kind, &new)?);
-            found.push((Compare::Unchanged(entry.key.clone(), entry.modified), write));
+            let write = Write::Put(entry.key.clone(), object::encode_draft(kind, &new)?);
+            writes.push((Compare::Unchanged(entry.key.clone(), entry.modified), write));
         }
     }
-    Ok(found)
+    Ok(writes)
 }
 
 /// Writes as much at once as etcd takes, because the first write ends [`is_just_restored`].
-async fn commit(store: &Store, mut changes: Vec<(Compare, Write)>) -> Result<(), ApiError> {
-    let batch = if store.is_etcd() { ETCD_BATCH } else { 1 };
+async fn commit_in_batches(
+    store: &Store,
+    mut changes: Vec<(Compare, Write)>,
+) -> Result<(), ApiError> {
+    let batch_size = if store.is_etcd() { ETCD_BATCH_SIZE } else { 1 };
     while !changes.is_empty() {
-        let next = changes.drain(..batch.min(changes.len()));
+        let batch = changes.drain(..batch_size.min(changes.len()));
         let txn =
-            next.fold(Txn::default(), |txn, (unchanged, write)| txn.when(unchanged).write(write));
+            batch.fold(Txn::default(), |txn, (unchanged, write)| txn.when(unchanged).write(write));
         match store.commit(txn).await {
             Ok(_) => {}
             // Another master of the same etcd was first.
@@ -95,29 +104,29 @@ async fn commit(store: &Store, mut changes: Vec<(Compare, Write)>) -> Result<(),
     Ok(())
 }
 
-fn plan_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> Value {
-    let own = saved["metadata"]["name"].as_str().unwrap_or_default();
-    let [space, name] =
-        ["namespace", "name"].map(|it| saved["spec"]["claimRef"][it].as_str().unwrap_or_default());
-    let claim = snapshot.get(&object_keys::object("", CLAIMS, space, name));
+fn plan_restored_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> Value {
+    let volume_name = saved["metadata"]["name"].as_str().unwrap_or_default();
+    let [namespace, name] = ["namespace", "name"]
+        .map(|field| saved["spec"]["claimRef"][field].as_str().unwrap_or_default());
+    let claim = snapshot.get(&object_keys::object("", CLAIMS, namespace, name));
     let claim = claim.and_then(|entry| object::decode_entry(&entry).ok());
-    let is_held = held.iter().any(|one| one == own);
-    let mut volume = plan_reset(saved.clone(), is_held).unwrap_or_else(|| saved.clone());
+    let is_held = held.iter().any(|held_name| held_name == volume_name);
+    let mut volume = plan_transfer_reset(saved.clone(), is_held).unwrap_or_else(|| saved.clone());
     if awaits_deletion(saved, &claim.unwrap_or_default()) {
-        volume.put(&["spec", POLICY], "Retain");
+        volume.put(&["spec", RECLAIM_POLICY], "Retain");
         tracing::warn!(
-            volume = own,
+            volume = volume_name,
             "a volume gets the policy Retain: its claim is deleted in the backup"
         );
     }
     if skiff_codec::decode(saved).ok().is_none_or(|typed| needs_hold(&typed)) {
-        marked(volume)
+        with_held_by_annotation(volume)
     } else {
         volume
     }
 }
 
-fn marked(mut object: Value) -> Value {
+fn with_held_by_annotation(mut object: Value) -> Value {
     object.put(&["metadata", "annotations", HELD_BY], "");
     object
 }
@@ -126,20 +135,21 @@ fn marked(mut object: Value) -> Value {
 fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
     let uid = &volume["spec"]["claimRef"]["uid"];
     let claim = &claim["metadata"];
-    let is_ending = claim["uid"] != *uid || claim["deletionTimestamp"].is_string();
-    volume["spec"][POLICY] == "Delete" && uid.is_string() && is_ending
+    let is_claim_deleted = claim["uid"] != *uid || claim["deletionTimestamp"].is_string();
+    volume["spec"][RECLAIM_POLICY] == "Delete" && uid.is_string() && is_claim_deleted
 }
 
-fn plan_reset(mut volume: Value, is_held: bool) -> Option<Value> {
+fn plan_transfer_reset(mut volume: Value, is_held: bool) -> Option<Value> {
     // A controller continues a clone.
-    let was_passing = annotation(&volume, TRANSFER).is_some_and(|it| !it.starts_with("clone:"));
+    let has_interrupted_transfer =
+        annotation(&volume, TRANSFER).is_some_and(|transfer| !transfer.starts_with("clone:"));
     // A copy at the time of the backup may have become the volume since.
-    if !is_held && !was_passing && annotation(&volume, COPIES).is_none() {
+    if !is_held && !has_interrupted_transfer && annotation(&volume, COPIES).is_none() {
         return None;
     }
     let annotations = volume.place(&["metadata", "annotations"]);
     for name in [TRANSFER, COPIES, RESTORE_ON] {
-        annotations.as_object_mut().and_then(|all| all.remove(name));
+        annotations.as_object_mut().and_then(|entries| entries.remove(name));
     }
     match is_held {
         true => annotations.put(&[TRANSFER], Transfer::Restore.to_string()),
@@ -158,14 +168,14 @@ mod tests {
     #[tokio::test]
     async fn a_restore_holds_what_other_nodes_may_use_and_attaches_again() {
         let store = Store::memory().await.unwrap();
-        let mark = "/metadata/annotations/skiff.dev~1held-by";
+        let held_by = "/metadata/annotations/skiff.dev~1held-by";
         let phase = |phase| json!({"status": {"phase": phase}});
         let attached = json!({"status": {"attached": true}});
         for (group, plural, mut saved, field, expected) in [
-            ("", VOLUMES, json!({"spec": {"hostPath": {"path": "/"}}}), mark, Some(json!(""))),
-            ("", VOLUMES, json!({"spec": {"local": {"path": "/"}}}), mark, None),
-            ("", CLAIMS, phase("Pending"), mark, Some(json!(""))),
-            ("", CLAIMS, phase("Bound"), mark, None),
+            ("", VOLUMES, json!({"spec": {"hostPath": {"path": "/"}}}), held_by, Some(json!(""))),
+            ("", VOLUMES, json!({"spec": {"local": {"path": "/"}}}), held_by, None),
+            ("", CLAIMS, phase("Pending"), held_by, Some(json!(""))),
+            ("", CLAIMS, phase("Bound"), held_by, None),
             (
                 "storage.k8s.io",
                 "volumeattachments",
@@ -177,18 +187,18 @@ mod tests {
             saved.put(&["metadata", "name"], "a");
             let key = object_keys::object(group, plural, "", "a");
             let kind = skiff_api::catalogue::find(group, "v1", plural).unwrap();
-            let write = Write::Put((*key).into(), object::draft(kind, &saved).unwrap());
+            let write = Write::Put((*key).into(), object::encode_draft(kind, &saved).unwrap());
             store.commit(Txn::default().write(write)).await.unwrap();
             reset_volumes(&store, &[]).await.unwrap();
-            let now = object::decode_entry(&store.snapshot().get(&key).unwrap()).unwrap();
-            assert_eq!(now.pointer(field), expected.as_ref(), "{saved}");
+            let stored = object::decode_entry(&store.snapshot().get(&key).unwrap()).unwrap();
+            assert_eq!(stored.pointer(field), expected.as_ref(), "{saved}");
         }
         assert!(!is_just_restored(&store));
     }
 
     #[test]
     fn a_volume_awaits_deletion_unless_its_claim_lasts() {
-        let volume = json!({"spec": {POLICY: "Delete", "claimRef": {"uid": "1"}}});
+        let volume = json!({"spec": {RECLAIM_POLICY: "Delete", "claimRef": {"uid": "1"}}});
         let awaits = |metadata: Value| awaits_deletion(&volume, &json!({"metadata": metadata}));
         assert!(awaits(json!({"uid": "1", "deletionTimestamp": "2020-01-01T00:00:00Z"})));
         assert!(awaits(json!({"uid": "2"})) && awaits(Value::Null) && !awaits(json!({"uid": "1"})));
@@ -199,10 +209,16 @@ mod tests {
         let volume = |annotations: Value| json!({"metadata": {"annotations": annotations}});
         for transfer in ["move:b:1", "import:1", "restore"] {
             let saved = volume(json!({TRANSFER: transfer, COPIES: "b", RESTORE_ON: "a"}));
-            assert_eq!(plan_reset(saved.clone(), false), Some(volume(json!({CREATED: "true"}))));
-            assert_eq!(plan_reset(saved, true), Some(volume(json!({TRANSFER: "restore"}))));
+            assert_eq!(
+                plan_transfer_reset(saved.clone(), false),
+                Some(volume(json!({CREATED: "true"})))
+            );
+            assert_eq!(
+                plan_transfer_reset(saved, true),
+                Some(volume(json!({TRANSFER: "restore"})))
+            );
         }
-        assert_eq!(plan_reset(volume(json!({TRANSFER: "clone:a"})), false), None);
-        assert_eq!(plan_reset(volume(json!({})), false), None);
+        assert_eq!(plan_transfer_reset(volume(json!({TRANSFER: "clone:a"})), false), None);
+        assert_eq!(plan_transfer_reset(volume(json!({})), false), None);
     }
 }

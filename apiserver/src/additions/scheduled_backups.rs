@@ -24,7 +24,7 @@ use skiff_files::room::Thresholds;
 use skiff_store::{Backup, Store};
 use tracing::{info, warn};
 
-use super::master_reports::{Backups, Reports};
+use super::master_reports::{Backups, MasterReports};
 use crate::masters::cluster_id::Stamp;
 
 /// Reason of the Event about a failure. Its object is the Node with the master's name.
@@ -34,8 +34,8 @@ pub const FAILED: &str = "BackupFailed";
 pub const INCOMPLETE: &str = ".incomplete";
 
 /// Ends of the files' names.
-const OBJECTS: &str = "%Y%m%dT%H%M%SZ.backup";
-const VOLUMES: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
+const OBJECTS_SUFFIX: &str = "%Y%m%dT%H%M%SZ.backup";
+const VOLUMES_SUFFIX: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 
 /// Room that a backup leaves on the disk of the data directory, for the store and the pods.
 pub const RESERVE: u64 = 256 << 20;
@@ -51,7 +51,7 @@ const FIRST_RETRY: Duration = Duration::from_secs(300);
 const LONGEST_RETRY: Duration = Duration::from_secs(24 * 3600);
 
 /// Least time after which a backup that outlasts the next scheduled one counts as hanging.
-const SLOW: Duration = Duration::from_secs(1800);
+const MIN_HANG_TIME: Duration = Duration::from_secs(1800);
 
 /// The directory, the times and the number of the backups.
 #[derive(Clone)]
@@ -83,41 +83,51 @@ pub fn next(schedule: &Schedule, since: Timestamp) -> Option<Timestamp> {
     Times { schedule, zone: &TimeZone::system(), since }.after(since).next()
 }
 
-/// Makes the backups of the master `name`, with its data and its store in `own_dirs`.
+/// Makes the backups of the master `name`, with its data and its store in `master_dirs`.
 /// A failure is reported and tried again.
 pub(crate) async fn run(
     settings: Settings,
-    own_dirs: [PathBuf; 2],
+    master_dirs: [PathBuf; 2],
     name: &str,
     store: &Store,
-    reports: &Reports,
+    reports: &MasterReports,
     client: kube::Client,
     nodes: Option<&dyn Nodes>,
 ) {
     let cluster = Stamp::of(store).map(|stamp| stamp.cluster).unwrap_or_default();
     let prefix = format!("skiff-{cluster:.8}-{}-", name.replace('/', "-"));
-    let files = Files { dir: settings.dir, prefix, suffix: OBJECTS, keep: settings.keep, own_dirs };
+    let series = BackupSeries {
+        dir: settings.dir,
+        prefix,
+        suffix: OBJECTS_SUFFIX,
+        keep: settings.keep,
+        master_dirs,
+    };
     let (events, write_events) = Recorder::new(client, RecorderOptions::default());
-    let master = Master { name, schedule: settings.schedule, store, reports, events, nodes };
-    let volumes = nodes.filter(|nodes| nodes.saves_volumes());
-    let volumes = volumes.map(|_| master.keep_writing(Files { suffix: VOLUMES, ..files.clone() }));
-    join3(master.keep_writing(files), OptionFuture::from(volumes), write_events).await;
+    let runner = BackupRunner { name, schedule: settings.schedule, store, reports, events, nodes };
+    let saves_volumes = nodes.is_some_and(|nodes| nodes.saves_volumes());
+    let volume_backups = saves_volumes.then(|| {
+        runner.write_backups_forever(BackupSeries { suffix: VOLUMES_SUFFIX, ..series.clone() })
+    });
+    let object_backups = runner.write_backups_forever(series);
+    join3(object_backups, OptionFuture::from(volume_backups), write_events).await;
 }
 
-struct Master<'a> {
+struct BackupRunner<'a> {
     name: &'a str,
     schedule: Schedule,
     store: &'a Store,
-    reports: &'a Reports,
+    reports: &'a MasterReports,
     events: Recorder,
     nodes: Option<&'a dyn Nodes>,
 }
 
-impl Master<'_> {
-    async fn keep_writing(&self, files: Files) {
-        let has_volumes = files.suffix == VOLUMES;
+impl BackupRunner<'_> {
+    async fn write_backups_forever(&self, series: BackupSeries) {
+        let has_volumes = series.suffix == VOLUMES_SUFFIX;
         self.reports.set_backups(has_volumes, Backups::default());
-        let (mut report, mut attempt) = files.apart(Files::report).await.unwrap_or_default();
+        let (mut report, mut last_attempt) =
+            series.run_blocking(BackupSeries::report_from_files).await.unwrap_or_default();
         self.reports.set_backups(has_volumes, report.clone());
         // The pause after which a failed backup is repeated, unless the schedule comes first.
         let mut retry_pause = None;
@@ -125,7 +135,7 @@ impl Master<'_> {
             let timer = WallTimer::start();
             let now = skiff_clock::now();
             // An attempt in the future means that the clock has gone back.
-            if let Some(last) = attempt.filter(|last| *last <= now) {
+            if let Some(last) = last_attempt.filter(|last| *last <= now) {
                 let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
                 let due = next(&self.schedule, last).into_iter().chain(retry).min();
                 if due.is_none_or(|due| due > now) {
@@ -133,56 +143,60 @@ impl Master<'_> {
                     continue;
                 }
             }
-            let file = files.path(now).display().to_string();
+            let file = series.path_for_time(now).display().to_string();
             let mut work = std::pin::pin!(async {
-                let failure = self.write(&files, now).await.err();
-                (failure, files.apart(Files::report).await.unwrap_or_default())
+                let failure = self.write_backup(&series, now).await.err();
+                (
+                    failure,
+                    series.run_blocking(BackupSeries::report_from_files).await.unwrap_or_default(),
+                )
             });
             let period =
                 next(&self.schedule, now).unwrap_or(now).duration_since(now).unsigned_abs();
             let failure;
             (failure, (report, _)) = loop {
-                if let Ok(done) = tokio::time::timeout(period.max(SLOW), &mut work).await {
+                if let Ok(done) = tokio::time::timeout(period.max(MIN_HANG_TIME), &mut work).await {
                     break done;
                 }
                 report.error = Some(format!("{file} is still unfinished; its disk may hang"));
-                self.announce(&file, &report, has_volumes);
+                self.log_and_record_result(&file, &report, has_volumes);
                 self.reports.set_backups(has_volumes, report.clone());
             };
             retry_pause = plan_retry(failure.as_ref(), has_volumes, retry_pause);
             if let Some(nodes) = self.nodes.filter(|_| has_volumes) {
                 report.last_copies = nodes.last_copies();
             }
-            attempt = Some(if has_volumes { skiff_clock::now() } else { now });
+            last_attempt = Some(if has_volumes { skiff_clock::now() } else { now });
             report.error = failure.map(|error| format!("cannot write {file}: {}", chain(&error)));
-            self.announce(&file, &report, has_volumes);
+            self.log_and_record_result(&file, &report, has_volumes);
             self.reports.set_backups(has_volumes, report.clone());
         }
     }
 
-    async fn write(&self, files: &Files, now: Timestamp) -> io::Result<()> {
+    async fn write_backup(&self, series: &BackupSeries, now: Timestamp) -> io::Result<()> {
         let not_started = |error| io::Error::new(NOT_STARTED, chain(&error));
-        files.apart(Files::ensure_dir).await.map_err(not_started)?;
+        series.run_blocking(BackupSeries::ensure_dir).await.map_err(not_started)?;
         let thresholds = match self.nodes {
-            Some(nodes) if files.suffix == VOLUMES => {
-                let older = files.apart(move |files| Ok(files.list(now))).await?;
-                return nodes
-                    .save(files.path(now), older.into_iter().rev().map(|it| it.1).collect())
-                    .await;
+            Some(nodes) if series.suffix == VOLUMES_SUFFIX => {
+                let existing =
+                    series.run_blocking(move |series| Ok(series.list_files(now))).await?;
+                let newest_first = existing.into_iter().rev().map(|(_, path)| path).collect();
+                return nodes.save(series.path_for_time(now), newest_first).await;
             }
             Some(nodes) => nodes.thresholds().await,
-            None => Thresholds::around(&files.own_dirs[0]),
+            None => Thresholds::around(&series.master_dirs[0]),
         };
         let backup = self.store.backup().await.map_err(io::Error::other)?;
         let bytes = self.store.bytes();
-        files.apart(move |files| files.add(backup, bytes, &thresholds, now)).await
+        series.run_blocking(move |series| series.add_backup(backup, bytes, &thresholds, now)).await
     }
 
-    fn announce(&self, file: &str, report: &Backups, has_volumes: bool) {
+    fn log_and_record_result(&self, file: &str, report: &Backups, has_volumes: bool) {
         match (&report.error, &report.recovery_key) {
             (Some(error), _) => {
                 warn!(error, "a scheduled backup has failed, will try again");
-                let [api_version, kind, name] = ["v1", "Node", self.name].map(|it| Some(it.into()));
+                let [api_version, kind, name] =
+                    ["v1", "Node", self.name].map(|text| Some(text.into()));
                 let master = ObjectReference {
                     api_version,
                     kind,
@@ -227,36 +241,36 @@ fn plan_retry(
 
 /// One series of backups of one master in one cluster.
 #[derive(Clone)]
-struct Files {
+struct BackupSeries {
     dir: PathBuf,
     prefix: String,
     suffix: &'static str,
     keep: u16,
     /// The directories of data and store, whose disks must not fill up.
-    own_dirs: [PathBuf; 2],
+    master_dirs: [PathBuf; 2],
 }
 
-impl Files {
-    fn path(&self, time: Timestamp) -> PathBuf {
+impl BackupSeries {
+    fn path_for_time(&self, time: Timestamp) -> PathBuf {
         self.dir.join(format!("{}{}", self.prefix, time.strftime(self.suffix)))
     }
 
     /// Runs `work` on another thread, because the directory may be on a disk that hangs.
-    async fn apart<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let files = self.clone();
-        tokio::task::spawn_blocking(move || work(&files)).await?
+        let series = self.clone();
+        tokio::task::spawn_blocking(move || work(&series)).await?
     }
 
     /// The files in the order of their creation. Those after `now` are from before a step back of
     /// the clock.
-    fn list(&self, now: Timestamp) -> Vec<(Timestamp, PathBuf)> {
+    fn list_files(&self, now: Timestamp) -> Vec<(Timestamp, PathBuf)> {
         let with_time = |file: std::fs::DirEntry| {
             let name = file.file_name().into_string().ok()?;
-            let end = name.strip_prefix(&self.prefix)?.trim_end_matches(INCOMPLETE);
-            let time = DateTime::strptime(self.suffix, end).ok()?;
+            let suffix = name.strip_prefix(&self.prefix)?.trim_end_matches(INCOMPLETE);
+            let time = DateTime::strptime(self.suffix, suffix).ok()?;
             Some((TimeZone::UTC.to_timestamp(time).ok()?, file.path()))
         };
         let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
@@ -266,11 +280,11 @@ impl Files {
     }
 
     /// The state that the files show, and the time of the newest one.
-    fn report(&self) -> io::Result<(Backups, Option<Timestamp>)> {
+    fn report_from_files(&self) -> io::Result<(Backups, Option<Timestamp>)> {
         let now = skiff_clock::now();
-        let mut files = self.list(now);
+        let mut files = self.list_files(now);
         files.retain(|(time, _)| *time <= now);
-        let complete = files.iter().rfind(|(time, path)| *path == self.path(*time));
+        let complete = files.iter().rfind(|(time, path)| *path == self.path_for_time(*time));
         let incomplete = files.last().filter(|newest| Some(*newest) != complete);
         let report = Backups {
             file: complete.map(|(_, path)| path.display().to_string()),
@@ -289,26 +303,28 @@ impl Files {
     }
 
     /// Writes and verifies a backup of about this size. Until then, `keep` older ones stay.
-    fn add(
+    fn add_backup(
         &self,
         backup: Backup,
         bytes: u64,
         thresholds: &Thresholds,
         now: Timestamp,
     ) -> io::Result<()> {
-        self.prune(now);
-        self.write(backup, bytes, thresholds, &self.path(now)).map(|()| self.prune(now))
+        self.delete_oldest_backups(now);
+        self.write_and_verify(backup, bytes, thresholds, &self.path_for_time(now))?;
+        self.delete_oldest_backups(now);
+        Ok(())
     }
 
-    fn prune(&self, now: Timestamp) {
-        for (_, file) in self.list(now).into_iter().rev().skip(self.keep.into()) {
+    fn delete_oldest_backups(&self, now: Timestamp) {
+        for (_, file) in self.list_files(now).into_iter().rev().skip(self.keep.into()) {
             if let Err(error) = std::fs::remove_file(&file) {
                 warn!(%error, file = %file.display(), "cannot delete an old backup");
             }
         }
     }
 
-    fn write(
+    fn write_and_verify(
         &self,
         backup: Backup,
         bytes: u64,
@@ -318,8 +334,8 @@ impl Files {
         let output = Output::open(file)?;
         let part = output.part()?;
         // A full disk would end the master.
-        let device = |dir: &Path| dir.metadata().ok().map(|found| found.dev());
-        if self.own_dirs.iter().any(|own| device(own) == device(&self.dir)) {
+        let device = |dir: &Path| dir.metadata().ok().map(|metadata| metadata.dev());
+        if self.master_dirs.iter().any(|master_dir| device(master_dir) == device(&self.dir)) {
             let disk = rustix::fs::statvfs(&self.dir)?;
             let free = disk.f_bavail * disk.f_frsize;
             let needed = bytes + RESERVE;
@@ -370,38 +386,42 @@ mod tests {
     async fn only_the_oldest_own_backups_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::memory().await.unwrap();
-        let of = |prefix: &str| Files {
+        let series_with_prefix = |prefix: &str| BackupSeries {
             dir: dir.path().join("b"),
             prefix: prefix.into(),
-            suffix: OBJECTS,
+            suffix: OBJECTS_SUFFIX,
             keep: 2,
-            own_dirs: [dir.path().into(), dir.path().join("store")],
+            master_dirs: [dir.path().into(), dir.path().join("store")],
         };
-        let own = of("skiff-1-a-");
-        let other = of("skiff-1-a-b-");
+        let series = series_with_prefix("skiff-1-a-");
+        let other = series_with_prefix("skiff-1-a-b-");
         let at = |hour: i64| Timestamp::from_second(1_800_000_000 + hour * 3600).unwrap();
-        let times = |files: &Files, now| Vec::from_iter(files.list(now).into_iter().map(|it| it.0));
-        let none = &Thresholds::default();
-        own.ensure_dir().unwrap();
-        let volumes = Files { suffix: VOLUMES, ..own.clone() };
+        let times = |files: &BackupSeries, now| {
+            Vec::from_iter(files.list_files(now).into_iter().map(|file| file.0))
+        };
+        let no_thresholds = &Thresholds::default();
+        series.ensure_dir().unwrap();
+        let volumes = BackupSeries { suffix: VOLUMES_SUFFIX, ..series.clone() };
         let past = Timestamp::UNIX_EPOCH;
-        std::fs::write(volumes.path(past).with_added_extension("incomplete"), "").unwrap();
-        other.add(store.backup().await.unwrap(), 0, none, at(0)).unwrap();
+        std::fs::write(volumes.path_for_time(past).with_added_extension("incomplete"), "").unwrap();
+        other.add_backup(store.backup().await.unwrap(), 0, no_thresholds, at(0)).unwrap();
         // The clock goes back after the third one.
         for (hour, kept) in
             [(10, [10, 10]), (11, [10, 11]), (12, [11, 12]), (1, [12, 1]), (2, [1, 2])]
         {
-            own.add(store.backup().await.unwrap(), 0, none, at(hour)).unwrap();
-            let times = times(&own, at(hour));
+            series.add_backup(store.backup().await.unwrap(), 0, no_thresholds, at(hour)).unwrap();
+            let times = times(&series, at(hour));
             assert_eq!([times[0], times[times.len() - 1]], kept.map(at));
             assert!(times.len() <= 2);
         }
-        let too_large = own.add(store.backup().await.unwrap(), 1 << 60, none, at(3)).unwrap_err();
+        let too_large = series
+            .add_backup(store.backup().await.unwrap(), 1 << 60, no_thresholds, at(3))
+            .unwrap_err();
         assert!(format!("{too_large:#}").contains("make room"), "{too_large:#}");
-        assert_eq!(times(&own, at(3)), [at(1), at(2)]);
+        assert_eq!(times(&series, at(3)), [at(1), at(2)]);
         assert_eq!(times(&other, at(2)), [at(0)]);
-        let (report, attempt) = volumes.report().unwrap();
+        let (report, attempt) = volumes.report_from_files().unwrap();
         assert_eq!((report.time, report.error.is_some(), attempt), (None, true, Some(past)));
-        skiff_store::inspect(&own.path(at(2))).unwrap();
+        skiff_store::inspect(&series.path_for_time(at(2))).unwrap();
     }
 }

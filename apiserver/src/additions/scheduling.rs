@@ -19,12 +19,12 @@ use crate::error::{ApiError, internal};
 use crate::pki::{PEER_USER, Pki};
 use crate::registry::Registry;
 use crate::request::info::RequestInfo;
-use crate::request::response::json;
+use crate::request::response::ok_json_response;
 use crate::request::user::UserInfo;
 
 const SUBRESOURCE: &str = "scheduling";
 /// Time-out for the answer of the leading master.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The answer of a scheduler; `None` if it has ended.
 pub type Answer = Pin<Box<dyn Future<Output = Option<Explanation>> + Send>>;
@@ -32,29 +32,29 @@ pub type Answer = Pin<Box<dyn Future<Output = Option<Explanation>> + Send>>;
 pub type Explain = Arc<dyn Fn(Pod) -> Answer + Send + Sync>;
 
 /// Finds the scheduler that knows the reasons.
-pub(crate) struct Scheduling {
+pub(crate) struct SchedulingExplainer {
     /// The scheduler of this master, while it leads.
-    here: RwLock<Option<Explain>>,
+    local_scheduler: RwLock<Option<Explain>>,
     pki: Arc<Pki>,
 }
 
-impl Scheduling {
+impl SchedulingExplainer {
     pub(crate) fn new(pki: Arc<Pki>) -> Self {
-        Self { here: RwLock::default(), pki }
+        Self { local_scheduler: RwLock::default(), pki }
     }
 
     /// Sets the scheduler of this master.
-    pub(crate) fn set(&self, explain: Option<Explain>) {
-        *self.here.write() = explain;
+    pub(crate) fn set_local_scheduler(&self, explain: Option<Explain>) {
+        *self.local_scheduler.write() = explain;
     }
 
     /// Whether this module answers the request.
-    pub(crate) fn serves(info: &RequestInfo) -> bool {
+    pub(crate) fn is_scheduling_request(info: &RequestInfo) -> bool {
         info.api_group.is_empty() && info.resource == "pods" && info.subresource == SUBRESOURCE
     }
 
     /// Answers an authorized request.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_request(
         &self,
         registry: &Registry,
         info: &RequestInfo,
@@ -63,13 +63,15 @@ impl Scheduling {
         if info.verb != "get" {
             return Err(ApiError::method_not_allowed());
         }
+        // A request from another master has already been forwarded once.
+        let may_forward = user.name != PEER_USER;
         let explanation =
-            self.explain(registry, &info.namespace, &info.name, user.name != PEER_USER).await?;
-        json(&explanation)
+            self.explain_pod(registry, &info.namespace, &info.name, may_forward).await?;
+        ok_json_response(&explanation)
     }
 
     /// Asks this master's scheduler about a pod, or with `may_forward` the leader's.
-    pub(crate) async fn explain(
+    pub(crate) async fn explain_pod(
         &self,
         registry: &Registry,
         namespace: &str,
@@ -80,27 +82,28 @@ impl Scheduling {
         let pod = objects
             .get("", "pods", namespace, name)
             .ok_or_else(|| ApiError::not_found("", "pods", name))?;
-        let here = self.here.read().clone();
-        let explanation = match here {
+        let local_scheduler = self.local_scheduler.read().clone();
+        let explanation = match local_scheduler {
             Some(explain) => {
                 let pod = skiff_codec::decode(&pod).map_err(internal)?;
                 explain(pod).await
             }
             // The leader has changed since the other master asked.
             None if !may_forward => None,
-            None => Some(self.ask_leader(registry, namespace, name).await?),
+            None => Some(self.forward_to_leader(registry, namespace, name).await?),
         };
-        explanation.ok_or_else(no_scheduler)
+        explanation.ok_or_else(no_scheduler_error)
     }
 
     /// Passes the request on to the leading master.
-    async fn ask_leader(
+    async fn forward_to_leader(
         &self,
         registry: &Registry,
         namespace: &str,
         name: &str,
     ) -> Result<Explanation, ApiError> {
-        let address = crate::masters::leader(&registry.store).ok_or_else(no_scheduler)?;
+        let address =
+            crate::masters::leader_address(&registry.store).ok_or_else(no_scheduler_error)?;
         let unreachable = |error: &dyn std::fmt::Display| {
             tracing::info!(%address, %error, "cannot ask the leading master");
             ApiError::unavailable("the leading master, which runs the scheduler, does not answer")
@@ -108,7 +111,7 @@ impl Scheduling {
         let client = self.pki.master_client(address).map_err(|error| unreachable(&error))?;
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/{SUBRESOURCE}");
         let request = http::Request::get(path).body(Vec::new()).map_err(internal)?;
-        match tokio::time::timeout(TIMEOUT, client.request(request)).await {
+        match tokio::time::timeout(FORWARD_TIMEOUT, client.request(request)).await {
             Ok(Ok(explanation)) => Ok(explanation),
             Ok(Err(kube::Error::Api(status))) if status.is_not_found() => {
                 Err(ApiError::not_found("", "pods", name))
@@ -119,6 +122,6 @@ impl Scheduling {
     }
 }
 
-fn no_scheduler() -> ApiError {
+fn no_scheduler_error() -> ApiError {
     ApiError::unavailable("no scheduler runs at the moment; the next leader starts one")
 }

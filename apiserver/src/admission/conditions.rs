@@ -7,7 +7,7 @@ use skiff_api::expressions::admission::{self, Data, Options, Scope};
 use skiff_api::untyped::items;
 use skiff_cel::MATCH_CONDITIONS_LIMIT;
 
-use super::expressions::{Expression, Failure, Subject};
+use super::expressions::{EvaluationError, Expression, ExpressionInput};
 use super::{Attributes, review};
 
 /// The conditions of a webhook or a policy.
@@ -33,17 +33,18 @@ impl MatchConditions {
         request: &Attributes<'_>,
         version: &'static Resource,
         object: Option<&Value>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, EvaluationError> {
         if self.0.is_empty() {
             return Ok(true);
         }
-        let shown = object.map(|object| review::shown(request, version, object)).transpose();
-        let subject = shown.and_then(|shown| Subject::new(request, version, shown));
-        self.hold(subject?.data())
+        let shown =
+            object.map(|object| review::object_for_review(request, version, object)).transpose()?;
+        let input = ExpressionInput::new(request, version, shown)?;
+        self.evaluate(input.cel_data())
     }
 
     /// Whether all conditions hold. One that does not decides, even if others fail.
-    pub(super) fn hold(&self, data: Data<'_>) -> Result<bool, Failure> {
+    pub(super) fn evaluate(&self, data: Data<'_>) -> Result<bool, EvaluationError> {
         if self.0.is_empty() {
             return Ok(true);
         }
@@ -53,14 +54,14 @@ impl MatchConditions {
             match condition.evaluate(&scope) {
                 Ok(skiff_cel::Value::Bool(false)) => return Ok(false),
                 Ok(_) => {}
-                Err(Failure::Expression(error)) => errors.push(error),
+                Err(EvaluationError::Expression(error)) => errors.push(error),
                 Err(failure) => return Err(failure),
             }
         }
         match errors.as_slice() {
             [] => Ok(true),
-            [error] => Err(Failure::Expression(error.clone())),
-            errors => Err(Failure::Expression(format!("[{}]", errors.join(", ")))),
+            [error] => Err(EvaluationError::Expression(error.clone())),
+            errors => Err(EvaluationError::Expression(format!("[{}]", errors.join(", ")))),
         }
     }
 }
@@ -88,9 +89,9 @@ mod tests {
         for (sources, expected) in cases {
             let list = sources.iter().map(|source| json!({"name": "c", "expression": source}));
             let conditions = MatchConditions::compile(&list.collect(), false);
-            let held = conditions.hold(Data { object: Some(&object), ..Data::default() });
+            let result = conditions.evaluate(Data { object: Some(&object), ..Data::default() });
             assert_eq!(
-                held.map_err(|error| error.to_string()),
+                result.map_err(|error| error.to_string()),
                 expected.map_err(str::to_owned),
                 "{sources:?}"
             );

@@ -14,7 +14,7 @@ use skiff_api::expressions::authorizer::{Access, Authorizer};
 use skiff_cel::{Env, Fault, Program};
 
 use super::{Attributes, review};
-use crate::authn::account_user;
+use crate::authn::service_account_user;
 use crate::authz::{self, Decision, policy_cache::PolicyCache};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
@@ -28,7 +28,7 @@ pub(super) struct Expression {
 
 /// The reason why an expression, or the policy or condition around it, has no result.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum EvaluationError {
     /// Only this expression failed.
     #[error("{0}")]
     Expression(String),
@@ -57,20 +57,23 @@ impl Expression {
     pub(super) fn evaluate<'a>(
         &'a self,
         scope: &Scope<'a>,
-    ) -> Result<skiff_cel::Value<'a>, Failure> {
-        let program = self.program.as_ref().map_err(|why| Failure::Expression(why.clone()))?;
+    ) -> Result<skiff_cel::Value<'a>, EvaluationError> {
+        let program =
+            self.program.as_ref().map_err(|why| EvaluationError::Expression(why.clone()))?;
         scope.evaluate(program).map_err(|fault| match fault {
-            Fault::OutOfBudget => Failure::Budget,
+            Fault::OutOfBudget => EvaluationError::Budget,
             fault => {
                 let source = &self.source;
-                Failure::Expression(format!("expression '{source}' resulted in error: {fault}"))
+                EvaluationError::Expression(format!(
+                    "expression '{source}' resulted in error: {fault}"
+                ))
             }
         })
     }
 }
 
 /// A request in the version that a webhook or policy asks for.
-pub(super) struct Subject {
+pub(super) struct ExpressionInput {
     pub(super) object: Option<Value>,
     old: Option<Value>,
     request: Value,
@@ -78,14 +81,15 @@ pub(super) struct Subject {
     access: Access,
 }
 
-impl Subject {
+impl ExpressionInput {
     /// `object` is the new object as it is shown; for a deletion there is none.
     pub(super) fn new(
         request: &Attributes<'_>,
         version: &'static Resource,
         object: Option<Value>,
     ) -> Result<Self, ApiError> {
-        let old = request.old.map(|old| review::shown(request, version, old)).transpose()?;
+        let old =
+            request.old.map(|old| review::object_for_review(request, version, old)).transpose()?;
         let info = request.info;
         let access = Access {
             group: info.api_group.clone(),
@@ -99,11 +103,17 @@ impl Subject {
             cache: Arc::clone(request.policy_cache),
             user: Arc::new(request.user.clone()),
         };
-        Ok(Self { object, old, request: review::request(request, version), authorizer, access })
+        Ok(Self {
+            object,
+            old,
+            request: review::admission_request(request, version),
+            authorizer,
+            access,
+        })
     }
 
     /// The variables that all expressions may read.
-    pub(super) fn data(&self) -> Data<'_> {
+    pub(super) fn cel_data(&self) -> Data<'_> {
         Data {
             object: self.object.as_ref(),
             old_object: self.old.as_ref(),
@@ -130,8 +140,8 @@ impl fmt::Debug for Permissions {
 impl Authorizer for Permissions {
     fn decide(&self, access: &Access) -> Result<(bool, String), String> {
         let account = access.service_account.as_ref();
-        let account = account.map(|(namespace, name)| account_user(namespace, name, ""));
-        let asked = authz::Attributes {
+        let account = account.map(|(namespace, name)| service_account_user(namespace, name, ""));
+        let attributes = authz::Attributes {
             user: account.as_ref().unwrap_or(&self.user),
             verb: &access.verb,
             group: &access.group,
@@ -144,7 +154,7 @@ impl Authorizer for Permissions {
             path: &access.path,
             resource_request: access.path.is_empty(),
         };
-        Ok(match self.cache.decide(&asked) {
+        Ok(match self.cache.decide(&attributes) {
             Decision::Allow(why) => (true, why),
             Decision::Deny(why) => (false, why),
         })

@@ -17,13 +17,13 @@ const GROUP: &str = "admissionregistration.k8s.io";
 
 /// The requests to which a webhook or a policy applies.
 #[derive(Debug)]
-pub(crate) struct Matching {
+pub(crate) struct RequestMatcher {
     rules: Vec<Rule>,
-    excluded: Vec<Rule>,
+    exclude_rules: Vec<Rule>,
     /// The match policy is `Exact`.
-    exact: bool,
-    namespaces: Result<LabelSelector, SelectorError>,
-    objects: Result<LabelSelector, SelectorError>,
+    is_exact: bool,
+    namespace_selector: Result<LabelSelector, SelectorError>,
+    object_selector: Result<LabelSelector, SelectorError>,
 }
 
 /// One rule; `*` stands for everything.
@@ -55,7 +55,7 @@ pub(crate) fn is_exempt_from_policies(request: &Attributes<'_>) -> bool {
     }
 }
 
-impl Matching {
+impl RequestMatcher {
     /// Reads a webhook, or the `matchConstraints` or `matchResources` of a policy.
     pub(crate) fn parse(value: &Value) -> Self {
         let rules = |field: &str| items(&value[field]).iter().map(Rule::parse).collect::<Vec<_>>();
@@ -63,20 +63,20 @@ impl Matching {
             Value::Null => Ok(LabelSelector::default()),
             selector => LabelSelector::from_value(selector),
         };
-        let mut all = rules("rules");
-        all.extend(rules("resourceRules"));
+        let mut included_rules = rules("rules");
+        included_rules.extend(rules("resourceRules"));
         Self {
-            rules: all,
-            excluded: rules("excludeResourceRules"),
-            exact: value["matchPolicy"] == "Exact",
-            namespaces: selector("namespaceSelector"),
-            objects: selector("objectSelector"),
+            rules: included_rules,
+            exclude_rules: rules("excludeResourceRules"),
+            is_exact: value["matchPolicy"] == "Exact",
+            namespace_selector: selector("namespaceSelector"),
+            object_selector: selector("objectSelector"),
         }
     }
 
     /// The version in which a matching request is reviewed; `None` if it does not match.
     /// `object` is the new object, `None` for a deletion.
-    pub(crate) fn matches(
+    pub(crate) fn matching_version(
         &self,
         request: &Attributes<'_>,
         object: Option<&Value>,
@@ -87,26 +87,36 @@ impl Matching {
             return Ok(None);
         }
         let selected = self.matches_object(request, object);
-        if matches!(selected, Ok(false)) || self.matched_by(&self.excluded, request).is_some() {
+        if matches!(selected, Ok(false))
+            || self.version_matched_by_rules(&self.exclude_rules, request).is_some()
+        {
             return Ok(None);
         }
-        let Some(version) = self.matched_by(&self.rules, request) else { return Ok(None) };
+        let Some(version) = self.version_matched_by_rules(&self.rules, request) else {
+            return Ok(None);
+        };
         in_namespace?;
         selected?;
         Ok(Some(version))
     }
 
     /// The version that the first matching rule names.
-    fn matched_by(&self, rules: &[Rule], request: &Attributes<'_>) -> Option<&'static Resource> {
-        let asked = request.resource;
-        if rules.iter().any(|rule| rule.matches(request, asked)) {
-            return Some(asked);
+    fn version_matched_by_rules(
+        &self,
+        rules: &[Rule],
+        request: &Attributes<'_>,
+    ) -> Option<&'static Resource> {
+        let requested_version = request.resource;
+        if rules.iter().any(|rule| rule.matches(request, requested_version)) {
+            return Some(requested_version);
         }
-        if self.exact || rules.is_empty() {
+        if self.is_exact || rules.is_empty() {
             return None;
         }
-        let others = equivalents(request);
-        rules.iter().find_map(|rule| others.iter().copied().find(|one| rule.matches(request, one)))
+        let other_versions = equivalent_versions(request);
+        rules.iter().find_map(|rule| {
+            other_versions.iter().copied().find(|version| rule.matches(request, version))
+        })
     }
 
     fn matches_namespace(
@@ -114,12 +124,12 @@ impl Matching {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<bool, ApiError> {
-        let selector = self.namespaces.as_ref().map_err(internal)?;
+        let selector = self.namespace_selector.as_ref().map_err(internal)?;
         let name = request.namespace();
         if selector.is_empty() || name.is_empty() {
             return Ok(true);
         }
-        if request.is("", "namespaces") && request.operation != Operation::Delete {
+        if request.is_for("", "namespaces") && request.operation != Operation::Delete {
             // The stored namespace does not have the new labels yet.
             return Ok(object.is_some_and(|namespace| selector.matches_object(namespace)));
         }
@@ -133,13 +143,13 @@ impl Matching {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<bool, ApiError> {
-        let selector = self.objects.as_ref().map_err(internal)?;
+        let selector = self.object_selector.as_ref().map_err(internal)?;
         // A Scale has no labels. Those of its workload can select it, but not exempt it.
         if request.info.subresource == "scale" && selector.matches_object(&Value::Null) {
             return Ok(true);
         }
-        let mut both = object.into_iter().chain(request.old);
-        Ok(selector.is_empty() || both.any(|object| selector.matches_object(object)))
+        let mut new_and_old = object.into_iter().chain(request.old);
+        Ok(selector.is_empty() || new_and_old.any(|object| selector.matches_object(object)))
     }
 }
 
@@ -160,9 +170,10 @@ impl Rule {
 
     /// Whether the rule matches a request if that were for the version `resource`.
     fn matches(&self, request: &Attributes<'_>, resource: &Resource) -> bool {
-        let lists = |list: &[String], text: &str| list.iter().any(|one| one == "*" || one == text);
-        let names_resource = |one: &String| {
-            let (plural, subresource) = one.split_once('/').unwrap_or((one, ""));
+        let is_listed =
+            |list: &[String], text: &str| list.iter().any(|entry| entry == "*" || entry == text);
+        let matches_resource = |pattern: &String| {
+            let (plural, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
             (plural == "*" || plural == resource.plural)
                 && (subresource == "*" || subresource == request.info.subresource)
         };
@@ -175,16 +186,16 @@ impl Rule {
             _ => true,
         };
         in_scope
-            && lists(&self.operations, request.operation.name())
-            && lists(&self.groups, resource.group)
-            && lists(&self.versions, resource.version)
-            && self.resources.iter().any(names_resource)
-            && (self.names.is_empty() || lists(&self.names, &request.info.name))
+            && is_listed(&self.operations, request.operation.name())
+            && is_listed(&self.groups, resource.group)
+            && is_listed(&self.versions, resource.version)
+            && self.resources.iter().any(matches_resource)
+            && (self.names.is_empty() || is_listed(&self.names, &request.info.name))
     }
 }
 
 /// The other versions under which the kind of a request is served.
-fn equivalents(request: &Attributes<'_>) -> Vec<&'static Resource> {
+fn equivalent_versions(request: &Attributes<'_>) -> Vec<&'static Resource> {
     let resource = request.resource;
     let subresource = request.info.subresource.as_str();
     let stored = resource.stored();
@@ -194,15 +205,17 @@ fn equivalents(request: &Attributes<'_>) -> Vec<&'static Resource> {
                 legacy.current == (stored.group, stored.version, stored.plural)
             })
     };
-    let has = |other: &&'static Resource| {
+    let has_subresource = |other: &&'static Resource| {
         subresource.is_empty() || other.subresource(subresource).is_some()
     };
     if let Some(kind) = resource.behaviour.custom() {
-        let versions = kind.definition().versions.iter().filter(|one| one.name != resource.version);
-        let others = versions
-            .filter_map(|one| request.kinds.find(resource.group, &one.name, resource.plural));
-        return others.filter(has).collect();
+        let versions =
+            kind.definition().versions.iter().filter(|version| version.name != resource.version);
+        let others = versions.filter_map(|version| {
+            request.kinds.find(resource.group, &version.name, resource.plural)
+        });
+        return others.filter(has_subresource).collect();
     }
     let others = catalogue::all().filter(|other| !std::ptr::eq(*other, resource));
-    others.filter(same_kind).filter(has).collect()
+    others.filter(same_kind).filter(has_subresource).collect()
 }

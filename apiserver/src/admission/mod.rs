@@ -40,18 +40,18 @@ use skiff_api::untyped::Place as _;
 
 use crate::authz::policy_cache::PolicyCache;
 use crate::authz::{self, Decision};
-use crate::config::Mode;
+use crate::config::ServerMode;
 use crate::error::ApiError;
-use crate::extensions::crds::Kinds;
+use crate::extensions::crds::KindRegistry;
 use crate::extensions::service_client::ServiceClient;
 use crate::request::info::RequestInfo;
-use crate::request::options::{DeleteOptions, Options};
+use crate::request::options::{DeleteOptions, QueryOptions};
 use crate::request::user::UserInfo;
 use crate::stored::Objects;
 
-pub(crate) use plugins::node_restriction::check_target;
+pub(crate) use plugins::node_restriction::check_pod_belongs_to_node;
 pub use recorder::Recorder;
-use reinvocation::Rounds;
+use reinvocation::MutationRounds;
 
 /// The plug-ins in the order in which they run.
 static PLUGINS: &[&dyn Plugin] = &[
@@ -146,9 +146,9 @@ pub struct Attributes<'a> {
     /// Whether the server has generated the name.
     pub(crate) generated_name: bool,
     /// Whether this is a step of a request that webhooks have already reviewed.
-    pub(crate) reviewed: bool,
+    pub(crate) already_reviewed: bool,
     /// Options in the query.
-    pub(crate) options: &'a Options,
+    pub(crate) options: &'a QueryOptions,
     /// Options of a deletion.
     pub(crate) delete_options: Option<&'a DeleteOptions>,
     /// Takes warnings for the client and annotations for the audit log.
@@ -156,7 +156,7 @@ pub struct Attributes<'a> {
     /// The stored objects.
     pub(crate) objects: &'a Objects,
     /// Built-in and custom kinds.
-    pub(crate) kinds: &'a Kinds,
+    pub(crate) kinds: &'a KindRegistry,
     /// Roles and bindings.
     pub(crate) policy_cache: &'a Arc<PolicyCache>,
 }
@@ -164,7 +164,7 @@ pub struct Attributes<'a> {
 impl Attributes<'_> {
     /// Whether the request is for this resource of this group, subresource
     /// included (`pods`, `pods/status`).
-    fn is(&self, group: &str, resource: &str) -> bool {
+    fn is_for(&self, group: &str, resource: &str) -> bool {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         self.info.api_group == group
             && self.info.resource == resource
@@ -172,7 +172,7 @@ impl Attributes<'_> {
     }
 
     fn creates(&self, group: &str, resource: &str) -> bool {
-        self.operation == Operation::Create && self.is(group, resource)
+        self.operation == Operation::Create && self.is_for(group, resource)
     }
 
     /// The namespace of the object; for a namespace its own name.
@@ -200,23 +200,40 @@ impl Attributes<'_> {
         ApiError::invalid(&self.info.api_group, self.resource.kind, &self.info.name, errors)
     }
 
-    /// Forbids the request with the reason `why`, unless `holds`.
-    fn ensure(&self, holds: bool, why: impl FnOnce() -> String) -> Result<(), ApiError> {
-        if holds { Ok(()) } else { Err(self.forbidden(why())) }
+    /// Forbids the request with the reason `why`, unless `is_allowed`.
+    fn forbid_unless(
+        &self,
+        is_allowed: bool,
+        why: impl FnOnce() -> String,
+    ) -> Result<(), ApiError> {
+        if is_allowed { Ok(()) } else { Err(self.forbidden(why())) }
     }
 
     /// Whether the user has a permission beyond that for the request itself, such
     /// as `approve` on a signer.
-    fn may(&self, verb: &str, group: &str, resource: &str, namespace: &str, name: &str) -> bool {
-        self.may_part(verb, group, (resource, ""), namespace, name)
+    fn user_has_permission(
+        &self,
+        verb: &str,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> bool {
+        self.user_has_subresource_permission(verb, group, (resource, ""), namespace, name)
     }
 
     /// Whether the user may forward the ports of all pods in the request's namespace.
     pub(crate) fn may_forward_ports(&self) -> bool {
-        self.may_part("create", "", ("pods", "portforward"), &self.info.namespace, "")
+        self.user_has_subresource_permission(
+            "create",
+            "",
+            ("pods", "portforward"),
+            &self.info.namespace,
+            "",
+        )
     }
 
-    fn may_part(
+    fn user_has_subresource_permission(
         &self,
         verb: &str,
         group: &str,
@@ -243,7 +260,7 @@ impl Attributes<'_> {
 
 /// Time that the creation of a pod waits for its namespace's ServiceAccount,
 /// which a controller creates right after the namespace.
-const ACCOUNT_WAIT: Duration = Duration::from_millis(1000);
+const SERVICE_ACCOUNT_WAIT: Duration = Duration::from_millis(1000);
 
 /// Runs the plug-ins and webhooks over requests.
 pub struct Chain {
@@ -252,10 +269,10 @@ pub struct Chain {
     /// Serialize creations under quota, which is part of the commit.
     pub(crate) quota_locks: plugins::resource_quota::QuotaLocks,
     /// Validating plug-ins that the configuration turns on.
-    optional: Vec<&'static dyn Plugin>,
+    optional_plugins: Vec<&'static dyn Plugin>,
     /// The last plug-in, set only in labs.
-    of_lab: OnceLock<&'static dyn Plugin>,
-    mode: Mode,
+    lab_plugin: OnceLock<&'static dyn Plugin>,
+    mode: ServerMode,
     policies: cel_policy::Policies,
     webhooks: webhook::Webhooks,
 }
@@ -268,31 +285,36 @@ impl Chain {
         policy_cache: Arc<PolicyCache>,
         services: Arc<ServiceClient>,
     ) -> Self {
-        let policies = cel_policy::Policies::new(conversion::Conversions(Arc::clone(&services)));
+        let policies =
+            cel_policy::Policies::new(conversion::WebhookConversions(Arc::clone(&services)));
         let webhooks = webhook::Webhooks::new(services);
         Self {
             objects,
             policy_cache,
             quota_locks: Default::default(),
-            optional: Vec::new(),
-            of_lab: OnceLock::new(),
-            mode: Mode::Cluster,
+            optional_plugins: Vec::new(),
+            lab_plugin: OnceLock::new(),
+            mode: ServerMode::Cluster,
             policies,
             webhooks,
         }
     }
 
     /// Selects the plug-ins of `config` and `mode`.
-    pub(crate) fn with_optional(mut self, config: &crate::Config, mode: Mode) -> Self {
+    pub(crate) fn with_optional_plugins(
+        mut self,
+        config: &crate::Config,
+        mode: ServerMode,
+    ) -> Self {
         self.mode = mode;
         if config.deny_service_external_ips {
-            self.optional.push(&plugins::external_ips::DenyServiceExternalIps);
+            self.optional_plugins.push(&plugins::external_ips::DenyServiceExternalIps);
         }
         self
     }
 
     pub(crate) fn add_lab_plugin(&self) {
-        self.of_lab.get_or_init(|| &plugins::lab_host_paths::LabHostPaths);
+        self.lab_plugin.get_or_init(|| &plugins::lab_host_paths::LabHostPaths);
     }
 
     /// Lets every plug-in and webhook edit the object. Returns whether a webhook has
@@ -302,30 +324,30 @@ impl Chain {
         request: &Attributes<'_>,
         object: &mut Value,
     ) -> Result<bool, ApiError> {
-        if request.creates("", "pods") && self.mode == Mode::Cluster {
+        if request.creates("", "pods") && self.mode == ServerMode::Cluster {
             self.await_service_account(&request.info.namespace, object).await;
         }
-        let mut rounds = Rounds::default();
-        self.mutate_round(request, object, &mut rounds).await?;
-        if rounds.changed() {
+        let mut rounds = MutationRounds::default();
+        self.run_mutation_round(request, object, &mut rounds).await?;
+        if rounds.has_changed_object() {
             // The plug-ins have not seen the changes yet.
-            rounds.again();
-            self.mutate_round(request, object, &mut rounds).await?;
+            rounds.begin_second_round();
+            self.run_mutation_round(request, object, &mut rounds).await?;
             // Signers trust the requester, so no webhook has the last word on it.
             plugins::certificates::CertificateRequester.mutate(request, object)?;
         }
         // Last, because it needs the pod's final labels.
         plugins::affinity_keys::AffinityKeys.mutate(request, object)?;
-        Ok(rounds.changed())
+        Ok(rounds.has_changed_object())
     }
 
-    async fn mutate_round(
+    async fn run_mutation_round(
         &self,
         request: &Attributes<'_>,
         object: &mut Value,
-        rounds: &mut Rounds,
+        rounds: &mut MutationRounds,
     ) -> Result<(), ApiError> {
-        self.plugins().try_for_each(|plugin| plugin.mutate(request, object))?;
+        self.enabled_plugins().try_for_each(|plugin| plugin.mutate(request, object))?;
         self.policies.mutate(request, object, &mut rounds.policies).await?;
         self.webhooks.mutate(request, Some(object), &mut rounds.webhooks).await
     }
@@ -333,28 +355,28 @@ impl Chain {
     /// Lets every plug-in and webhook refuse the object in its final form; for a deletion
     /// the stored one.
     pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        plugins::rbac_escalation::catch_up(request).await?;
+        plugins::rbac_escalation::wait_for_newest_roles(request).await?;
         self.check(request, object)?;
-        if self.mode == Mode::Alone && request.creates("", "resourcequotas") {
+        if self.mode == ServerMode::Standalone && request.creates("", "resourcequotas") {
             request.recorder.warn("unlike envtest, --api-only enforces quotas; make fixtures fit");
         }
         if request.operation != Operation::Delete {
             self.policies.validate(request, Some(object)).await?;
             return self.webhooks.validate(request, Some(object)).await;
         }
-        self.webhooks.mutate(request, None, &mut Rounds::default().webhooks).await?;
+        self.webhooks.mutate(request, None, &mut MutationRounds::default().webhooks).await?;
         self.policies.validate(request, None).await?;
         self.webhooks.validate(request, None).await
     }
 
     /// Lets every plug-in refuse the object, without webhooks.
     pub fn check(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        self.plugins().try_for_each(|plugin| plugin.validate(request, object))
+        self.enabled_plugins().try_for_each(|plugin| plugin.validate(request, object))
     }
 
-    fn plugins(&self) -> impl Iterator<Item = &&'static dyn Plugin> {
-        let all = self.optional.iter().chain(PLUGINS).chain(self.of_lab.get());
-        all.filter(|plugin| self.mode == Mode::Cluster || !plugin.needs_controllers())
+    fn enabled_plugins(&self) -> impl Iterator<Item = &&'static dyn Plugin> {
+        let all = self.optional_plugins.iter().chain(PLUGINS).chain(self.lab_plugin.get());
+        all.filter(|plugin| self.mode == ServerMode::Cluster || !plugin.needs_controllers())
     }
 
     /// Lets the webhooks edit and refuse an object that is only sent: a Binding, a
@@ -364,14 +386,14 @@ impl Chain {
         request: &Attributes<'_>,
         mut object: Value,
     ) -> Result<Value, ApiError> {
-        let mut rounds = Rounds::default();
+        let mut rounds = MutationRounds::default();
         loop {
             self.policies.mutate(request, &mut object, &mut rounds.policies).await?;
             self.webhooks.mutate(request, Some(&mut object), &mut rounds.webhooks).await?;
-            if !rounds.changed() || rounds.webhooks.again {
+            if !rounds.has_changed_object() || rounds.webhooks.is_second_round {
                 break;
             }
-            rounds.again();
+            rounds.begin_second_round();
         }
         self.policies.validate(request, Some(&object)).await?;
         self.webhooks.validate(request, Some(&object)).await?;
@@ -382,12 +404,12 @@ impl Chain {
     /// about to create it in a new namespace. The plug-in ServiceAccount refuses
     /// the pod if it is still missing.
     async fn await_service_account(&self, namespace: &str, pod: &Value) {
-        let name = plugins::service_account::name(pod);
+        let name = plugins::service_account::service_account_name(pod);
         let exists = || self.objects.entry("", "serviceaccounts", namespace, name).is_some();
         if exists() || self.objects.entry("", "namespaces", "", namespace).is_none() {
             return;
         }
-        let deadline = skiff_clock::after(tokio::time::Instant::now(), ACCOUNT_WAIT);
+        let deadline = skiff_clock::after(tokio::time::Instant::now(), SERVICE_ACCOUNT_WAIT);
         while !exists() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -402,7 +424,7 @@ fn containers_mut<'a>(pod: &'a mut Value, list: &str) -> impl Iterator<Item = &'
 
 /// The list at `key` in `object`, created if absent. `None` if another type is
 /// there, which validation refuses.
-fn list_mut<'a>(object: &'a mut Value, key: &str) -> Option<&'a mut Vec<Value>> {
+fn get_or_create_list<'a>(object: &'a mut Value, key: &str) -> Option<&'a mut Vec<Value>> {
     let slot = object.as_object_mut()?.entry(key).or_insert(Value::Null);
     if slot.is_null() {
         *slot = Value::Array(Vec::new());

@@ -12,20 +12,20 @@ const MAX_WARNING_BYTES: usize = 1 << 20;
 /// Records warnings for the client and annotations for the audit log. Shared by
 /// everything that works on the request.
 #[derive(Debug, Default)]
-pub struct Recorder(Mutex<Records>);
+pub struct Recorder(Mutex<RecordedData>);
 
 // The released type is unwind safe, which `parking_lot` does not pass on.
 impl std::panic::RefUnwindSafe for Recorder {}
 
 #[derive(Debug, Default)]
-struct Records {
+struct RecordedData {
     warnings: Vec<String>,
     warning_bytes: usize,
     /// Time for which admission policies have computed.
     policy_time: Duration,
     annotations: BTreeMap<String, String>,
     /// Annotations with parts of the object.
-    content: BTreeMap<String, String>,
+    content_annotations: BTreeMap<String, String>,
 }
 
 impl Recorder {
@@ -49,8 +49,8 @@ impl Recorder {
 
     /// Adds an annotation that has parts of the object, so that only audit events with
     /// objects may contain it.
-    pub(crate) fn annotate_content(&self, key: &str, value: impl Into<String>) {
-        self.0.lock().content.insert(key.to_owned(), value.into());
+    pub(crate) fn annotate_with_object_content(&self, key: &str, value: impl Into<String>) {
+        self.0.lock().content_annotations.insert(key.to_owned(), value.into());
     }
 
     /// Adds to the time for which policies have computed, and returns the sum.
@@ -72,6 +72,6 @@ impl Recorder {
 
     /// The annotations with parts of the object.
     pub(crate) fn content_annotations(&self) -> BTreeMap<String, String> {
-        self.0.lock().content.clone()
+        self.0.lock().content_annotations.clone()
     }
 }

@@ -7,12 +7,12 @@ use skiff_api::untyped::Place as _;
 
 use super::{Attributes, Operation};
 use crate::error::ApiError;
-use crate::request::options::{DeleteOptions, Options};
+use crate::request::options::{DeleteOptions, QueryOptions};
 use crate::stored::{object, scale};
 
 /// Form of a request's object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum ObjectForm {
     /// The stored object, or a subresource of the same type such as `status`.
     Stored,
     /// The Scale of the stored object.
@@ -21,20 +21,20 @@ enum Form {
     Sent,
 }
 
-fn form(request: &Attributes<'_>) -> Form {
+fn object_form(request: &Attributes<'_>) -> ObjectForm {
     let subresource = request.info.subresource.as_str();
     match request.operation {
-        Operation::Connect => Form::Sent,
-        Operation::Create if !subresource.is_empty() => Form::Sent,
-        _ if !request.resource.is_stored() => Form::Sent,
-        _ if subresource == "scale" => Form::Scale,
-        _ => Form::Stored,
+        Operation::Connect => ObjectForm::Sent,
+        Operation::Create if !subresource.is_empty() => ObjectForm::Sent,
+        _ if !request.resource.is_stored() => ObjectForm::Sent,
+        _ if subresource == "scale" => ObjectForm::Scale,
+        _ => ObjectForm::Stored,
     }
 }
 
 /// The `AdmissionRequest` of a request that is reviewed in `version`, without uid and
 /// objects.
-pub(crate) fn request(request: &Attributes<'_>, version: &'static Resource) -> Value {
+pub(crate) fn admission_request(request: &Attributes<'_>, version: &'static Resource) -> Value {
     let info = request.info;
     let mut review = Map::new();
     let mut put = |key: &str, value: Value| {
@@ -44,7 +44,7 @@ pub(crate) fn request(request: &Attributes<'_>, version: &'static Resource) -> V
         ("kind", "resource", "subResource", version),
         ("requestKind", "requestResource", "requestSubResource", request.resource),
     ] {
-        put(kind, kind_of(version, &info.subresource));
+        put(kind, group_version_kind(version, &info.subresource));
         put(
             resource,
             json!({
@@ -61,14 +61,14 @@ pub(crate) fn request(request: &Attributes<'_>, version: &'static Resource) -> V
         }
     }
     put("operation", json!(request.operation.name()));
-    put("userInfo", user(request));
+    put("userInfo", user_info_json(request));
     put("dryRun", json!(request.dry_run));
-    put("options", options(request));
+    put("options", request_options_json(request));
     Value::Object(review)
 }
 
 /// The kind that a resource or subresource exchanges.
-fn kind_of(version: &Resource, subresource: &str) -> Value {
+fn group_version_kind(version: &Resource, subresource: &str) -> Value {
     let (group, version, kind) = match version.subresource(subresource) {
         Some(sub) => (sub.group, sub.version, sub.kind),
         None => (version.group, version.version, version.kind),
@@ -76,7 +76,7 @@ fn kind_of(version: &Resource, subresource: &str) -> Value {
     json!({ "group": group, "version": version, "kind": kind })
 }
 
-fn user(request: &Attributes<'_>) -> Value {
+fn user_info_json(request: &Attributes<'_>) -> Value {
     let user = request.user;
     let mut info = json!({ "username": user.name });
     if !user.uid.is_empty() {
@@ -92,7 +92,7 @@ fn user(request: &Attributes<'_>) -> Value {
 }
 
 /// The options of the request as an object of `meta.k8s.io`.
-fn options(request: &Attributes<'_>) -> Value {
+fn request_options_json(request: &Attributes<'_>) -> Value {
     let kind = match request.operation {
         Operation::Create => "CreateOptions",
         Operation::Update => "UpdateOptions",
@@ -110,7 +110,7 @@ fn options(request: &Attributes<'_>) -> Value {
     options
 }
 
-fn add_write_options(options: &mut Value, given: &Options) {
+fn add_write_options(options: &mut Value, given: &QueryOptions) {
     if !given.field_manager.is_empty() {
         options.put(&["fieldManager"], json!(given.field_manager));
     }
@@ -133,53 +133,53 @@ fn add_delete_options(options: &mut Value, given: &DeleteOptions) {
 
 /// An object of the request in the version that a webhook or policy asks for, with all
 /// fields of the API's responses.
-pub(crate) fn shown(
+pub(crate) fn object_for_review(
     request: &Attributes<'_>,
     version: &'static Resource,
     object: &Value,
 ) -> Result<Value, ApiError> {
-    match form(request) {
-        Form::Sent => Ok(object.clone()),
-        Form::Scale => match scale::paths(version) {
+    match object_form(request) {
+        ObjectForm::Sent => Ok(object.clone()),
+        ObjectForm::Scale => match scale::scale_paths(version) {
             Some(paths) => Ok(scale::scale_of(version.stored(), paths, object)),
             None => Err(ApiError::no_such_resource()),
         },
-        Form::Stored if version.behaviour.custom().is_some() => {
+        ObjectForm::Stored if version.behaviour.custom().is_some() => {
             let mut shown = object.clone();
-            rename(version, &mut shown);
+            set_api_version(version, &mut shown);
             Ok(shown)
         }
-        Form::Stored => {
-            let full = object::full(version.stored(), object)?;
-            Ok(object::view(version, full))
+        ObjectForm::Stored => {
+            let full = object::with_empty_fields(version.stored(), object)?;
+            Ok(object::convert_to_version(version, full))
         }
     }
 }
 
 /// Gives a custom object another version of its kind. Only the name differs: where a
 /// webhook converts objects, `conversion` has called it.
-fn rename(version: &Resource, object: &mut Value) {
+fn set_api_version(version: &Resource, object: &mut Value) {
     object.put(&["apiVersion"], json!(version.api_version()));
 }
 
 /// Writes a changed object back: the reverse of [`shown`].
-pub(crate) fn read_back(
+pub(crate) fn write_back_reviewed_object(
     request: &Attributes<'_>,
     version: &'static Resource,
     mut shown: Value,
     object: &mut Value,
 ) -> Result<(), ApiError> {
-    object::check_limits(&shown)?;
-    match form(request) {
-        Form::Sent => *object = shown,
-        Form::Scale => {
-            let Some(paths) = scale::paths(version) else { return Ok(()) };
-            scale::apply_to(&shown, paths, object)?;
+    object::check_depth_and_size(&shown)?;
+    match object_form(request) {
+        ObjectForm::Sent => *object = shown,
+        ObjectForm::Scale => {
+            let Some(paths) = scale::scale_paths(version) else { return Ok(()) };
+            scale::apply_scale_to(&shown, paths, object)?;
         }
-        Form::Stored => {
+        ObjectForm::Stored => {
             let mut version = version;
             if version.behaviour.custom().is_some() {
-                rename(request.resource, &mut shown);
+                set_api_version(request.resource, &mut shown);
                 version = request.resource;
             }
             version.decode(&mut shown).map_err(ApiError::internal)?;
@@ -192,12 +192,12 @@ pub(crate) fn read_back(
 
 /// A new object before the server completes its metadata, as upstream shows it to mutating
 /// webhooks and policies; every other object as it is.
-pub(crate) fn shown_new(
+pub(crate) fn object_for_mutation(
     request: &Attributes<'_>,
     version: &'static Resource,
     object: &Value,
 ) -> Result<Value, ApiError> {
-    let mut shown = shown(request, version, object)?;
+    let mut shown = object_for_review(request, version, object)?;
     if request.operation == Operation::Create
         && request.info.subresource.is_empty()
         && let Some(metadata) = shown.get_mut("metadata").and_then(Value::as_object_mut)
@@ -220,26 +220,26 @@ pub(crate) fn has_generated_name(request: &Attributes<'_>) -> bool {
 }
 
 /// Writes a changed object back: the reverse of [`shown_new`].
-pub(crate) fn read_back_new(
+pub(crate) fn write_back_mutated_object(
     request: &Attributes<'_>,
     version: &'static Resource,
     shown: Value,
     object: &mut Value,
 ) -> Result<(), ApiError> {
-    let old = object["metadata"].clone();
-    read_back(request, version, shown, object)?;
+    let original_metadata = object["metadata"].clone();
+    write_back_reviewed_object(request, version, shown, object)?;
     if request.operation != Operation::Create {
         return Ok(());
     }
     let Ok(metadata) = object::meta_mut(object) else { return Ok(()) };
     for field in ["uid", "creationTimestamp"] {
-        match old.get(field) {
+        match original_metadata.get(field) {
             Some(value) => metadata.insert(field.to_owned(), value.clone()),
             None => metadata.remove(field),
         };
     }
     if metadata.get("name").and_then(Value::as_str).is_none_or(str::is_empty)
-        && let Some(name) = old.get("name")
+        && let Some(name) = original_metadata.get("name")
     {
         metadata.insert("name".to_owned(), name.clone());
     }
@@ -248,13 +248,13 @@ pub(crate) fn read_back_new(
 
 /// The namespace of the request's object; `None` for namespaces and other objects of the
 /// whole cluster.
-pub(crate) fn namespace(request: &Attributes<'_>) -> Result<Option<Value>, ApiError> {
+pub(crate) fn namespace_object(request: &Attributes<'_>) -> Result<Option<Value>, ApiError> {
     let name = request.info.namespace.as_str();
     let Some(kind) = catalogue::find("", "v1", "namespaces") else { return Ok(None) };
     if name.is_empty() || !request.resource.namespaced {
         return Ok(None);
     }
-    let found = request.objects.get("", "namespaces", "", name);
-    let found = found.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
-    object::full(kind, &found).map(Some)
+    let namespace = request.objects.get("", "namespaces", "", name);
+    let namespace = namespace.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
+    object::with_empty_fields(kind, &namespace).map(Some)
 }

@@ -8,7 +8,7 @@ use super::*;
 use crate::stored::object_keys;
 
 /// A chain over `objects`, given as group, resource and object.
-async fn chain(objects: &[(&str, &str, Value)]) -> Chain {
+async fn chain_with_objects(objects: &[(&str, &str, Value)]) -> Chain {
     let store = Store::memory().await.unwrap();
     for (group, resource, object) in objects {
         let text = |key: &str| object["metadata"][key].as_str().unwrap_or_default();
@@ -22,7 +22,7 @@ async fn chain(objects: &[(&str, &str, Value)]) -> Chain {
     Chain::new(objects.clone(), policy_cache, Arc::new(ServiceClient::for_tests(objects)))
 }
 
-fn info(method: http::Method, path: &str, name: &str) -> RequestInfo {
+fn request_info(method: http::Method, path: &str, name: &str) -> RequestInfo {
     let mut info = RequestInfo::parse(&method, &path.parse().unwrap());
     name.clone_into(&mut info.name);
     info
@@ -50,13 +50,13 @@ async fn admit(
         operation,
         old,
         dry_run: false,
-        options: &Options::default(),
+        options: &QueryOptions::default(),
         delete_options: None,
         generated_name: false,
-        reviewed: false,
+        already_reviewed: false,
         recorder: &recorder,
         objects: &chain.objects,
-        kinds: &Kinds::new(chain.objects.store().clone()),
+        kinds: &KindRegistry::new(chain.objects.store().clone()),
         policy_cache: &chain.policy_cache,
     };
     let mut object = object;
@@ -75,7 +75,7 @@ fn namespace(name: &str, deleted: bool) -> (&'static str, &'static str, Value) {
     ("", "namespaces", object)
 }
 
-fn account(name: &str) -> (&'static str, &'static str, Value) {
+fn service_account(name: &str) -> (&'static str, &'static str, Value) {
     ("", "serviceaccounts", json!({ "metadata": { "namespace": "a", "name": name, "uid": "u" } }))
 }
 
@@ -83,15 +83,15 @@ fn pod() -> Value {
     json!({ "metadata": { "name": "p", "namespace": "a" }, "spec": { "containers": [{ "name": "c" }] } })
 }
 
-fn create_pod(namespace: &str) -> RequestInfo {
-    info(http::Method::POST, &format!("/api/v1/namespaces/{namespace}/pods"), "p")
+fn create_pod_request(namespace: &str) -> RequestInfo {
+    request_info(http::Method::POST, &format!("/api/v1/namespaces/{namespace}/pods"), "p")
 }
 
 #[tokio::test]
 async fn a_pod_gets_account_token_priority_and_tolerations() {
-    let chain = chain(&[namespace("a", false), account("default")]).await;
+    let chain = chain_with_objects(&[namespace("a", false), service_account("default")]).await;
     let jane = UserInfo::new("jane", []);
-    let pod = admit(&chain, &jane, &create_pod("a"), None, pod()).await.unwrap();
+    let pod = admit(&chain, &jane, &create_pod_request("a"), None, pod()).await.unwrap();
     assert_eq!(pod["spec"]["serviceAccountName"], "default");
     assert_eq!(pod["spec"]["priority"], 0);
     assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), 2);
@@ -104,27 +104,28 @@ async fn a_pod_gets_account_token_priority_and_tolerations() {
 
     let mut injected = pod.clone();
     injected["spec"]["initContainers"] = json!([{ "name": "sidecar" }]);
-    let injected = admit(&chain, &jane, &create_pod("a"), None, injected).await.unwrap();
+    let injected = admit(&chain, &jane, &create_pod_request("a"), None, injected).await.unwrap();
     assert_eq!(injected["spec"]["volumes"], pod["spec"]["volumes"]);
     assert_eq!(injected["spec"]["initContainers"][0]["volumeMounts"][0], *mount);
 }
 
 #[tokio::test]
 async fn a_pod_keeps_the_default_tolerations() {
-    let chain = chain(&[namespace("a", false), account("default")]).await;
+    let chain = chain_with_objects(&[namespace("a", false), service_account("default")]).await;
     let jane = UserInfo::new("jane", []);
-    let put =
-        |path: &str| info(http::Method::PUT, &format!("/api/v1/namespaces/a/pods/{path}"), "p");
-    let own = json!({ "key": "dedicated", "value": "gpu", "effect": "NoSchedule" });
+    let put = |path: &str| {
+        request_info(http::Method::PUT, &format!("/api/v1/namespaces/a/pods/{path}"), "p")
+    };
+    let custom = json!({ "key": "dedicated", "value": "gpu", "effect": "NoSchedule" });
     let not_ready = json!({ "key": "node.kubernetes.io/not-ready", "effect": "NoExecute" });
     let cases = [
-        ("none", create_pod("a"), json!([]), 2),
-        ("created with its own", create_pod("a"), json!([own]), 3),
-        ("updated with its own", put("p"), json!([own]), 3),
+        ("none", create_pod_request("a"), json!([]), 2),
+        ("created with its own", create_pod_request("a"), json!([custom]), 3),
+        ("updated with its own", put("p"), json!([custom]), 3),
         ("updated without any", put("p"), Value::Null, 2),
         ("updated with one of the two", put("p"), json!([not_ready]), 2),
         ("stands everything", put("p"), json!([{ "operator": "Exists" }]), 1),
-        ("its status", put("p/status"), json!([own]), 1),
+        ("its status", put("p/status"), json!([custom]), 1),
     ];
     for (name, info, tolerations, expected) in cases {
         let mut pod = pod();
@@ -137,9 +138,10 @@ async fn a_pod_keeps_the_default_tolerations() {
 
 #[tokio::test]
 async fn pods_can_do_without_a_token() {
-    let mut silent = account("silent");
+    let mut silent = service_account("silent");
     silent.2["automountServiceAccountToken"] = json!(false);
-    let chain = chain(&[namespace("a", false), account("default"), silent]).await;
+    let chain =
+        chain_with_objects(&[namespace("a", false), service_account("default"), silent]).await;
     let jane = UserInfo::new("jane", []);
     for (account, automount, volumes) in [
         ("default", Some(false), 0),
@@ -150,7 +152,7 @@ async fn pods_can_do_without_a_token() {
         let mut pod = pod();
         pod["spec"]["serviceAccountName"] = json!(account);
         pod["spec"]["automountServiceAccountToken"] = json!(automount);
-        let pod = admit(&chain, &jane, &create_pod("a"), None, pod).await.unwrap();
+        let pod = admit(&chain, &jane, &create_pod_request("a"), None, pod).await.unwrap();
         let count = pod["spec"]["volumes"].as_array().map_or(0, Vec::len);
         assert_eq!(count, volumes, "{account} {automount:?}");
     }
@@ -158,7 +160,7 @@ async fn pods_can_do_without_a_token() {
 
 #[tokio::test]
 async fn refusals_name_the_missing_object() {
-    let chain = chain(&[namespace("a", false), namespace("dying", true)]).await;
+    let chain = chain_with_objects(&[namespace("a", false), namespace("dying", true)]).await;
     // Not earlier: the store answers from another thread, which a paused clock outruns.
     tokio::time::pause();
     let jane = UserInfo::new("jane", []);
@@ -174,10 +176,10 @@ async fn refusals_name_the_missing_object() {
         ),
     ];
     for (namespace, message) in cases {
-        let refused = admit(&chain, &jane, &create_pod(namespace), None, pod()).await;
+        let refused = admit(&chain, &jane, &create_pod_request(namespace), None, pod()).await;
         assert_eq!(refused.unwrap_err(), message);
     }
-    let delete = info(http::Method::DELETE, "/api/v1/namespaces/default", "default");
+    let delete = request_info(http::Method::DELETE, "/api/v1/namespaces/default", "default");
     let refused = admit(&chain, &jane, &delete, None, json!({})).await;
     assert!(refused.unwrap_err().contains("this namespace may not be deleted"));
 }
@@ -200,9 +202,9 @@ async fn nodes_write_only_their_own_objects() {
         let spec = json!({ "tokenRequests": [{ "audience": name }] });
         ("storage.k8s.io", "csidrivers", json!({ "metadata": { "name": name }, "spec": spec }))
     };
-    let chain = chain(&[
+    let chain = chain_with_objects(&[
         namespace("a", false),
-        account("default"),
+        service_account("default"),
         ("", "pods", bound.clone()),
         ("", "persistentvolumeclaims", unchanged.clone()),
         ("", "persistentvolumes", volume),
@@ -212,12 +214,13 @@ async fn nodes_write_only_their_own_objects() {
     ])
     .await;
     let node = |name: &str| UserInfo::new(&format!("system:node:{name}"), ["system:nodes"]);
-    let put = |path: &str, name: &str| info(http::Method::PUT, path, name);
+    let put = |path: &str, name: &str| request_info(http::Method::PUT, path, name);
     let status = put("/api/v1/namespaces/a/pods/p/status", "p");
     let lease = put("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/n1", "n1");
     let resize = put("/api/v1/namespaces/a/persistentvolumeclaims/p-v/status", "p-v");
     let own_node = put("/api/v1/nodes/n1", "n1");
-    let token = info(http::Method::POST, "/api/v1/namespaces/a/serviceaccounts/bot/token", "bot");
+    let token =
+        request_info(http::Method::POST, "/api/v1/namespaces/a/serviceaccounts/bot/token", "bot");
     let request = json!({ "spec": { "boundObjectRef": { "apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "pod-uid" } } });
     let for_audience = |audience: &str| {
         let mut request = request.clone();
@@ -248,7 +251,7 @@ async fn nodes_write_only_their_own_objects() {
         ("its managed fields", "n1", &own_node, Some(&plain), managed, true),
         ("its pod's labels", "n1", &status, Some(&bound), relabelled, false),
         ("its taints", "n1", &own_node, Some(&plain), tainted, false),
-        ("an ordinary pod", "n1", &create_pod("a"), None, pod(), false),
+        ("an ordinary pod", "n1", &create_pod_request("a"), None, pod(), false),
         ("a token for its pod", "n1", &token, None, request.clone(), true),
         ("a token for another's pod", "n2", &token, None, request.clone(), false),
         ("a token for an audience of its pod", "n1", &token, None, for_audience("vault"), true),
@@ -259,9 +262,9 @@ async fn nodes_write_only_their_own_objects() {
         ("a token for any audience", "n1", &token, None, for_audience("elsewhere"), false),
         ("a token for nothing", "n1", &token, None, json!({ "spec": {} }), false),
     ];
-    for (name, by, info, old, object, allowed) in cases {
-        let answer = admit(&chain, &node(by), info, old, object).await;
-        assert_eq!(answer.is_ok(), allowed, "{name}: {answer:?}");
+    for (name, node_name, info, old, object, allowed) in cases {
+        let result = admit(&chain, &node(node_name), info, old, object).await;
+        assert_eq!(result.is_ok(), allowed, "{name}: {result:?}");
     }
     let someone = UserInfo::new("jane", []);
     assert!(
@@ -275,7 +278,7 @@ async fn nodes_write_only_their_own_objects() {
 async fn users_cannot_grant_permissions_they_lack() {
     let group = crate::authz::rbac::GROUP;
     let pods = json!([{ "apiGroups": [""], "resources": ["pods"], "verbs": ["get"] }]);
-    let chain = chain(&[
+    let chain = chain_with_objects(&[
         namespace("a", false),
         (group, "clusterroles", json!({ "metadata": { "name": "reader" }, "rules": pods })),
         (group, "clusterroles", json!({ "metadata": { "name": "all" }, "rules": [{ "apiGroups": ["*"], "resources": ["*"], "verbs": ["*"] }] })),
@@ -284,9 +287,12 @@ async fn users_cannot_grant_permissions_they_lack() {
     .await;
     let jane = UserInfo::new("jane", []);
     let master = UserInfo::new("root", ["system:masters"]);
-    let roles =
-        info(http::Method::POST, "/apis/rbac.authorization.k8s.io/v1/namespaces/a/roles", "r");
-    let bindings = info(
+    let roles = request_info(
+        http::Method::POST,
+        "/apis/rbac.authorization.k8s.io/v1/namespaces/a/roles",
+        "r",
+    );
+    let bindings = request_info(
         http::Method::POST,
         "/apis/rbac.authorization.k8s.io/v1/namespaces/a/rolebindings",
         "r",
@@ -303,17 +309,20 @@ async fn users_cannot_grant_permissions_they_lack() {
         (&master, &bindings, bind("all"), true),
     ];
     for (user, info, object, allowed) in cases {
-        let answer = admit(&chain, user, info, None, object.clone()).await;
-        assert_eq!(answer.is_ok(), allowed, "{} {object}: {answer:?}", user.name);
+        let result = admit(&chain, user, info, None, object.clone()).await;
+        assert_eq!(result.is_ok(), allowed, "{} {object}: {result:?}", user.name);
     }
 }
 
 #[tokio::test]
 async fn certificate_requests_record_the_real_requester() {
-    let chain = chain(&[]).await;
+    let chain = chain_with_objects(&[]).await;
     let jane = UserInfo::new("jane", ["dev"]);
-    let create =
-        info(http::Method::POST, "/apis/certificates.k8s.io/v1/certificatesigningrequests", "c");
+    let create = request_info(
+        http::Method::POST,
+        "/apis/certificates.k8s.io/v1/certificatesigningrequests",
+        "c",
+    );
     let key = rcgen::KeyPair::generate().unwrap();
     let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
     let request = k8s_openapi::ByteString(pem.into());
@@ -321,7 +330,7 @@ async fn certificate_requests_record_the_real_requester() {
     let stored = admit(&chain, &jane, &create, None, forged).await.unwrap();
     assert_eq!(stored["spec"]["username"], "jane");
     assert_eq!(stored["spec"]["groups"], json!(["dev"]));
-    let approve = info(
+    let approve = request_info(
         http::Method::PUT,
         "/apis/certificates.k8s.io/v1/certificatesigningrequests/c/approval",
         "c",
@@ -334,11 +343,12 @@ async fn certificate_requests_record_the_real_requester() {
 async fn new_ingresses_get_the_newest_default_class() {
     let class = |name: &str, default: &str, year: u32| {
         let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": default });
-        let made = format!("{year}-01-01T00:00:00Z");
-        let meta = json!({ "name": name, "annotations": annotations, "creationTimestamp": made });
+        let created = format!("{year}-01-01T00:00:00Z");
+        let meta =
+            json!({ "name": name, "annotations": annotations, "creationTimestamp": created });
         ("networking.k8s.io", "ingressclasses", json!({ "metadata": meta }))
     };
-    let chain = chain(&[
+    let chain = chain_with_objects(&[
         namespace("a", false),
         class("a", "true", 2020),
         class("b", "true", 2021),
@@ -347,7 +357,8 @@ async fn new_ingresses_get_the_newest_default_class() {
     ])
     .await;
     let user = UserInfo::new("u", ["system:authenticated"]);
-    let info = info(http::Method::POST, "/apis/networking.k8s.io/v1/namespaces/a/ingresses", "i");
+    let info =
+        request_info(http::Method::POST, "/apis/networking.k8s.io/v1/namespaces/a/ingresses", "i");
     for (ingress, expected) in [
         (json!({}), Some("b")),
         (json!({ "spec": { "ingressClassName": "own" } }), Some("own")),
@@ -360,12 +371,13 @@ async fn new_ingresses_get_the_newest_default_class() {
 
 #[tokio::test]
 async fn claims_get_the_default_class_and_protection() {
-    let class = |name: &str, default: &str, made: &str| {
+    let class = |name: &str, default: &str, created: &str| {
         let annotations = json!({ "storageclass.kubernetes.io/is-default-class": default });
-        let meta = json!({ "name": name, "annotations": annotations, "creationTimestamp": made });
+        let meta =
+            json!({ "name": name, "annotations": annotations, "creationTimestamp": created });
         ("storage.k8s.io", "storageclasses", json!({ "metadata": meta }))
     };
-    let chain = chain(&[
+    let chain = chain_with_objects(&[
         namespace("a", false),
         class("old", "true", "2026-01-01T00:00:00Z"),
         class("new", "true", "2026-02-01T00:00:00Z"),
@@ -374,7 +386,7 @@ async fn claims_get_the_default_class_and_protection() {
     .await;
     let user = UserInfo::new("u", ["system:authenticated"]);
     let path = "/api/v1/namespaces/a/persistentvolumeclaims";
-    let info = info(http::Method::POST, path, "data");
+    let info = request_info(http::Method::POST, path, "data");
     let cases = [
         (json!({}), json!("new")),
         (json!({ "storageClassName": "" }), json!("")),
@@ -394,10 +406,11 @@ async fn claims_grow_only_with_an_expandable_class() {
         let class = json!({ "metadata": { "name": name }, "allowVolumeExpansion": grows });
         ("storage.k8s.io", "storageclasses", class)
     };
-    let chain = chain(&[namespace("a", false), class("yes", true), class("no", false)]).await;
+    let chain =
+        chain_with_objects(&[namespace("a", false), class("yes", true), class("no", false)]).await;
     let user = UserInfo::new("u", ["system:authenticated"]);
     let path = "/api/v1/namespaces/a/persistentvolumeclaims/data";
-    let info = info(http::Method::PUT, path, "data");
+    let info = request_info(http::Method::PUT, path, "data");
     let claim = |class: &str, size: &str| {
         json!({ "metadata": { "name": "data" },
                 "spec": { "storageClassName": class, "resources": { "requests": { "storage": size } } } })
@@ -412,7 +425,7 @@ async fn claims_grow_only_with_an_expandable_class() {
 
 #[tokio::test]
 async fn affinity_label_keys_get_the_pods_own_values() {
-    let chain = chain(&[
+    let chain = chain_with_objects(&[
         namespace("a", false),
         (
             "",
@@ -430,7 +443,7 @@ async fn affinity_label_keys_get_the_pods_own_values() {
                 "matchLabelKeys": ["pod-template-hash"], "topologyKey": "kubernetes.io/hostname" } }],
         } } },
     });
-    let info = info(http::Method::POST, "/api/v1/namespaces/a/pods", "web-1");
+    let info = request_info(http::Method::POST, "/api/v1/namespaces/a/pods", "web-1");
     let admitted = admit(&chain, &UserInfo::loopback(), &info, None, pod).await.unwrap();
     let term = admitted.pointer(
         "/spec/affinity/podAntiAffinity/preferredDuringSchedulingIgnoredDuringExecution/0/podAffinityTerm",
@@ -451,7 +464,7 @@ async fn a_claim_for_several_nodes_is_shared_unless_it_has_a_volume() {
         let spec = json!({ "storageClassName": class, "accessModes": ["ReadWriteMany"], "capacity": { "storage": "1" } });
         ("", "persistentvolumes", json!({ "metadata": { "name": class }, "spec": spec }))
     };
-    let chain = chain(&[
+    let chain = chain_with_objects(&[
         namespace("a", false),
         class("local", "true"),
         class("shared", "false"),
@@ -459,7 +472,8 @@ async fn a_claim_for_several_nodes_is_shared_unless_it_has_a_volume() {
         volume("shared"),
     ])
     .await;
-    let create = info(http::Method::POST, "/api/v1/namespaces/a/persistentvolumeclaims", "c");
+    let create =
+        request_info(http::Method::POST, "/api/v1/namespaces/a/persistentvolumeclaims", "c");
     let cases = [
         ("1", json!({}), "local"),
         ("2", json!({}), "shared"),

@@ -26,11 +26,11 @@ impl<'a> Attributes<'a> {
         if object.is_null() {
             return Ok(T::default());
         }
-        skiff_codec::decode(object).map_err(|_| self.undecodable())
+        skiff_codec::decode(object).map_err(|_| self.undecodable_error())
     }
 
     /// Decodes only the spec. Each `T` adds a decoder to the program, so use it for small types.
-    pub(super) fn spec<T: DeserializeOwned + Default>(
+    pub(super) fn decode_spec<T: DeserializeOwned + Default>(
         &self,
         object: &Value,
     ) -> Result<T, ApiError> {
@@ -38,17 +38,18 @@ impl<'a> Attributes<'a> {
     }
 
     /// Decodes only the metadata, without the managed fields, which are most of it.
-    pub(super) fn metadata(&self, object: &Value) -> Result<ObjectMeta, ApiError> {
+    pub(super) fn decode_metadata(&self, object: &Value) -> Result<ObjectMeta, ApiError> {
         let metadata = &object["metadata"];
         let Some(fields) = metadata.as_object() else { return self.decode(metadata) };
         let fields = fields.iter().map(|(name, value)| (name.as_str(), value));
-        ObjectMeta::deserialize(MapDeserializer::new(fields.filter(|it| it.0 != "managedFields")))
-            .map_err(|_: serde_json::Error| self.undecodable())
+        let fields = fields.filter(|(name, _)| *name != "managedFields");
+        ObjectMeta::deserialize(MapDeserializer::new(fields))
+            .map_err(|_: serde_json::Error| self.undecodable_error())
     }
 
     /// Looks up another object and decodes it without the managed fields, whose times are
     /// stored as a client sent them.
-    pub(super) fn stored<T: DeserializeOwned + Default>(
+    pub(super) fn decode_stored_object<T: DeserializeOwned + Default>(
         &self,
         group: &str,
         resource: &str,
@@ -65,7 +66,7 @@ impl<'a> Attributes<'a> {
     }
 
     /// Leaves out the decoder's message, which may quote an object that the user cannot read.
-    fn undecodable(&self) -> ApiError {
+    fn undecodable_error(&self) -> ApiError {
         self.forbidden("an object that decides on this request cannot be decoded")
     }
 }

@@ -12,11 +12,11 @@ use skiff_api::catalogue::FieldError;
 use skiff_api::untyped::Place as _;
 use skiff_ip::{Cidrs, Family};
 
-use super::{cluster_ips, texts};
+use super::{cluster_ips, strings_in_array};
 use crate::error::invalid_field;
 
 /// The families of a validated spec. `old` is the stored spec, or null.
-pub(super) fn plan(
+pub(super) fn plan_ip_families(
     spec: &Value,
     old: &Value,
     cluster: Cidrs,
@@ -24,8 +24,8 @@ pub(super) fn plan(
     let mut errors = Vec::new();
     let policy = spec["ipFamilyPolicy"].as_str().unwrap_or("SingleStack");
     let wrong_policy = |why| invalid_field("spec.ipFamilyPolicy", json!(policy), why);
-    let mut families = named(spec);
-    let old_families = named(old);
+    let mut families = listed_ip_families(spec);
+    let old_families = listed_ip_families(old);
     let ips = cluster_ips(spec);
     let old_ips = cluster_ips(old);
     // Status updates and finalizers must pass, whatever rules an object was stored under.
@@ -33,43 +33,43 @@ pub(super) fn plan(
     let is_same = |field: &&str| spec[field] == old[field];
     if !old_ips.is_empty()
         && !families.is_empty()
-        && FIELDS.iter().all(is_same)
+        && ADDRESS_FIELDS.iter().all(is_same)
         && (ips != ["None"] || is_same(&"selector"))
     {
         return Ok(families);
     }
 
-    let is_single = policy == "SingleStack";
-    if !is_single && (ips.len() < old_ips.len() || families.len() < old_families.len()) {
+    let is_single_stack = policy == "SingleStack";
+    if !is_single_stack && (ips.len() < old_ips.len() || families.len() < old_families.len()) {
         errors.push(wrong_policy("must be 'SingleStack' to release the secondary IP family"));
     }
     if ips.get(1).zip(old_ips.get(1)).is_some_and(|(new, old)| new != old) {
         errors.push(invalid_field("spec.clusterIPs[1]", json!(ips), "may not change once set"));
     }
-    for (at, ip) in ips.iter().enumerate() {
+    for (index, ip) in ips.iter().enumerate() {
         let Ok(family) = ip.parse::<IpAddr>().map(Family::of) else { continue };
-        let expected = families.get(at).copied().or(families.first().map(|first| first.other()));
+        let expected = families.get(index).copied().or(families.first().map(|first| first.other()));
         if let Some(expected) = expected.filter(|expected| *expected != family) {
-            let why = format!("expected an {expected} value as indicated by `ipFamilies[{at}]`");
-            errors.push(invalid_field(&format!("spec.clusterIPs[{at}]"), json!(ip), &why));
-        } else if at == families.len() {
+            let why = format!("expected an {expected} value as indicated by `ipFamilies[{index}]`");
+            errors.push(invalid_field(&format!("spec.clusterIPs[{index}]"), json!(ip), &why));
+        } else if index == families.len() {
             families.push(family);
         }
     }
-    if is_single && families.len() > 1 {
+    if is_single_stack && families.len() > 1 {
         errors.push(wrong_policy(
             "must be 'RequireDualStack' or 'PreferDualStack' for two IP families",
         ));
     }
 
-    let selects = spec["selector"].as_object().is_some_and(|selector| !selector.is_empty());
-    let may_have = |family| (ips == ["None"] && !selects) || cluster.get(family).is_some();
-    let has_both = Family::ALL.into_iter().all(may_have);
-    if policy == "RequireDualStack" && !has_both {
+    let has_selector = spec["selector"].as_object().is_some_and(|selector| !selector.is_empty());
+    let may_have = |family| (ips == ["None"] && !has_selector) || cluster.get(family).is_some();
+    let may_have_both = Family::ALL.into_iter().all(may_have);
+    if policy == "RequireDualStack" && !may_have_both {
         errors.push(wrong_policy("this cluster is not configured for dual-stack services"));
     }
-    for (at, family) in families.iter().enumerate().filter(|(_, family)| !may_have(**family)) {
-        let field = format!("spec.ipFamilies[{at}]");
+    for (index, family) in families.iter().enumerate().filter(|(_, family)| !may_have(**family)) {
+        let field = format!("spec.ipFamilies[{index}]");
         let why = "not configured on this cluster";
         errors.push(invalid_field(&field, json!(family.as_str()), why));
     }
@@ -77,22 +77,24 @@ pub(super) fn plan(
         return Err(errors);
     }
     let first = families.first().copied().unwrap_or(cluster.family());
-    Ok(if has_both && !is_single { vec![first, first.other()] } else { vec![first] })
+    Ok(if may_have_both && !is_single_stack { vec![first, first.other()] } else { vec![first] })
 }
 
 /// The fields that decide families and addresses.
-const FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"];
+const ADDRESS_FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"];
 
 /// Completes an update: copies omitted fields, and drops the second family if the policy
 /// has become `SingleStack`.
-pub(super) fn carry_over(spec: &mut Value, old: &Value) {
+pub(super) fn carry_over_address_fields(spec: &mut Value, old: &Value) {
     let is_omitted = |value: &Value| value.is_null() || *value == json!([]);
-    for field in FIELDS {
-        // With another `clusterIP` the old list would only add a misleading error.
-        let fits = field != "clusterIPs" || spec["clusterIP"] == old["clusterIP"];
-        if let Some(value) = old.get(field).filter(|_| {
-            fits && (is_omitted(&spec[field]) || (field == "clusterIP" && spec[field] == ""))
-        }) {
+    for field in ADDRESS_FIELDS {
+        // If `clusterIP` has changed, copying the old `clusterIPs` would only add a misleading
+        // validation error.
+        let may_copy = field != "clusterIPs" || spec["clusterIP"] == old["clusterIP"];
+        if let Some(value) = old.get(field)
+            && may_copy
+            && (is_omitted(&spec[field]) || (field == "clusterIP" && spec[field] == ""))
+        {
             spec.put(&[field], value.clone());
         }
     }
@@ -107,7 +109,7 @@ pub(super) fn carry_over(spec: &mut Value, old: &Value) {
     }
 }
 
-fn named(spec: &Value) -> Vec<Family> {
+fn listed_ip_families(spec: &Value) -> Vec<Family> {
     let parse = |name| Family::ALL.into_iter().find(|family| family.as_str() == name);
-    texts(&spec["ipFamilies"]).into_iter().filter_map(parse).collect()
+    strings_in_array(&spec["ipFamilies"]).into_iter().filter_map(parse).collect()
 }

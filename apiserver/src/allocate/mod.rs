@@ -23,29 +23,29 @@ use skiff_store::{Compare, Draft, Entry, Key, KeyRange, Snapshot, Write};
 use crate::error::{ApiError, invalid_field};
 use crate::stored::object;
 use crate::stored::object_keys;
-use ranges::{Addresses, Ports};
+use ranges::{AddressRange, PortRange};
 
 /// Prefix of allocation keys. No API group starts with `~`.
-const ADDRESSES: &str = "/~allocations/clusterips/";
-const PORTS: &str = "/~allocations/nodeports/";
+const ADDRESS_KEY_PREFIX: &str = "/~allocations/clusterips/";
+const PORT_KEY_PREFIX: &str = "/~allocations/nodeports/";
 
-const FULL: &str = "failed to allocate a nodePort: range is full";
+const PORT_RANGE_FULL: &str = "failed to allocate a nodePort: range is full";
 
 /// Allocates addresses and ports.
 #[derive(Debug, Clone)]
 pub(crate) struct Allocator {
     networks: Cidrs,
-    ports: Ports,
+    ports: PortRange,
 }
 
 /// Conditions and writes that belong to the write of a Service.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plan {
+pub(crate) struct AllocationPlan {
     pub(crate) compares: Vec<Compare>,
     pub(crate) writes: Vec<Write>,
 }
 
-impl Plan {
+impl AllocationPlan {
     /// Makes the plan a part of a transaction.
     pub(crate) fn add_to(self, txn: &mut skiff_store::Txn) {
         txn.compares.extend(self.compares);
@@ -56,11 +56,11 @@ impl Plan {
 impl Allocator {
     /// Allocates from a network per IP family and a range of ports.
     pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
-        Self { networks, ports: Ports::new(ports) }
+        Self { networks, ports: PortRange::new(ports) }
     }
 
     /// Whether objects of a kind have allocations.
-    pub(crate) fn serves(resource: &Resource) -> bool {
+    pub(crate) fn needs_allocations(resource: &Resource) -> bool {
         resource.group.is_empty() && resource.plural == "services"
     }
 
@@ -69,27 +69,28 @@ impl Allocator {
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
-    ) -> Result<Plan, ApiError> {
+    ) -> Result<AllocationPlan, ApiError> {
         self.plan_update(snapshot, service, &Value::Null)
     }
 
     /// Releases the allocations of a Service.
-    fn plan_delete(service: &Value) -> Plan {
-        let writes = held(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
-        Plan { compares: Vec::new(), writes }
+    fn plan_release_allocations(service: &Value) -> AllocationPlan {
+        let writes =
+            allocation_keys(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
+        AllocationPlan { compares: Vec::new(), writes }
     }
 
     /// As `plan_delete`, and deletes hand-made Endpoints, which a later Service of
     /// this name would inherit. Those of a selector are left to their controller.
-    pub(crate) fn plan_remove(snapshot: &Snapshot, service: &Value) -> Plan {
-        let mut plan = Self::plan_delete(service);
+    pub(crate) fn plan_service_removal(snapshot: &Snapshot, service: &Value) -> AllocationPlan {
+        let mut plan = Self::plan_release_allocations(service);
         let namespace = object::meta(service, "namespace");
         let name = object::meta(service, "name");
         if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
             && let Some(entry) =
                 snapshot.get(&object_keys::object("", "endpoints", namespace, name))
             && object::decode_entry(&entry)
-                .is_ok_and(|it| it["metadata"]["finalizers"][0].is_null())
+                .is_ok_and(|endpoints| endpoints["metadata"]["finalizers"][0].is_null())
         {
             plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
             plan.writes.push(Write::Delete(entry.key.clone()));
@@ -99,13 +100,17 @@ impl Allocator {
 
     /// Releases the allocations of the Service `owner` (`namespace/name`), found by their
     /// own keys. This is for a stored Service that cannot be parsed.
-    pub(crate) fn plan_release(snapshot: &Snapshot, owner: &str) -> Plan {
-        let held = [ADDRESSES, PORTS].into_iter().flat_map(|prefix| {
+    pub(crate) fn plan_release_by_owner(snapshot: &Snapshot, owner: &str) -> AllocationPlan {
+        let owned_keys = [ADDRESS_KEY_PREFIX, PORT_KEY_PREFIX].into_iter().flat_map(|prefix| {
             let range = KeyRange::prefix(prefix);
-            let own = |entry: &&Arc<Entry>| entry.value == owner.as_bytes();
-            snapshot.range(&range).filter(own).map(|entry| entry.key.clone()).collect::<Vec<_>>()
+            let belongs_to_owner = |entry: &&Arc<Entry>| entry.value == owner.as_bytes();
+            snapshot
+                .range(&range)
+                .filter(belongs_to_owner)
+                .map(|entry| entry.key.clone())
+                .collect::<Vec<_>>()
         });
-        Plan { compares: Vec::new(), writes: held.map(Write::Delete).collect() }
+        AllocationPlan { compares: Vec::new(), writes: owned_keys.map(Write::Delete).collect() }
     }
 
     /// Fills in the allocations of a changed Service, after [`carry_over`].
@@ -114,66 +119,74 @@ impl Allocator {
         snapshot: &Snapshot,
         service: &mut Value,
         old: &Value,
-    ) -> Result<Plan, ApiError> {
-        let before = &held(old);
+    ) -> Result<AllocationPlan, ApiError> {
+        let old_keys = &allocation_keys(old);
         let mut errors =
-            self.fill_addresses(snapshot, service, old, before).err().unwrap_or_default();
-        self.fill_ports(snapshot, service, before, &mut errors);
+            self.fill_cluster_ips(snapshot, service, old, old_keys).err().unwrap_or_default();
+        self.fill_node_ports(snapshot, service, old_keys, &mut errors);
         if !errors.is_empty() {
-            return Err(ApiError::invalid("", "Service", text(service, "/metadata/name"), errors));
+            return Err(ApiError::invalid(
+                "",
+                "Service",
+                string_at(service, "/metadata/name"),
+                errors,
+            ));
         }
-        let after = held(service);
+        let new_keys = allocation_keys(service);
         let owner = Bytes::from(format!(
             "{}/{}",
-            text(service, "/metadata/namespace"),
-            text(service, "/metadata/name")
+            string_at(service, "/metadata/namespace"),
+            string_at(service, "/metadata/name")
         ));
-        let mut plan = Plan::default();
-        for key in after.difference(before) {
+        let mut plan = AllocationPlan::default();
+        for key in new_keys.difference(old_keys) {
             let key: Key = Arc::from(key.as_str());
             plan.compares.push(Compare::Absent(key.clone()));
             let draft = Draft { bytes: owner.clone(), revision_at: None, encrypted: false };
             plan.writes.push(Write::Put(key, draft));
         }
-        for key in before.difference(&after) {
+        for key in old_keys.difference(&new_keys) {
             plan.writes.push(Write::Delete(Arc::from(key.as_str())));
         }
         Ok(plan)
     }
 
-    /// Fills in the families, and an address of each. `own` are the keys of `old`.
-    fn fill_addresses(
+    /// Fills in the families, and an address of each. `old_keys` are the keys of `old`.
+    fn fill_cluster_ips(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
         old: &Value,
-        own: &BTreeSet<String>,
+        old_keys: &BTreeSet<String>,
     ) -> Result<(), Vec<FieldError>> {
-        if text(service, "/spec/type") == "ExternalName" {
+        if string_at(service, "/spec/type") == "ExternalName" {
             return Ok(());
         }
         let spec = service.place(&["spec"]);
-        let families = families::plan(spec, &old["spec"], self.networks)?;
+        let families = families::plan_ip_families(spec, &old["spec"], self.networks)?;
         let mut ips: Vec<String> = cluster_ips(spec).into_iter().map(str::to_owned).collect();
         let headless = ips == ["None"];
         let networks = families.iter().filter_map(|family| self.networks.get(*family));
-        for (at, addresses) in networks.filter(|_| !headless).map(Addresses::new).enumerate() {
-            let free = |address: &IpAddr| {
+        for (index, addresses) in networks.filter(|_| !headless).map(AddressRange::new).enumerate()
+        {
+            let is_free = |address: &IpAddr| {
                 let key = address_key(address);
-                own.contains(&key) || snapshot.get(&key).is_none()
+                old_keys.contains(&key) || snapshot.get(&key).is_none()
             };
-            let failed = |what: &str, why: &str| {
+            let allocation_error = |what: &str, why: &str| {
                 let detail = format!("failed to allocate {what}: {why}");
                 vec![invalid_field("spec.clusterIPs", json!(ips), &detail)]
             };
-            match ips.get(at) {
-                Some(asked) => addresses
-                    .check(asked, free)
-                    .map_err(|why| failed(&format!("IP {asked}"), &why.to_string()))?,
+            match ips.get(index) {
+                Some(requested) => {
+                    addresses.check_requested_address(requested, is_free).map_err(|why| {
+                        allocation_error(&format!("IP {requested}"), &why.to_string())
+                    })?
+                }
                 None => {
                     let picked = addresses
-                        .pick(free)
-                        .ok_or_else(|| failed("a serviceIP", "range is full"))?;
+                        .pick_free_address(is_free)
+                        .ok_or_else(|| allocation_error("a serviceIP", "range is full"))?;
                     ips.push(picked.to_string());
                 }
             }
@@ -187,85 +200,91 @@ impl Allocator {
         Ok(())
     }
 
-    fn fill_ports(
+    fn fill_node_ports(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
-        before: &BTreeSet<String>,
+        old_keys: &BTreeSet<String>,
         errors: &mut Vec<FieldError>,
     ) {
-        if !takes_node_ports(service) {
+        if !type_uses_node_ports(service) {
             return;
         }
 
-        let free = |port: u16, own: &BTreeSet<String>| {
+        let is_free = |port: u16, used_keys: &BTreeSet<String>| {
             let key = port_key(i64::from(port));
-            !own.contains(&key) && (before.contains(&key) || snapshot.get(&key).is_none())
+            !used_keys.contains(&key) && (old_keys.contains(&key) || snapshot.get(&key).is_none())
         };
         // A port that the Service has stays valid when the range changes.
-        let check = |asked: i64, own: &BTreeSet<String>| {
-            let key = port_key(asked);
-            if before.contains(&key) && !own.contains(&key) {
+        let check_requested = |requested: i64, used_keys: &BTreeSet<String>| {
+            let key = port_key(requested);
+            if old_keys.contains(&key) && !used_keys.contains(&key) {
                 return Ok(());
             }
-            self.ports.check(asked, |port| free(port, own))
+            self.ports.check_requested_port(requested, |port| is_free(port, used_keys))
         };
-        let automatic = picks_node_ports(service);
-        let health = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
+        let picks_missing_ports = gets_automatic_node_ports(service);
+        let health_check_port = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
         // Two protocols of one Service may share a number.
-        let mut own: BTreeSet<String> = BTreeSet::new();
+        let mut used_keys: BTreeSet<String> = BTreeSet::new();
         let mut ports = service.place(&["spec", "ports"]).take();
-        for (at, port) in ports.as_array_mut().into_iter().flatten().enumerate() {
+        for (index, port) in ports.as_array_mut().into_iter().flatten().enumerate() {
             let Some(asked) = port["nodePort"].as_i64().filter(|asked| *asked != 0) else {
                 continue;
             };
-            let field = format!("spec.ports[{at}].nodePort");
+            let field = format!("spec.ports[{index}].nodePort");
             let key = port_key(asked);
-            if own.contains(&key) {
+            if used_keys.contains(&key) {
                 continue;
             }
-            if let Err(why) = check(asked, &own) {
+            if let Err(why) = check_requested(asked, &used_keys) {
                 errors.push(invalid_field(&field, json!(asked), &why.to_string()));
             }
-            own.insert(key);
+            used_keys.insert(key);
         }
-        if automatic {
+        if picks_missing_ports {
             share_node_ports(&mut ports);
         }
-        for at in 0..ports.as_array().map_or(0, Vec::len) {
-            let Some(port) = ports.get_mut(at) else { continue };
-            if !automatic || node_port(port) != 0 {
+        for index in 0..ports.as_array().map_or(0, Vec::len) {
+            let Some(port) = ports.get_mut(index) else { continue };
+            if !picks_missing_ports || node_port(port) != 0 {
                 continue;
             }
-            match self.ports.pick(|port| i64::from(port) != health && free(port, &own)) {
+            match self.ports.pick_free_port(|port| {
+                i64::from(port) != health_check_port && is_free(port, &used_keys)
+            }) {
                 Some(picked) => {
-                    own.insert(port_key(i64::from(picked)));
+                    used_keys.insert(port_key(i64::from(picked)));
                     port.put(&["nodePort"], json!(picked));
                     share_node_ports(&mut ports);
                 }
                 None => {
-                    let field = format!("spec.ports[{at}].nodePort");
-                    errors.push(invalid_field(&field, json!(0), FULL));
+                    let field = format!("spec.ports[{index}].nodePort");
+                    errors.push(invalid_field(&field, json!(0), PORT_RANGE_FULL));
                 }
             }
         }
         service.put(&["spec", "ports"], ports);
-        if needs_health_check(service) {
-            let port = match health {
+        if needs_health_check_port(service) {
+            let port = match health_check_port {
                 0 => self
                     .ports
-                    .pick(|port| free(port, &own))
+                    .pick_free_port(|port| is_free(port, &used_keys))
                     .map(i64::from)
-                    .ok_or_else(|| FULL.to_owned()),
-                asked => check(asked, &own).map(|()| asked).map_err(|why| why.to_string()),
+                    .ok_or_else(|| PORT_RANGE_FULL.to_owned()),
+                requested => check_requested(requested, &used_keys)
+                    .map(|()| requested)
+                    .map_err(|why| why.to_string()),
             };
             match port {
                 Ok(port) => {
                     service.put(&["spec", "healthCheckNodePort"], port);
                 }
-                Err(why) => {
-                    errors.push(invalid_field("spec.healthCheckNodePort", json!(health), &why))
-                }
+                Err(why) => errors.push(invalid_field(
+                    "spec.healthCheckNodePort",
+                    json!(health_check_port),
+                    &why,
+                )),
             }
         }
     }
@@ -275,16 +294,16 @@ impl Allocator {
 /// because DNS clients retry over TCP at the port that they used for UDP.
 fn share_node_ports(ports: &mut Value) {
     let protocol = |port: &Value| port["protocol"].as_str().unwrap_or("TCP").to_owned();
-    let given: Vec<(i64, i64)> = (ports.as_array().into_iter().flatten())
+    let assigned: Vec<(i64, i64)> = (ports.as_array().into_iter().flatten())
         .filter(|port| node_port(port) != 0)
         .map(|port| (port["port"].as_i64().unwrap_or_default(), node_port(port)))
         .collect();
-    let by_port: HashMap<i64, i64> = given.into_iter().rev().collect();
+    let node_port_by_port: HashMap<i64, i64> = assigned.into_iter().rev().collect();
     let mut used: HashSet<(String, i64)> = (ports.as_array().into_iter().flatten())
         .map(|port| (protocol(port), node_port(port)))
         .collect();
     for port in ports.as_array_mut().into_iter().flatten().filter(|port| node_port(port) == 0) {
-        let shared = port["port"].as_i64().and_then(|number| by_port.get(&number));
+        let shared = port["port"].as_i64().and_then(|number| node_port_by_port.get(&number));
         if let Some(&shared) = shared
             && used.insert((protocol(port), shared))
         {
@@ -301,98 +320,110 @@ fn node_port(port: &Value) -> i64 {
 /// Completes an update before it is validated: copies omitted allocations from the old
 /// version, and removes fields that the new type does not use.
 pub(crate) fn carry_over(service: &mut Value, old: &Value) {
-    let was = text(old, "/spec/type").to_owned();
-    let is = text(service, "/spec/type").to_owned();
-    let is = if is.is_empty() { "ClusterIP".to_owned() } else { is };
+    let old_type = string_at(old, "/spec/type").to_owned();
+    let new_type = string_at(service, "/spec/type").to_owned();
+    let new_type = if new_type.is_empty() { "ClusterIP".to_owned() } else { new_type };
     let has_address = |kind: &str| kind != "ExternalName";
     let has_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
-    let picks = picks_node_ports(service);
+    let picks_missing_ports = gets_automatic_node_ports(service);
     let spec = service.place(&["spec"]);
-    let before = &old["spec"];
-    if has_address(&was) && has_address(&is) {
-        families::carry_over(spec, before);
+    let old_spec = &old["spec"];
+    if has_address(&old_type) && has_address(&new_type) {
+        families::carry_over_address_fields(spec, old_spec);
     }
-    if has_address(&was) && !has_address(&is) {
+    if has_address(&old_type) && !has_address(&new_type) {
         for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-            if spec[field] == before[field] || spec[field] == "" {
-                remove(spec, field);
+            if spec[field] == old_spec[field] || spec[field] == "" {
+                remove_field(spec, field);
             }
         }
     }
     // Without automatic node ports, one that is missing has been removed on purpose.
-    if has_ports(&was) && (picks || !has_ports(&is)) {
-        carry_node_ports(spec.place(&["ports"]), &before["ports"], has_ports(&is));
+    if has_ports(&old_type) && (picks_missing_ports || !has_ports(&new_type)) {
+        carry_over_node_ports(spec.place(&["ports"]), &old_spec["ports"], has_ports(&new_type));
     }
     let is_external = |kind: &str, spec: &Value| {
         has_ports(kind) || (kind == "ClusterIP" && spec["externalIPs"].get(0).is_some())
     };
-    if is_external(&was, before)
-        && !is_external(&is, spec)
-        && spec["externalTrafficPolicy"] == before["externalTrafficPolicy"]
+    if is_external(&old_type, old_spec)
+        && !is_external(&new_type, spec)
+        && spec["externalTrafficPolicy"] == old_spec["externalTrafficPolicy"]
     {
-        remove(spec, "externalTrafficPolicy");
+        remove_field(spec, "externalTrafficPolicy");
     }
-    if was == "LoadBalancer" && is != "LoadBalancer" {
+    if old_type == "LoadBalancer" && new_type != "LoadBalancer" {
         for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
-            if spec[field] == before[field] {
-                remove(spec, field);
+            if spec[field] == old_spec[field] {
+                remove_field(spec, field);
             }
         }
     }
-    let needed = needs_health_check(old);
-    let needs = needs_health_check(service);
+    let needed_health_check = needs_health_check_port(old);
+    let still_needs_health_check = needs_health_check_port(service);
     let spec = service.place(&["spec"]);
-    let number = before["healthCheckNodePort"].as_i64().unwrap_or(0);
-    if needed && needs && spec["healthCheckNodePort"].as_i64().unwrap_or(0) == 0 {
-        spec.put(&["healthCheckNodePort"], json!(number));
+    let old_health_check_port = old_spec["healthCheckNodePort"].as_i64().unwrap_or(0);
+    if needed_health_check
+        && still_needs_health_check
+        && spec["healthCheckNodePort"].as_i64().unwrap_or(0) == 0
+    {
+        spec.put(&["healthCheckNodePort"], json!(old_health_check_port));
     }
-    if needed && !needs && spec["healthCheckNodePort"].as_i64() == Some(number) {
-        remove(spec, "healthCheckNodePort");
+    if needed_health_check
+        && !still_needs_health_check
+        && spec["healthCheckNodePort"].as_i64() == Some(old_health_check_port)
+    {
+        remove_field(spec, "healthCheckNodePort");
     }
 }
 
 /// Copies omitted node ports from the old version, matched by the name of the port,
 /// since its number may have changed. If the new type has no node ports, the old ones
 /// are removed.
-fn carry_node_ports(ports: &mut Value, before: &Value, needed: bool) {
+fn carry_over_node_ports(ports: &mut Value, old_ports: &Value, type_has_node_ports: bool) {
     let name = |port: &Value| port["name"].as_str().unwrap_or_default().to_owned();
     let numbers = |ports: &Value| -> HashSet<i64> {
         ports.as_array().into_iter().flatten().map(node_port).filter(|port| *port != 0).collect()
     };
-    let had = numbers(before);
-    let has = numbers(ports);
-    let by_name: HashMap<String, i64> =
-        before.as_array().into_iter().flatten().map(|port| (name(port), node_port(port))).collect();
+    let old_numbers = numbers(old_ports);
+    let requested_numbers = numbers(ports);
+    let by_name: HashMap<String, i64> = old_ports
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|port| (name(port), node_port(port)))
+        .collect();
     for port in ports.as_array_mut().into_iter().flatten() {
         match node_port(port) {
-            0 if needed => {
-                let kept = by_name.get(&name(port)).copied().unwrap_or(0);
+            0 if type_has_node_ports => {
+                let old_number = by_name.get(&name(port)).copied().unwrap_or(0);
                 // Another port of the new version may request it.
-                if kept != 0 && !has.contains(&kept) {
-                    port.put(&["nodePort"], kept);
+                if old_number != 0 && !requested_numbers.contains(&old_number) {
+                    port.put(&["nodePort"], old_number);
                 }
             }
-            given if !needed && had.contains(&given) => remove(port, "nodePort"),
+            given if !type_has_node_ports && old_numbers.contains(&given) => {
+                remove_field(port, "nodePort")
+            }
             _ => {}
         }
     }
 }
 
 /// The keys of a Service's allocations.
-fn held(service: &Value) -> BTreeSet<String> {
+fn allocation_keys(service: &Value) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
-    if text(service, "/spec/type") != "ExternalName" {
+    if string_at(service, "/spec/type") != "ExternalName" {
         let ips = cluster_ips(&service["spec"]).into_iter().filter_map(|ip| ip.parse().ok());
         // Services from before dual stack may list a second address without having it.
-        let families = texts(&service["spec"]["ipFamilies"]).len().max(1);
+        let families = strings_in_array(&service["spec"]["ipFamilies"]).len().max(1);
         keys.extend(ips.take(families).map(|ip| address_key(&ip)));
     }
-    if takes_node_ports(service) {
+    if type_uses_node_ports(service) {
         let ports = service["spec"]["ports"].as_array().into_iter().flatten();
         keys.extend(
             ports.filter_map(|port| port["nodePort"].as_i64()).filter(|p| *p != 0).map(port_key),
         );
-        if needs_health_check(service)
+        if needs_health_check_port(service)
             && let Some(port) = service["spec"]["healthCheckNodePort"].as_i64().filter(|p| *p != 0)
         {
             keys.insert(port_key(port));
@@ -403,46 +434,46 @@ fn held(service: &Value) -> BTreeSet<String> {
 
 /// `clusterIPs`, or else `clusterIP`.
 fn cluster_ips(spec: &Value) -> Vec<&str> {
-    let mut ips = texts(&spec["clusterIPs"]);
+    let mut ips = strings_in_array(&spec["clusterIPs"]);
     if ips.is_empty() {
         ips.extend(spec["clusterIP"].as_str().filter(|ip| !ip.is_empty()));
     }
     ips
 }
 
-fn texts(list: &Value) -> Vec<&str> {
+fn strings_in_array(list: &Value) -> Vec<&str> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-fn takes_node_ports(service: &Value) -> bool {
-    matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer")
+fn type_uses_node_ports(service: &Value) -> bool {
+    matches!(string_at(service, "/spec/type"), "NodePort" | "LoadBalancer")
 }
 
 /// Whether ports without a `nodePort` get one.
-fn picks_node_ports(service: &Value) -> bool {
-    takes_node_ports(service)
-        && (text(service, "/spec/type") == "NodePort"
+fn gets_automatic_node_ports(service: &Value) -> bool {
+    type_uses_node_ports(service)
+        && (string_at(service, "/spec/type") == "NodePort"
             || service["spec"]["allocateLoadBalancerNodePorts"] != false)
 }
 
-fn needs_health_check(service: &Value) -> bool {
-    text(service, "/spec/type") == "LoadBalancer"
-        && text(service, "/spec/externalTrafficPolicy") == "Local"
+fn needs_health_check_port(service: &Value) -> bool {
+    string_at(service, "/spec/type") == "LoadBalancer"
+        && string_at(service, "/spec/externalTrafficPolicy") == "Local"
 }
 
 fn address_key(address: &IpAddr) -> String {
-    format!("{ADDRESSES}{address}")
+    format!("{ADDRESS_KEY_PREFIX}{address}")
 }
 
 fn port_key(port: i64) -> String {
-    format!("{PORTS}{port}")
+    format!("{PORT_KEY_PREFIX}{port}")
 }
 
-fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
+fn string_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn remove(object: &mut Value, field: &str) {
+fn remove_field(object: &mut Value, field: &str) {
     if let Some(map) = object.as_object_mut() {
         map.remove(field);
     }

@@ -12,15 +12,15 @@ use rand::Rng as _;
 use crate::config::nth_address;
 
 /// Number of random picks before the range is searched in order.
-const TRIES: usize = 32;
+const RANDOM_ATTEMPTS: usize = 32;
 
 /// The addresses of a network, without the network and broadcast addresses.
 #[derive(Debug, Clone)]
-pub(super) struct Addresses {
+pub(super) struct AddressRange {
     network: IpNet,
 }
 
-impl Addresses {
+impl AddressRange {
     pub(super) fn new(network: IpNet) -> Self {
         Self { network }
     }
@@ -33,87 +33,95 @@ impl Addresses {
         all.saturating_sub(2)
     }
 
-    pub(super) fn pick(&self, free: impl Fn(&IpAddr) -> bool) -> Option<IpAddr> {
+    pub(super) fn pick_free_address(&self, is_free: impl Fn(&IpAddr) -> bool) -> Option<IpAddr> {
         let size = self.size();
         // As upstream, 16 to 256 low addresses are reserved for explicit requests.
         let reserved = (size / 16).clamp(16, 256).min(size);
-        pick(reserved, size, |n| free(&nth_address(&self.network, n + 1)))
+        pick_free_number(reserved, size, |n| is_free(&nth_address(&self.network, n + 1)))
             .map(|n| nth_address(&self.network, n + 1))
     }
 
     /// Checks a requested address.
-    pub(super) fn check(&self, asked: &str, free: impl Fn(&IpAddr) -> bool) -> Result<(), Refusal> {
-        let Ok(address) = asked.parse::<IpAddr>() else {
-            return Err(Refusal::NoAddress);
+    pub(super) fn check_requested_address(
+        &self,
+        requested: &str,
+        is_free: impl Fn(&IpAddr) -> bool,
+    ) -> Result<(), AllocationError> {
+        let Ok(address) = requested.parse::<IpAddr>() else {
+            return Err(AllocationError::InvalidAddress);
         };
         let usable = self.network.contains(&address)
             && address != self.network.network()
             && (address.is_ipv6() || address != self.network.broadcast());
         if !usable {
-            return Err(Refusal::AddressOutside(self.network));
+            return Err(AllocationError::AddressOutOfRange(self.network));
         }
-        if free(&address) { Ok(()) } else { Err(Refusal::AddressTaken) }
+        if is_free(&address) { Ok(()) } else { Err(AllocationError::AddressTaken) }
     }
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Ports {
+pub(super) struct PortRange {
     range: RangeInclusive<u16>,
 }
 
-impl Ports {
+impl PortRange {
     pub(super) fn new(range: RangeInclusive<u16>) -> Self {
         Self { range }
     }
 
-    pub(super) fn pick(&self, free: impl Fn(u16) -> bool) -> Option<u16> {
+    pub(super) fn pick_free_port(&self, is_free: impl Fn(u16) -> bool) -> Option<u16> {
         let first = u32::from(*self.range.start());
         let last = u32::from(*self.range.end());
         let size = last - first + 1;
         // As upstream, 16 to 128 low ports are reserved for explicit requests.
         let reserved = if size < 32 { 0 } else { (size / 32).clamp(16, 128) };
         let port = |n: u32| u16::try_from(first + n).unwrap_or(*self.range.end());
-        pick(reserved, size, |n| free(port(n))).map(port)
+        pick_free_number(reserved, size, |n| is_free(port(n))).map(port)
     }
 
     /// Checks a requested port.
-    pub(super) fn check(&self, asked: i64, free: impl Fn(u16) -> bool) -> Result<(), Refusal> {
-        match u16::try_from(asked).ok().filter(|port| self.range.contains(port)) {
-            None => Err(Refusal::PortOutside(*self.range.start(), *self.range.end())),
-            Some(port) if free(port) => Ok(()),
-            Some(_) => Err(Refusal::PortTaken),
+    pub(super) fn check_requested_port(
+        &self,
+        requested: i64,
+        is_free: impl Fn(u16) -> bool,
+    ) -> Result<(), AllocationError> {
+        match u16::try_from(requested).ok().filter(|port| self.range.contains(port)) {
+            None => Err(AllocationError::PortOutOfRange(*self.range.start(), *self.range.end())),
+            Some(port) if is_free(port) => Ok(()),
+            Some(_) => Err(AllocationError::PortTaken),
         }
     }
 }
 
 /// The reason why a requested address or port cannot be given.
 #[derive(Debug, PartialEq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum AllocationError {
     #[error("it is not an IP address")]
-    NoAddress,
+    InvalidAddress,
     #[error("the provided IP is not in the valid range. The range of valid IPs is {0}")]
-    AddressOutside(IpNet),
+    AddressOutOfRange(IpNet),
     #[error("provided IP is already allocated")]
     AddressTaken,
     #[error("provided port is not in the valid range. The range of valid ports is {0}-{1}")]
-    PortOutside(u16, u16),
+    PortOutOfRange(u16, u16),
     #[error("provided port is already allocated")]
     PortTaken,
 }
 
 /// A free number below `size`: a random one of at least `reserved`, then any such
 /// number, then a reserved one.
-fn pick(reserved: u32, size: u32, free: impl Fn(u32) -> bool) -> Option<u32> {
+fn pick_free_number(reserved: u32, size: u32, is_free: impl Fn(u32) -> bool) -> Option<u32> {
     if reserved < size {
         let mut random = rand::rng();
-        for _ in 0..TRIES {
+        for _ in 0..RANDOM_ATTEMPTS {
             let n = random.random_range(reserved..size);
-            if free(n) {
+            if is_free(n) {
                 return Some(n);
             }
         }
     }
-    (reserved..size).chain(0..reserved).find(|n| free(*n))
+    (reserved..size).chain(0..reserved).find(|n| is_free(*n))
 }
 
 #[cfg(test)]
@@ -123,9 +131,9 @@ mod tests {
 
     #[test]
     fn all_usable_addresses_are_allocated() {
-        let addresses = Addresses::new("10.0.0.0/27".parse().unwrap());
+        let addresses = AddressRange::new("10.0.0.0/27".parse().unwrap());
         let mut taken = HashSet::new();
-        while let Some(address) = addresses.pick(|address| !taken.contains(address)) {
+        while let Some(address) = addresses.pick_free_address(|address| !taken.contains(address)) {
             taken.insert(address);
         }
         assert_eq!(taken.len(), 30);
@@ -135,30 +143,30 @@ mod tests {
 
     #[test]
     fn low_addresses_are_allocated_last() {
-        let addresses = Addresses::new("10.0.0.0/24".parse().unwrap());
+        let addresses = AddressRange::new("10.0.0.0/24".parse().unwrap());
         let lowest: IpAddr = "10.0.0.17".parse().unwrap();
         for _ in 0..200 {
-            assert!(addresses.pick(|_| true).unwrap() >= lowest);
+            assert!(addresses.pick_free_address(|_| true).unwrap() >= lowest);
         }
     }
 
     #[test]
     fn requested_numbers_are_checked() {
-        let addresses = Addresses::new("10.0.0.0/24".parse().unwrap());
-        assert_eq!(addresses.check("10.0.0.9", |_| true), Ok(()));
-        for (asked, free) in [
+        let addresses = AddressRange::new("10.0.0.0/24".parse().unwrap());
+        assert_eq!(addresses.check_requested_address("10.0.0.9", |_| true), Ok(()));
+        for (requested, free) in [
             ("10.0.0.9", false),
             ("10.0.1.9", true),
             ("10.0.0.0", true),
             ("10.0.0.255", true),
             ("x", true),
         ] {
-            assert!(addresses.check(asked, |_| free).is_err(), "{asked}");
+            assert!(addresses.check_requested_address(requested, |_| free).is_err(), "{requested}");
         }
-        let ports = Ports::new(30000..=30010);
-        assert_eq!(ports.check(30010, |_| true), Ok(()));
-        for (asked, free) in [(30010, false), (29999, true), (30011, true), (-1, true)] {
-            assert!(ports.check(asked, |_| free).is_err(), "{asked}");
+        let ports = PortRange::new(30000..=30010);
+        assert_eq!(ports.check_requested_port(30010, |_| true), Ok(()));
+        for (requested, free) in [(30010, false), (29999, true), (30011, true), (-1, true)] {
+            assert!(ports.check_requested_port(requested, |_| free).is_err(), "{requested}");
         }
     }
 }

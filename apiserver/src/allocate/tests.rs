@@ -5,11 +5,11 @@ fn allocator() -> Allocator {
     Allocator::new("10.96.0.0/16".parse().unwrap(), 30000..=32767)
 }
 
-fn service(spec: Value) -> Value {
+fn service_with_spec(spec: Value) -> Value {
     json!({"metadata": {"name": "s", "namespace": "n"}, "spec": spec})
 }
 
-async fn commit(store: &Store, plan: Plan) {
+async fn commit_plan(store: &Store, plan: AllocationPlan) {
     store.commit(Txn { compares: plan.compares, writes: plan.writes }).await.unwrap();
 }
 
@@ -37,14 +37,18 @@ async fn services_get_the_allocations_of_their_type() {
         ("external", json!({"type": "ExternalName", "externalName": "x"}), false, false, false),
     ];
     for (name, spec, address, node_port, health) in cases {
-        let mut service = service(spec);
+        let mut service = service_with_spec(spec);
         let plan = allocator().plan_create(&store.snapshot(), &mut service).unwrap();
         assert_eq!(
             plan.writes.len(),
             [address, node_port, health].iter().filter(|b| **b).count(),
             "{name}"
         );
-        assert_eq!(text(&service, "/spec/clusterIP").parse::<IpAddr>().is_ok(), address, "{name}");
+        assert_eq!(
+            string_at(&service, "/spec/clusterIP").parse::<IpAddr>().is_ok(),
+            address,
+            "{name}"
+        );
         assert_eq!(service.pointer("/spec/ports/0/nodePort").is_some(), node_port, "{name}");
         assert_eq!(service.pointer("/spec/healthCheckNodePort").is_some(), health, "{name}");
     }
@@ -54,9 +58,9 @@ async fn services_get_the_allocations_of_their_type() {
 async fn taken_numbers_are_refused_until_released() {
     let store = Store::memory().await.unwrap();
     let spec = json!({"type": "NodePort", "clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30007}]});
-    let mut first = service(spec);
+    let mut first = service_with_spec(spec);
     let plan = allocator().plan_create(&store.snapshot(), &mut first).unwrap();
-    commit(&store, plan).await;
+    commit_plan(&store, plan).await;
     let error = allocator().plan_create(&store.snapshot(), &mut first.clone()).unwrap_err();
     assert_eq!(
         error.message,
@@ -64,22 +68,22 @@ async fn taken_numbers_are_refused_until_released() {
          provided IP is already allocated, spec.ports[0].nodePort: Invalid value: 30007: provided port is already \
          allocated]"
     );
-    commit(&store, Allocator::plan_delete(&first)).await;
+    commit_plan(&store, Allocator::plan_release_allocations(&first)).await;
     assert!(allocator().plan_create(&store.snapshot(), &mut first).is_ok());
 }
 
 #[tokio::test]
 async fn updates_keep_and_release_allocations() {
     let store = Store::memory().await.unwrap();
-    let mut old = service(json!({"type": "NodePort", "ports": [{"port": 80}]}));
+    let mut old = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
     let plan = allocator().plan_create(&store.snapshot(), &mut old).unwrap();
-    commit(&store, plan).await;
+    commit_plan(&store, plan).await;
 
     // An apply that names neither address nor port keeps both.
-    let mut same = service(json!({"type": "NodePort", "ports": [{"port": 80}]}));
+    let mut same = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
     carry_over(&mut same, &old);
     let plan = allocator().plan_update(&store.snapshot(), &mut same, &old).unwrap();
-    assert_eq!(plan, Plan::default());
+    assert_eq!(plan, AllocationPlan::default());
     assert_eq!(same["spec"]["clusterIP"], old["spec"]["clusterIP"]);
 
     // Back to ClusterIP frees the port and keeps the address.
@@ -102,7 +106,7 @@ async fn updates_keep_and_release_allocations() {
 #[tokio::test]
 async fn node_ports_are_kept_by_port_name() {
     let store = Store::memory().await.unwrap();
-    let ports = |ports: Value| service(json!({"type": "NodePort", "ports": ports}));
+    let ports = |ports: Value| service_with_spec(json!({"type": "NodePort", "ports": ports}));
     let cases = [
         (
             "the number changed",
@@ -130,9 +134,12 @@ async fn node_ports_are_kept_by_port_name() {
         allocator().plan_update(&store.snapshot(), &mut new, &old).unwrap();
         let given: Vec<i64> =
             new["spec"]["ports"].as_array().unwrap().iter().map(node_port).collect();
-        for (at, number) in given.iter().enumerate() {
+        for (index, number) in given.iter().enumerate() {
             assert_ne!(*number, 0, "{name}");
-            assert!(expected[at].is_none_or(|expected| expected == *number), "{name}: {given:?}");
+            assert!(
+                expected[index].is_none_or(|expected| expected == *number),
+                "{name}: {given:?}"
+            );
         }
         assert_eq!(given.iter().collect::<BTreeSet<_>>().len(), given.len(), "{name}: {given:?}");
     }
@@ -149,9 +156,9 @@ async fn two_protocols_of_a_port_share_a_node_port() {
         ("one protocol", [port("TCP", 53, 0), port("TCP", 54, 30054)], false),
     ];
     for (name, ports, same) in cases {
-        let mut made = service(json!({"type": "NodePort", "ports": ports}));
-        allocator().plan_create(&store.snapshot(), &mut made).unwrap();
-        let given = [0, 1].map(|at| node_port(&made["spec"]["ports"][at]));
+        let mut created = service_with_spec(json!({"type": "NodePort", "ports": ports}));
+        allocator().plan_create(&store.snapshot(), &mut created).unwrap();
+        let given = [0, 1].map(|index| node_port(&created["spec"]["ports"][index]));
         assert!(!given.contains(&0), "{name}");
         assert_eq!(given[0] == given[1], same, "{name}: {given:?}");
     }
@@ -160,16 +167,19 @@ async fn two_protocols_of_a_port_share_a_node_port() {
 #[tokio::test]
 async fn release_finds_allocations_by_owner() {
     let store = Store::memory().await.unwrap();
-    let mut made = service(json!({"type": "NodePort", "ports": [{"port": 80}]}));
-    let plan = allocator().plan_create(&store.snapshot(), &mut made).unwrap();
-    commit(&store, plan).await;
-    assert_eq!(Allocator::plan_release(&store.snapshot(), "n/other"), Plan::default());
-    let mut released = Allocator::plan_release(&store.snapshot(), "n/s").writes;
-    let mut held = Allocator::plan_delete(&made).writes;
-    for writes in [&mut released, &mut held] {
+    let mut created = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
+    let plan = allocator().plan_create(&store.snapshot(), &mut created).unwrap();
+    commit_plan(&store, plan).await;
+    assert_eq!(
+        Allocator::plan_release_by_owner(&store.snapshot(), "n/other"),
+        AllocationPlan::default()
+    );
+    let mut released = Allocator::plan_release_by_owner(&store.snapshot(), "n/s").writes;
+    let mut expected = Allocator::plan_release_allocations(&created).writes;
+    for writes in [&mut released, &mut expected] {
         writes.sort_by_key(|write| format!("{write:?}"));
     }
-    assert_eq!(released, held);
+    assert_eq!(released, expected);
 }
 
 #[tokio::test]
@@ -193,7 +203,7 @@ async fn dual_stack_is_allowed_as_preference_only() {
     ];
     for (mut spec, refused) in cases {
         spec["type"] = json!("ClusterIP");
-        let mut service = service(spec.clone());
+        let mut service = service_with_spec(spec.clone());
         let planned = allocator().plan_create(&store.snapshot(), &mut service);
         let fields: Vec<String> = match &planned {
             Ok(_) => {
@@ -211,14 +221,16 @@ async fn dual_stack_is_allowed_as_preference_only() {
     }
 }
 
-const DUAL: &str = "10.96.0.0/16,fd00::/112";
+const DUAL_STACK_CIDRS: &str = "10.96.0.0/16,fd00::/112";
 
 /// The families of a planned Service, or the fields of its errors.
-fn outcome(planned: &Result<Plan, ApiError>, service: &Value) -> String {
-    let Err(error) = planned else { return texts(&service["spec"]["ipFamilies"]).join(" ") };
+fn families_or_error_fields(planned: &Result<AllocationPlan, ApiError>, service: &Value) -> String {
+    let Err(error) = planned else {
+        return strings_in_array(&service["spec"]["ipFamilies"]).join(" ");
+    };
     let status = error.to_value();
     let causes = status["details"]["causes"].as_array().unwrap();
-    causes.iter().map(|cause| text(cause, "/field")).collect::<Vec<_>>().join(" ")
+    causes.iter().map(|cause| string_at(cause, "/field")).collect::<Vec<_>>().join(" ")
 }
 
 #[tokio::test]
@@ -228,17 +240,27 @@ async fn families_follow_the_policy_and_the_cluster() {
     let prefer = "PreferDualStack";
     let require = "RequireDualStack";
     let cases = [
-        (DUAL, single, json!({}), "IPv4"),
+        (DUAL_STACK_CIDRS, single, json!({}), "IPv4"),
         ("fd00::/112,10.96.0.0/16", prefer, json!({}), "IPv6 IPv4"),
         ("fd00::/112", prefer, json!({}), "IPv6"),
         ("fd00::/112", single, json!({"ipFamilies": ["IPv4"]}), "spec.ipFamilies[0]"),
-        (DUAL, single, json!({"clusterIP": "fd00::7"}), "IPv6"),
-        (DUAL, require, json!({"ipFamilies": ["IPv6"]}), "IPv6 IPv4"),
-        (DUAL, single, json!({"ipFamilies": ["IPv4", "IPv6"]}), "spec.ipFamilyPolicy"),
-        (DUAL, require, json!({"clusterIPs": ["10.96.0.7", "10.96.0.8"]}), "spec.clusterIPs[1]"),
-        (DUAL, require, json!({"clusterIPs": ["10.96.0.7", "fd01::7"]}), "spec.clusterIPs"),
+        (DUAL_STACK_CIDRS, single, json!({"clusterIP": "fd00::7"}), "IPv6"),
+        (DUAL_STACK_CIDRS, require, json!({"ipFamilies": ["IPv6"]}), "IPv6 IPv4"),
+        (DUAL_STACK_CIDRS, single, json!({"ipFamilies": ["IPv4", "IPv6"]}), "spec.ipFamilyPolicy"),
         (
-            DUAL,
+            DUAL_STACK_CIDRS,
+            require,
+            json!({"clusterIPs": ["10.96.0.7", "10.96.0.8"]}),
+            "spec.clusterIPs[1]",
+        ),
+        (
+            DUAL_STACK_CIDRS,
+            require,
+            json!({"clusterIPs": ["10.96.0.7", "fd01::7"]}),
+            "spec.clusterIPs",
+        ),
+        (
+            DUAL_STACK_CIDRS,
             single,
             json!({"clusterIP": "fd00::7", "ipFamilies": ["IPv4"]}),
             "spec.clusterIPs[0]",
@@ -246,10 +268,10 @@ async fn families_follow_the_policy_and_the_cluster() {
     ];
     for (cluster, policy, mut spec, expected) in cases {
         spec["ipFamilyPolicy"] = json!(policy);
-        let mut made = service(spec.clone());
+        let mut created = service_with_spec(spec.clone());
         let allocator = Allocator::new(cluster.parse().unwrap(), 30000..=32767);
-        let planned = allocator.plan_create(&store.snapshot(), &mut made);
-        assert_eq!(outcome(&planned, &made), expected, "{cluster} {spec}");
+        let planned = allocator.plan_create(&store.snapshot(), &mut created);
+        assert_eq!(families_or_error_fields(&planned, &created), expected, "{cluster} {spec}");
         if let Ok(plan) = planned {
             assert_eq!(plan.writes.len(), expected.split(' ').count(), "{cluster} {spec}");
         }
@@ -257,11 +279,11 @@ async fn families_follow_the_policy_and_the_cluster() {
 }
 
 #[tokio::test]
-async fn the_second_address_comes_and_goes_with_the_policy() {
+async fn the_policy_adds_and_removes_the_second_address() {
     let store = Store::memory().await.unwrap();
-    let allocator = Allocator::new(DUAL.parse().unwrap(), 30000..=32767);
-    let mut old = service(json!({"clusterIP": "10.96.0.7"}));
-    commit(&store, allocator.plan_create(&store.snapshot(), &mut old).unwrap()).await;
+    let allocator = Allocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 30000..=32767);
+    let mut old = service_with_spec(json!({"clusterIP": "10.96.0.7"}));
+    commit_plan(&store, allocator.plan_create(&store.snapshot(), &mut old).unwrap()).await;
     // The update, its outcome, and the allocations after it.
     let steps = [
         (json!({"ipFamilyPolicy": "PreferDualStack"}), "IPv4 IPv6", 2),
@@ -271,15 +293,18 @@ async fn the_second_address_comes_and_goes_with_the_policy() {
         (json!({"ipFamilyPolicy": "SingleStack"}), "IPv4", 1),
     ];
     for (spec, expected, allocations) in steps {
-        let mut new = service(spec.clone());
+        let mut new = service_with_spec(spec.clone());
         carry_over(&mut new, &old);
         let planned = allocator.plan_update(&store.snapshot(), &mut new, &old);
-        assert_eq!(outcome(&planned, &new), expected, "{spec}");
+        assert_eq!(families_or_error_fields(&planned, &new), expected, "{spec}");
         if let Ok(plan) = planned {
-            commit(&store, plan).await;
+            commit_plan(&store, plan).await;
             old = new;
         }
-        assert_eq!(Allocator::plan_release(&store.snapshot(), "n/s").writes.len(), allocations);
+        assert_eq!(
+            Allocator::plan_release_by_owner(&store.snapshot(), "n/s").writes.len(),
+            allocations
+        );
         assert_eq!(old["spec"]["clusterIP"], "10.96.0.7");
     }
 }
@@ -290,7 +315,7 @@ fn updates_drop_the_fields_that_lose_their_use() {
     let balancer = json!({"type": "LoadBalancer", "ports": [{"nodePort": 30001}]});
     let closed = json!({"allocateLoadBalancerNodePorts": false, "ports": [{}]});
     let headless = json!({"type": "ClusterIP", "clusterIP": "None", "clusterIPs": ["None"]});
-    for (old, change, field, stays) in [
+    for (old, change, field, is_kept) in [
         (&external, json!({"externalIPs": null}), "/externalTrafficPolicy", false),
         (&external, json!({"type": "NodePort"}), "/externalTrafficPolicy", true),
         (&balancer, json!({"ports": [{}]}), "/ports/0/nodePort", true),
@@ -298,22 +323,25 @@ fn updates_drop_the_fields_that_lose_their_use() {
         (&headless, json!({"type": "ExternalName", "clusterIP": null}), "/clusterIPs", false),
         (&headless, json!({"type": "ExternalName", "clusterIP": ""}), "/clusterIP", false),
     ] {
-        let mut new = service(old.clone());
+        let mut new = service_with_spec(old.clone());
         new["spec"].as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-        carry_over(&mut new, &service(old.clone()));
-        assert_eq!(new["spec"].pointer(field).is_some(), stays, "{change}");
+        carry_over(&mut new, &service_with_spec(old.clone()));
+        assert_eq!(new["spec"].pointer(field).is_some(), is_kept, "{change}");
     }
 }
 
 #[tokio::test]
 async fn a_small_port_range_limits_only_new_ports() {
     let snapshot = Store::memory().await.unwrap().snapshot();
-    let small = Allocator::new(DUAL.parse().unwrap(), 20000..=20000);
-    let mut old = service(
+    let small = Allocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 20000..=20000);
+    let mut old = service_with_spec(
         json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}),
     );
     let planned = small.plan_create(&snapshot, &mut old.clone());
-    assert_eq!(outcome(&planned, &old), "spec.healthCheckNodePort");
+    assert_eq!(families_or_error_fields(&planned, &old), "spec.healthCheckNodePort");
     allocator().plan_create(&snapshot, &mut old).unwrap();
-    assert_eq!(small.plan_update(&snapshot, &mut old.clone(), &old).unwrap(), Plan::default());
+    assert_eq!(
+        small.plan_update(&snapshot, &mut old.clone(), &old).unwrap(),
+        AllocationPlan::default()
+    );
 }

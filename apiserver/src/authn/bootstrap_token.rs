@@ -17,66 +17,77 @@ pub const NAMESPACE: &str = "kube-system";
 
 /// The user of a valid bootstrap token.
 pub(super) fn authenticate(objects: &Objects, token: &str, now: Timestamp) -> Option<UserInfo> {
-    let (id, secret) = split(token)?;
+    let (id, secret) = split_id_and_secret(token)?;
     let object = objects.get("", "secrets", NAMESPACE, &format!("bootstrap-token-{id}"))?;
-    check(&object, id, secret, now)
+    verify_against_secret(&object, id, secret, now)
 }
 
 /// Splits `abcdef.0123456789abcdef`.
-pub(crate) fn split(token: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_id_and_secret(token: &str) -> Option<(&str, &str)> {
     let (id, secret) = token.split_once('.')?;
-    let plain =
+    let is_lowercase_alphanumeric =
         |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
-    (id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret)).then_some((id, secret))
+    (id.len() == 6
+        && secret.len() == 16
+        && is_lowercase_alphanumeric(id)
+        && is_lowercase_alphanumeric(secret))
+    .then_some((id, secret))
 }
 
 /// Id and secret of a valid token that signs `cluster-info`.
 pub(crate) fn signing_key(object: &Value, now: Timestamp) -> Option<(String, String)> {
-    let (id, secret) = usable(object, "usage-bootstrap-signing", now)?;
+    let (id, secret) = usable_token(object, "usage-bootstrap-signing", now)?;
     let is_named = object["metadata"]["name"] == format!("bootstrap-token-{id}");
-    (is_named && split(&format!("{id}.{secret}")).is_some()).then_some((id, secret))
+    (is_named && split_id_and_secret(&format!("{id}.{secret}")).is_some()).then_some((id, secret))
 }
 
-fn field(object: &Value, key: &str) -> Option<String> {
+fn secret_data_text(object: &Value, key: &str) -> Option<String> {
     let text = object["data"][key].as_str()?;
     Some(String::from_utf8_lossy(&skiff_json::base64(text)?).into_owned())
 }
 
 /// Id and secret of a token that has this usage, and is neither expired nor being deleted.
-fn usable(object: &Value, usage: &str, now: Timestamp) -> Option<(String, String)> {
+fn usable_token(object: &Value, usage: &str, now: Timestamp) -> Option<(String, String)> {
     if object["type"] != SECRET_TYPE
         || !object["metadata"]["deletionTimestamp"].is_null()
-        || field(object, usage)? != "true"
+        || secret_data_text(object, usage)? != "true"
     {
         return None;
     }
-    if let Some(expiration) = field(object, "expiration").filter(|text| !text.is_empty()) {
+    if let Some(expiration) = secret_data_text(object, "expiration").filter(|text| !text.is_empty())
+    {
         // A token with an unreadable expiry is refused.
         let expires: Timestamp = expiration.parse().ok()?;
         if expires <= now {
             return None;
         }
     }
-    field(object, "token-id").zip(field(object, "token-secret"))
+    secret_data_text(object, "token-id").zip(secret_data_text(object, "token-secret"))
 }
 
-fn check(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
-    let (known_id, known) = usable(object, "usage-bootstrap-authentication", now)?;
+fn verify_against_secret(
+    object: &Value,
+    id: &str,
+    secret: &str,
+    now: Timestamp,
+) -> Option<UserInfo> {
+    let (stored_id, stored_secret) = usable_token(object, "usage-bootstrap-authentication", now)?;
     // Comparing digests prevents timing attacks on the secret.
-    let same =
-        digest(&SHA256, known.as_bytes()).as_ref() == digest(&SHA256, secret.as_bytes()).as_ref();
-    if known_id != id || !same {
+    let is_same_secret = digest(&SHA256, stored_secret.as_bytes()).as_ref()
+        == digest(&SHA256, secret.as_bytes()).as_ref();
+    if stored_id != id || !is_same_secret {
         return None;
     }
     let mut user = UserInfo::new(&format!("system:bootstrap:{id}"), [BOOTSTRAPPERS]);
-    if let Some(groups) = field(object, "auth-extra-groups") {
+    if let Some(groups) = secret_data_text(object, "auth-extra-groups") {
         for group in groups.split(',').map(str::trim).filter(|group| !group.is_empty()) {
             // Other groups could grant any permission.
             let suffix = group.strip_prefix("system:bootstrappers:")?;
-            let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ":-".contains(c);
+            let is_valid_char =
+                |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ":-".contains(c);
             if suffix.is_empty()
                 || suffix.len() > 256
-                || !suffix.chars().all(fits)
+                || !suffix.chars().all(is_valid_char)
                 || suffix.ends_with([':', '-'])
             {
                 return None;
@@ -94,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    fn secret(changes: &[(&str, Option<&str>)]) -> Value {
+    fn token_secret_with(changes: &[(&str, Option<&str>)]) -> Value {
         let mut data = serde_json::Map::new();
         let mut put = |key: &str, value: Option<&str>| match value {
             Some(value) => drop(data.insert(key.to_owned(), json!(BASE64.encode(value)))),
@@ -114,38 +125,54 @@ mod tests {
     fn only_unexpired_tokens_with_the_right_secret_are_valid() {
         let right = "0123456789abcdef";
         let cases = [
-            ("good", secret(&[]), right, true),
-            ("never expires", secret(&[("expiration", None)]), right, true),
+            ("good", token_secret_with(&[]), right, true),
+            ("never expires", token_secret_with(&[("expiration", None)]), right, true),
             (
                 "extra group",
-                secret(&[("auth-extra-groups", Some("system:bootstrappers:skiff"))]),
+                token_secret_with(&[("auth-extra-groups", Some("system:bootstrappers:skiff"))]),
                 right,
                 true,
             ),
-            ("empty expiry", secret(&[("expiration", Some(""))]), right, true),
-            ("wrong secret", secret(&[]), "0123456789abcdee", false),
-            ("expired", secret(&[("expiration", Some("2025-12-31T23:59:59Z"))]), right, false),
-            ("unreadable expiry", secret(&[("expiration", Some("soon"))]), right, false),
-            ("other usage", secret(&[("usage-bootstrap-authentication", None)]), right, false),
-            ("another id", secret(&[("token-id", Some("fedcba"))]), right, false),
-            ("masters", secret(&[("auth-extra-groups", Some("system:masters"))]), right, false),
+            ("empty expiry", token_secret_with(&[("expiration", Some(""))]), right, true),
+            ("wrong secret", token_secret_with(&[]), "0123456789abcdee", false),
+            (
+                "expired",
+                token_secret_with(&[("expiration", Some("2025-12-31T23:59:59Z"))]),
+                right,
+                false,
+            ),
+            ("unreadable expiry", token_secret_with(&[("expiration", Some("soon"))]), right, false),
+            (
+                "other usage",
+                token_secret_with(&[("usage-bootstrap-authentication", None)]),
+                right,
+                false,
+            ),
+            ("another id", token_secret_with(&[("token-id", Some("fedcba"))]), right, false),
+            (
+                "masters",
+                token_secret_with(&[("auth-extra-groups", Some("system:masters"))]),
+                right,
+                false,
+            ),
         ];
         let now = "2026-01-01T00:00:00Z".parse().unwrap();
-        for (name, object, shown, good) in cases {
-            let user = check(&object, "abcdef", shown, now);
-            assert_eq!(user.is_some(), good, "{name}");
+        for (name, object, sent_secret, is_valid) in cases {
+            let user = verify_against_secret(&object, "abcdef", sent_secret, now);
+            assert_eq!(user.is_some(), is_valid, "{name}");
         }
-        let opaque = json!({ "type": "Opaque", "metadata": {}, "data": secret(&[])["data"] });
-        assert_eq!(check(&opaque, "abcdef", right, now), None);
+        let opaque =
+            json!({ "type": "Opaque", "metadata": {}, "data": token_secret_with(&[])["data"] });
+        assert_eq!(verify_against_secret(&opaque, "abcdef", right, now), None);
     }
 
     #[test]
     fn malformed_tokens_are_refused() {
-        assert!(split("abcdef.0123456789abcdef").is_some());
+        assert!(split_id_and_secret("abcdef.0123456789abcdef").is_some());
         for bad in
             ["", "abcdef", "abcdef.0123", "ABCDEF.0123456789abcdef", "abcde/.0123456789abcdef"]
         {
-            assert_eq!(split(bad), None, "{bad}");
+            assert_eq!(split_id_and_secret(bad), None, "{bad}");
         }
     }
 }

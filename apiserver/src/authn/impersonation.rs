@@ -10,10 +10,10 @@ use crate::authz::{Attributes, Authorizer};
 use crate::error::ApiError;
 use crate::request::user::{ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED, UserInfo};
 
-const USER: &str = "impersonate-user";
-const GROUP: &str = "impersonate-group";
-const UID: &str = "impersonate-uid";
-const EXTRA: &str = "impersonate-extra-";
+const USER_HEADER: &str = "impersonate-user";
+const GROUP_HEADER: &str = "impersonate-group";
+const UID_HEADER: &str = "impersonate-uid";
+const EXTRA_HEADER_PREFIX: &str = "impersonate-extra-";
 
 /// Permission to impersonate one value.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,17 +31,17 @@ pub async fn impersonate(
     user: UserInfo,
     headers: &HeaderMap,
 ) -> Result<UserInfo, ApiError> {
-    let Some((impersonated, permissions)) = plan(headers)? else { return Ok(user) };
-    for asked in permissions {
+    let Some((impersonated, permissions)) = plan_impersonation(headers)? else { return Ok(user) };
+    for permission in permissions {
         let attributes = Attributes {
             user: &user,
             verb: "impersonate",
-            group: asked.group,
+            group: permission.group,
             version: "v1",
-            resource: asked.resource,
-            subresource: &asked.subresource,
-            namespace: &asked.namespace,
-            name: &asked.name,
+            resource: permission.resource,
+            subresource: &permission.subresource,
+            namespace: &permission.namespace,
+            name: &permission.name,
             node: "",
             path: "",
             resource_request: true,
@@ -53,16 +53,18 @@ pub async fn impersonate(
 
 /// Reads the impersonated user and the necessary permissions from the headers.
 /// `None` without impersonation.
-fn plan(headers: &HeaderMap) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiError> {
+fn plan_impersonation(
+    headers: &HeaderMap,
+) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiError> {
     let text = |value: &http::HeaderValue| {
         str::from_utf8(value.as_bytes())
             .map(str::to_owned)
             .map_err(|_| ApiError::bad_request("impersonation headers must be text"))
     };
     let mut user = UserInfo::default();
-    let mut asked = Vec::new();
-    let mut ask = |group, resource, subresource: &str, namespace: &str, name: &str| {
-        asked.push(Permission {
+    let mut permissions = Vec::new();
+    let mut require = |group, resource, subresource: &str, namespace: &str, name: &str| {
+        permissions.push(Permission {
             group,
             resource,
             subresource: subresource.to_owned(),
@@ -71,32 +73,32 @@ fn plan(headers: &HeaderMap) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiE
         });
     };
 
-    if let Some(name) = headers.get(USER) {
+    if let Some(name) = headers.get(USER_HEADER) {
         user.name = text(name)?;
-        match service_account(&user.name) {
-            Some((namespace, name)) => ask("", "serviceaccounts", "", namespace, name),
-            None => ask("", "users", "", "", &user.name),
+        match parse_service_account_user(&user.name) {
+            Some((namespace, name)) => require("", "serviceaccounts", "", namespace, name),
+            None => require("", "users", "", "", &user.name),
         }
     }
-    for group in headers.get_all(GROUP) {
+    for group in headers.get_all(GROUP_HEADER) {
         let group = text(group)?;
-        ask("", "groups", "", "", &group);
+        require("", "groups", "", "", &group);
         user.groups.push(group);
     }
-    if let Some(uid) = headers.get(UID).filter(|uid| !uid.is_empty()) {
+    if let Some(uid) = headers.get(UID_HEADER).filter(|uid| !uid.is_empty()) {
         user.uid = text(uid)?;
-        ask("authentication.k8s.io", "uids", "", "", &user.uid);
+        require("authentication.k8s.io", "uids", "", "", &user.uid);
     }
     for (key, value) in headers {
-        if let Some(key) = key.as_str().strip_prefix(EXTRA) {
+        if let Some(key) = key.as_str().strip_prefix(EXTRA_HEADER_PREFIX) {
             let key = percent_encoding::percent_decode_str(key).decode_utf8_lossy().into_owned();
             let value = text(value)?;
-            ask("authentication.k8s.io", "userextras", &key, "", &value);
+            require("authentication.k8s.io", "userextras", &key, "", &value);
             user.extra.entry(key).or_default().push(value);
         }
     }
 
-    if asked.is_empty() {
+    if permissions.is_empty() {
         return Ok(None);
     }
     if user.name.is_empty() {
@@ -105,18 +107,18 @@ fn plan(headers: &HeaderMap) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiE
         ));
     }
     if user.groups.is_empty()
-        && let Some((namespace, name)) = service_account(&user.name)
+        && let Some((namespace, name)) = parse_service_account_user(&user.name)
     {
-        user.groups = super::account_user(namespace, name, "").groups;
+        user.groups = super::service_account_user(namespace, name, "").groups;
     }
-    let everybody = if user.name == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
-    if !user.in_group(everybody) && !user.in_group(UNAUTHENTICATED) {
-        user.groups.push(everybody.to_owned());
+    let implicit_group = if user.name == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
+    if !user.in_group(implicit_group) && !user.in_group(UNAUTHENTICATED) {
+        user.groups.push(implicit_group.to_owned());
     }
-    Ok(Some((user, asked)))
+    Ok(Some((user, permissions)))
 }
 
-fn service_account(user: &str) -> Option<(&str, &str)> {
+fn parse_service_account_user(user: &str) -> Option<(&str, &str)> {
     let (namespace, name) = user.strip_prefix("system:serviceaccount:")?.split_once(':')?;
     (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))
 }
@@ -135,37 +137,43 @@ mod tests {
 
     #[test]
     fn every_value_needs_a_permission() {
-        assert_eq!(plan(&headers(&[])).unwrap(), None);
+        assert_eq!(plan_impersonation(&headers(&[])).unwrap(), None);
         let all = headers(&[
-            (USER, "jane"),
-            (GROUP, "dev"),
-            (GROUP, "ops"),
-            (UID, "7"),
+            (USER_HEADER, "jane"),
+            (GROUP_HEADER, "dev"),
+            (GROUP_HEADER, "ops"),
+            (UID_HEADER, "7"),
             ("impersonate-extra-scopes", "view"),
         ]);
-        let (user, asked) = plan(&all).unwrap().unwrap();
+        let (user, permissions) = plan_impersonation(&all).unwrap().unwrap();
         assert_eq!(user.name, "jane");
         assert_eq!(user.groups, ["dev", "ops", AUTHENTICATED]);
-        let resources: Vec<_> = asked.iter().map(|asked| asked.resource).collect();
+        let resources: Vec<_> = permissions.iter().map(|permission| permission.resource).collect();
         assert_eq!(resources, ["users", "groups", "groups", "uids", "userextras"]);
-        assert_eq!(asked[4].subresource, "scopes");
+        assert_eq!(permissions[4].subresource, "scopes");
     }
 
     #[test]
     fn service_accounts_get_their_groups() {
-        let (user, asked) =
-            plan(&headers(&[(USER, "system:serviceaccount:a:b")])).unwrap().unwrap();
+        let (user, permissions) =
+            plan_impersonation(&headers(&[(USER_HEADER, "system:serviceaccount:a:b")]))
+                .unwrap()
+                .unwrap();
         assert_eq!(user.groups[1], "system:serviceaccounts:a");
-        assert_eq!((asked[0].resource, asked[0].namespace.as_str()), ("serviceaccounts", "a"));
-        let (user, _) = plan(&headers(&[(USER, ANONYMOUS)])).unwrap().unwrap();
+        assert_eq!(
+            (permissions[0].resource, permissions[0].namespace.as_str()),
+            ("serviceaccounts", "a")
+        );
+        let (user, _) = plan_impersonation(&headers(&[(USER_HEADER, ANONYMOUS)])).unwrap().unwrap();
         assert_eq!(user.groups, [UNAUTHENTICATED]);
-        let guest = headers(&[(USER, "zoë"), (GROUP, UNAUTHENTICATED), (UID, "")]);
-        let (user, asked) = plan(&guest).unwrap().unwrap();
-        assert_eq!((user, asked.len()), (UserInfo::new("zoë", [UNAUTHENTICATED]), 2));
+        let guest =
+            headers(&[(USER_HEADER, "zoë"), (GROUP_HEADER, UNAUTHENTICATED), (UID_HEADER, "")]);
+        let (user, permissions) = plan_impersonation(&guest).unwrap().unwrap();
+        assert_eq!((user, permissions.len()), (UserInfo::new("zoë", [UNAUTHENTICATED]), 2));
     }
 
     #[test]
     fn a_group_without_a_user_is_refused() {
-        assert!(plan(&headers(&[(GROUP, "system:masters")])).is_err());
+        assert!(plan_impersonation(&headers(&[(GROUP_HEADER, "system:masters")])).is_err());
     }
 }

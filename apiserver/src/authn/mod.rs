@@ -31,7 +31,7 @@ use crate::pki::{Pki, ca};
 use crate::request::user::{self, UserInfo};
 use crate::stored::Objects;
 use service_account::VerifiedTokens;
-pub(crate) use service_account::account_user;
+pub(crate) use service_account::service_account_user;
 
 pub use crate::compat::authn::*;
 
@@ -56,7 +56,7 @@ impl Peer {
     /// Reads the certificates of a finished handshake.
     pub fn new(verifier: &ClientVerifier, chain: Option<&[CertificateDer<'_>]>) -> Self {
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else { return Self::Unknown };
-        match Self::read(verifier, chain) {
+        match Self::from_certificate_chain(verifier, chain) {
             Ok(peer) => peer,
             Err(error) => {
                 tracing::debug!(%error, "client certificate refused");
@@ -74,7 +74,7 @@ impl Peer {
         }
     }
 
-    fn read(
+    fn from_certificate_chain(
         verifier: &ClientVerifier,
         chain: &[CertificateDer<'_>],
     ) -> Result<Self, crate::pki::PkiError> {
@@ -100,15 +100,21 @@ pub struct Authenticator {
     objects: Objects,
     pub(crate) pki: Arc<Pki>,
     issuer: String,
-    verified: VerifiedTokens,
-    uses: secret_token::Uses,
+    verified_tokens: VerifiedTokens,
+    token_uses: secret_token::UnrecordedTokenUses,
 }
 
 impl Authenticator {
     /// Checks certificates and tokens against `pki` and stored objects.
     pub fn new(objects: Objects, pki: Arc<Pki>, cluster_domain: &str) -> Self {
         let issuer = format!("https://kubernetes.default.svc.{cluster_domain}");
-        Self { objects, pki, issuer, verified: VerifiedTokens::default(), uses: Default::default() }
+        Self {
+            objects,
+            pki,
+            issuer,
+            verified_tokens: VerifiedTokens::default(),
+            token_uses: Default::default(),
+        }
     }
 
     /// Issuer of ServiceAccount tokens, which is also the API server's audience.
@@ -124,8 +130,11 @@ impl Authenticator {
 
     /// Catches up with the other masters if the cluster has signed `token`, and returns whether
     /// it has. A refused token may belong to an account or pod that has not arrived here yet.
-    pub(crate) async fn catch_up_for(&self, token: Option<&str>) -> Result<bool, ApiError> {
-        let is_signed = token.is_some_and(|token| self.claims(token).is_some());
+    pub(crate) async fn catch_up_if_token_is_signed(
+        &self,
+        token: Option<&str>,
+    ) -> Result<bool, ApiError> {
+        let is_signed = token.is_some_and(|token| self.verified_claims(token).is_some());
         if is_signed {
             self.objects.store().snapshot_latest().await?;
         }
@@ -138,9 +147,9 @@ impl Authenticator {
         headers: &mut HeaderMap,
         peer: &Peer,
     ) -> Result<UserInfo, ApiError> {
-        move_protocol_token(headers).ok_or_else(ApiError::unauthorized)?;
+        move_websocket_token_to_authorization(headers).ok_or_else(ApiError::unauthorized)?;
         match self.authenticate(headers, peer) {
-            Err(_) if self.catch_up_for(bearer(headers)?).await? => {
+            Err(_) if self.catch_up_if_token_is_signed(bearer_token(headers)?).await? => {
                 self.authenticate(headers, peer)
             }
             result => result,
@@ -156,12 +165,12 @@ impl Authenticator {
         if let Peer::Certificate { user, not_after } = peer
             && now <= *not_after
         {
-            return Ok(authenticated(user.clone()));
+            return Ok(with_authenticated_group(user.clone()));
         }
-        if let Some(token) = bearer(headers)? {
+        if let Some(token) = bearer_token(headers)? {
             return self
-                .token(token, &[self.issuer.as_str()], now)
-                .map(|(user, _)| authenticated(user))
+                .authenticate_token(token, &[self.issuer.as_str()], now)
+                .map(|(user, _)| with_authenticated_group(user))
                 .ok_or_else(ApiError::unauthorized);
         }
         match peer {
@@ -171,14 +180,14 @@ impl Authenticator {
     }
 
     /// The user of a token, and those of `audiences` for which it is valid.
-    fn token(
+    fn authenticate_token(
         &self,
         token: &str,
         audiences: &[&str],
         now: Timestamp,
     ) -> Option<(UserInfo, Vec<String>)> {
-        if let Some(found) = self.service_account(token, audiences, now) {
-            return Some(found);
+        if let Some(user_and_audiences) = self.authenticate_service_account(token, audiences, now) {
+            return Some(user_and_audiences);
         }
         // Bootstrap tokens have no audiences and are valid only for this server.
         let user = bootstrap_token::authenticate(&self.objects, token, now)?;
@@ -202,7 +211,7 @@ impl Authenticator {
     }
 }
 
-fn authenticated(mut user: UserInfo) -> UserInfo {
+fn with_authenticated_group(mut user: UserInfo) -> UserInfo {
     if !user.in_group(user::AUTHENTICATED) {
         user.groups.push(user::AUTHENTICATED.to_owned());
     }
@@ -211,16 +220,16 @@ fn authenticated(mut user: UserInfo) -> UserInfo {
 
 /// Moves a token from the WebSocket subprotocols, the only header that a browser can set, to
 /// `Authorization`, which is never forwarded to nodes or pods. `None` if it is malformed.
-fn move_protocol_token(headers: &mut HeaderMap) -> Option<()> {
+fn move_websocket_token_to_authorization(headers: &mut HeaderMap) -> Option<()> {
     const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
     let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
     let offered = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
     let (tokens, others): (Vec<_>, Vec<_>) =
-        offered.map(str::trim).partition(|one| one.starts_with(PREFIX));
+        offered.map(str::trim).partition(|protocol| protocol.starts_with(PREFIX));
     let token = match tokens[..] {
         [] => return Some(()),
-        [one] if !others.is_empty() => {
-            BASE64_URL_SAFE_NO_PAD.decode(one.strip_prefix(PREFIX)?).ok()?
+        [protocol] if !others.is_empty() => {
+            BASE64_URL_SAFE_NO_PAD.decode(protocol.strip_prefix(PREFIX)?).ok()?
         }
         _ => return None,
     };
@@ -233,7 +242,7 @@ fn move_protocol_token(headers: &mut HeaderMap) -> Option<()> {
 
 /// The bearer token of a request. Other schemes are ignored, as upstream. A header
 /// that is not text is an error.
-fn bearer(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let Some(value) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
     // `HeaderValue::to_str` checks the same, but byte by byte, and tokens are long.
     let text = str::from_utf8(value.as_bytes()).ok().filter(|text| text.is_ascii());

@@ -18,7 +18,7 @@ use skiff_api::meta;
 use tokio::sync::Notify;
 
 use super::Authenticator;
-use super::service_account::account_user;
+use super::service_account::service_account_user;
 use crate::pki::{Pki, PkiError};
 use crate::request::in_process;
 use crate::request::user::UserInfo;
@@ -26,16 +26,16 @@ use crate::request::user::UserInfo;
 /// The same in all clusters. Vault and others recognize these tokens by it.
 const ISSUER: &str = "kubernetes/serviceaccount";
 /// Label of the Secret: the day of the last use, in UTC.
-const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
+const LAST_USED_LABEL: &str = "kubernetes.io/legacy-token-last-used";
 /// Label of the Secret that suspends its token.
-const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+const INVALID_SINCE_LABEL: &str = "kubernetes.io/legacy-token-invalid-since";
 
 /// Signs a token of `account` for the Secret of this name in its namespace.
 pub fn issue(pki: &Pki, account: &ServiceAccount, secret: &str) -> Result<String, PkiError> {
     let account = &account.metadata;
     let [namespace, name, uid] = [&account.namespace, &account.name, &account.uid]
         .map(|text| text.clone().unwrap_or_default());
-    let sub = account_user(&namespace, &name, &uid).name;
+    let sub = service_account_user(&namespace, &name, &uid).name;
     let claims = Claims { iss: ISSUER.into(), namespace, secret: secret.into(), name, uid, sub };
     pki.service_account().sign(&json!(claims))
 }
@@ -56,50 +56,60 @@ pub(super) struct Claims {
 
 /// Secrets whose label [`LAST_USED`] is outdated, each with its path and uid.
 #[derive(Default)]
-pub(super) struct Uses {
+pub(super) struct UnrecordedTokenUses {
     secrets: Mutex<BTreeSet<(String, String)>>,
     added: Notify,
 }
 
 impl Authenticator {
     /// The user of `token`, whose verified claims these are, if it is still valid.
-    pub(super) fn secret_token(
+    pub(super) fn authenticate_secret_token(
         &self,
         token: &str,
         claims: &Claims,
         now: Timestamp,
     ) -> Option<UserInfo> {
-        let live = |resource, name| {
+        let get_unless_terminating = |resource, name| {
             let object = self.objects.get("", resource, &claims.namespace, name);
             object.filter(|object| !meta::is_deleting(object))
         };
-        let secret = live("secrets", &claims.secret)?;
-        let account = live("serviceaccounts", &claims.name)?;
-        let user = account_user(&claims.namespace, &claims.name, meta::uid(&account));
-        let held = skiff_json::base64(secret["data"]["token"].as_str()?)?;
+        let secret = get_unless_terminating("secrets", &claims.secret)?;
+        let account = get_unless_terminating("serviceaccounts", &claims.name)?;
+        let user = service_account_user(&claims.namespace, &claims.name, meta::uid(&account));
+        let stored_token = skiff_json::base64(secret["data"]["token"].as_str()?)?;
         // Comparing digests prevents timing attacks on the token.
-        let is_held = Sha256::digest(held) == Sha256::digest(token);
-        if !is_held || claims.iss != ISSUER || claims.sub != user.name || claims.uid != user.uid {
+        let is_stored_token = Sha256::digest(stored_token) == Sha256::digest(token);
+        if !is_stored_token
+            || claims.iss != ISSUER
+            || claims.sub != user.name
+            || claims.uid != user.uid
+        {
             return None;
         }
-        if is_outdated(meta::label(&secret, LAST_USED), day(now)) {
+        if is_last_used_label_outdated(meta::label(&secret, LAST_USED_LABEL), utc_date(now)) {
             let path = format!("/api/v1/namespaces/{}/secrets/{}", claims.namespace, claims.secret);
-            self.uses.secrets.lock().insert((path, meta::uid(&secret).to_owned()));
-            self.uses.added.notify_one();
+            self.token_uses.secrets.lock().insert((path, meta::uid(&secret).to_owned()));
+            self.token_uses.added.notify_one();
         }
-        meta::label(&secret, INVALID_SINCE).is_none_or(str::is_empty).then_some(user)
+        meta::label(&secret, INVALID_SINCE_LABEL).is_none_or(str::is_empty).then_some(user)
     }
 
     /// Labels the Secrets of used tokens, forever. The next use repeats a failed write.
     pub(crate) async fn label_used_tokens(&self, client: kube::Client) {
         loop {
-            self.uses.added.notified().await;
-            let used = std::mem::take(&mut *self.uses.secrets.lock());
+            self.token_uses.added.notified().await;
+            let used = std::mem::take(&mut *self.token_uses.secrets.lock());
             for (path, uid) in used {
-                let today = day(Timestamp::now()).to_string();
-                let patch = json!({ "metadata": { "uid": uid, "labels": { LAST_USED: today } } });
-                let sent =
-                    in_process::send(&client, http::Method::PATCH, &path, Some(&patch)).await;
+                let today = utc_date(Timestamp::now()).to_string();
+                let patch =
+                    json!({ "metadata": { "uid": uid, "labels": { LAST_USED_LABEL: today } } });
+                let sent = in_process::send_json_request(
+                    &client,
+                    http::Method::PATCH,
+                    &path,
+                    Some(&patch),
+                )
+                .await;
                 if let Err(error) = sent {
                     tracing::debug!(%error, path, "cannot label a Secret with its last use");
                 }
@@ -108,12 +118,12 @@ impl Authenticator {
     }
 }
 
-fn day(now: Timestamp) -> Date {
+fn utc_date(now: Timestamp) -> Date {
     Offset::UTC.to_datetime(now).date()
 }
 
 /// Tomorrow is current too, or masters whose clocks differ would undo each other's writes.
-fn is_outdated(label: Option<&str>, today: Date) -> bool {
+fn is_last_used_label_outdated(label: Option<&str>, today: Date) -> bool {
     let labelled: Option<Date> = label.and_then(|label| label.parse().ok());
     labelled != Some(today) && labelled != today.tomorrow().ok()
 }
@@ -132,7 +142,11 @@ mod tests {
             (Some("2026-02-01"), false),
             (Some("2026-02-02"), true),
         ] {
-            assert_eq!(is_outdated(label, jiff::civil::date(2026, 1, 31)), expected, "{label:?}");
+            assert_eq!(
+                is_last_used_label_outdated(label, jiff::civil::date(2026, 1, 31)),
+                expected,
+                "{label:?}"
+            );
         }
     }
 }

@@ -24,7 +24,7 @@ const CACHE_SIZE: usize = 4096;
 const DELETION_LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
 /// Tolerated difference between the clocks of the issuing and the verifying master.
-const SKEW_SECONDS: i64 = 60;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
 /// Claims of either kind of token.
 #[derive(Deserialize)]
@@ -71,41 +71,43 @@ pub(super) struct VerifiedTokens(Mutex<HashMap<[u8; 32], Arc<Token>>>);
 impl Authenticator {
     /// The user of a ServiceAccount token, and those of `audiences` for which it is
     /// valid.
-    pub(super) fn service_account(
+    pub(super) fn authenticate_service_account(
         &self,
         token: &str,
         audiences: &[&str],
         now: Timestamp,
     ) -> Option<(UserInfo, Vec<String>)> {
-        let claims = self.claims(token)?;
+        let claims = self.verified_claims(token)?;
         let valid_for = match &*claims {
             Token::Requested(claims) => &claims.aud[..],
             Token::InSecret(_) => std::slice::from_ref(&self.issuer),
         };
-        let meant: Vec<String> = valid_for
+        let matching_audiences: Vec<String> = valid_for
             .iter()
             .filter(|audience| audiences.contains(&audience.as_str()))
             .cloned()
             .collect();
-        if meant.is_empty() {
+        if matching_audiences.is_empty() {
             return None;
         }
         let user = match &*claims {
-            Token::Requested(claims) => check(claims, &self.issuer, now, &self.objects)?,
-            Token::InSecret(claims) => self.secret_token(token, claims, now)?,
+            Token::Requested(claims) => {
+                user_from_valid_claims(claims, &self.issuer, now, &self.objects)?
+            }
+            Token::InSecret(claims) => self.authenticate_secret_token(token, claims, now)?,
         };
-        Some((user, meant))
+        Some((user, matching_audiences))
     }
 
-    pub(super) fn claims(&self, token: &str) -> Option<Arc<Token>> {
+    pub(super) fn verified_claims(&self, token: &str) -> Option<Arc<Token>> {
         let digest: [u8; 32] = digest(&SHA256, token.as_bytes()).as_ref().try_into().ok()?;
-        let known = |tokens: &VerifiedTokens| tokens.0.lock().get(&digest).cloned();
-        if let Some(claims) = known(&self.verified) {
+        let cached_claims = |tokens: &VerifiedTokens| tokens.0.lock().get(&digest).cloned();
+        if let Some(claims) = cached_claims(&self.verified_tokens) {
             return Some(claims);
         }
         let claims: Value = self.pki.service_account().verify(token)?;
         let claims: Arc<Token> = Arc::new(serde_json::from_value(claims).ok()?);
-        let mut tokens = self.verified.0.lock();
+        let mut tokens = self.verified_tokens.0.lock();
         if tokens.len() >= CACHE_SIZE {
             tokens.clear();
         }
@@ -114,7 +116,7 @@ impl Authenticator {
     }
 }
 
-pub(crate) fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
+pub(crate) fn service_account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
     UserInfo {
         name: format!("system:serviceaccount:{namespace}:{name}"),
         uid: uid.to_owned(),
@@ -127,21 +129,26 @@ pub(crate) fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
 }
 
 /// The user of these claims, if they are valid now.
-fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Option<UserInfo> {
+fn user_from_valid_claims(
+    claims: &Claims,
+    issuer: &str,
+    now: Timestamp,
+    objects: &Objects,
+) -> Option<UserInfo> {
     let Bound { namespace, serviceaccount, pod, node, secret } = &claims.bound;
     let seconds = now.as_second();
-    let mut user = account_user(namespace, &serviceaccount.name, &serviceaccount.uid);
+    let mut user = service_account_user(namespace, &serviceaccount.name, &serviceaccount.uid);
     if claims.iss != issuer
         || claims.sub != user.name
-        || claims.exp <= seconds - SKEW_SECONDS
-        || claims.nbf > seconds + SKEW_SECONDS
+        || claims.exp <= seconds - MAX_CLOCK_SKEW_SECONDS
+        || claims.nbf > seconds + MAX_CLOCK_SKEW_SECONDS
     {
         return None;
     }
     let exists = |resource: &str, namespace: &str, wanted: &Ref| {
         let object = objects.get_shared("", resource, namespace, &wanted.name)?;
         let is_deleted = meta::parse_time(meta::text(&object, "deletionTimestamp"))
-            .is_some_and(|at| now.duration_since(at) > DELETION_LEEWAY);
+            .is_some_and(|deletion_time| now.duration_since(deletion_time) > DELETION_LEEWAY);
         (meta::uid(&object) == wanted.uid && !is_deleted).then_some(())
     };
     exists("serviceaccounts", namespace, serviceaccount)?;
@@ -155,17 +162,17 @@ fn check(claims: &Claims, issuer: &str, now: Timestamp, objects: &Objects) -> Op
         exists("nodes", "", node)?;
     }
 
-    let mut attach = |key: &str, value: String| {
+    let mut add_extra = |key: &str, value: String| {
         user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value]);
     };
     if !claims.jti.is_empty() {
-        attach("credential-id", format!("JTI={}", claims.jti));
+        add_extra("credential-id", format!("JTI={}", claims.jti));
     }
     for (kind, bound) in [("pod", pod), ("node", node)] {
         if let Some(bound) = bound {
-            attach(&format!("{kind}-name"), bound.name.clone());
+            add_extra(&format!("{kind}-name"), bound.name.clone());
             if !bound.uid.is_empty() {
-                attach(&format!("{kind}-uid"), bound.uid.clone());
+                add_extra(&format!("{kind}-uid"), bound.uid.clone());
             }
         }
     }

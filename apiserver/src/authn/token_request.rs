@@ -8,14 +8,14 @@ use super::Authenticator;
 use crate::error::{ApiError, invalid_field};
 
 const GROUP: &str = "authentication.k8s.io";
-const DEFAULT_SECONDS: i64 = 3600;
-const MIN_SECONDS: i64 = 600;
-const MAX_SECONDS: i64 = 1 << 32;
+const DEFAULT_LIFETIME_SECONDS: i64 = 3600;
+const MIN_LIFETIME_SECONDS: i64 = 600;
+const MAX_LIFETIME_SECONDS: i64 = 1 << 32;
 /// Lifetime that marks the token which admission mounts into pods.
-const MOUNTED_SECONDS: i64 = 3607;
+const MOUNTED_LIFETIME_SECONDS: i64 = 3607;
 /// Real lifetime of such a token, for programs that read it only once. The answer has the
 /// short one, so that nodes still renew it.
-const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
+const EXTENDED_LIFETIME_SECONDS: i64 = 365 * 24 * 3600;
 
 /// The object whose deletion makes a token invalid.
 struct BoundObject {
@@ -38,11 +38,11 @@ impl Authenticator {
     }
 
     /// Fills in the lifetime and audiences that a TokenRequest leaves out, for admission.
-    pub(crate) fn default_token_request(&self, request: &mut Value) -> Result<(), ApiError> {
+    pub(crate) fn set_token_request_defaults(&self, request: &mut Value) -> Result<(), ApiError> {
         if request["spec"]["expirationSeconds"].is_null() {
-            request.put(&["spec", "expirationSeconds"], DEFAULT_SECONDS);
+            request.put(&["spec", "expirationSeconds"], DEFAULT_LIFETIME_SECONDS);
         }
-        let audiences = self.audiences(&request["spec"]["audiences"])?;
+        let audiences = self.audiences_or_default(&request["spec"]["audiences"])?;
         request.put(&["spec", "audiences"], json!(audiences));
         Ok(())
     }
@@ -58,29 +58,29 @@ impl Authenticator {
             .objects
             .get("", "serviceaccounts", namespace, name)
             .ok_or_else(|| ApiError::not_found("", "serviceaccounts", name))?;
-        let seconds = lifetime(&request["spec"]["expirationSeconds"])?;
-        let audiences = self.audiences(&request["spec"]["audiences"])?;
-        let bound = self.bound_object(namespace, name, &request["spec"]["boundObjectRef"])?;
+        let seconds = parse_lifetime_seconds(&request["spec"]["expirationSeconds"])?;
+        let audiences = self.audiences_or_default(&request["spec"]["audiences"])?;
+        let bound = self.find_bound_object(namespace, name, &request["spec"]["boundObjectRef"])?;
 
         let issued_at = now.as_second();
-        let mut kubernetes = json!({
+        let mut kubernetes_claims = json!({
             "namespace": namespace,
             "serviceaccount": { "name": name, "uid": account["metadata"]["uid"] },
         });
         if let Some(bound) = &bound {
             let key = bound.kind.to_lowercase();
-            kubernetes.put(&[&key], json!({ "name": bound.name, "uid": bound.uid }));
+            kubernetes_claims.put(&[&key], json!({ "name": bound.name, "uid": bound.uid }));
             if let Some((name, uid)) = &bound.node {
-                kubernetes.put(&["node"], json!({ "name": name, "uid": uid }));
+                kubernetes_claims.put(&["node"], json!({ "name": name, "uid": uid }));
             }
         }
-        let is_extended = seconds == MOUNTED_SECONDS
+        let is_extended = seconds == MOUNTED_LIFETIME_SECONDS
             && bound.is_some_and(|bound| bound.kind == "Pod")
             && audiences.iter().all(|audience| *audience == self.issuer);
         if is_extended {
-            kubernetes.put(&["warnafter"], json!(issued_at + seconds));
+            kubernetes_claims.put(&["warnafter"], json!(issued_at + seconds));
         }
-        let valid_seconds = if is_extended { EXTENDED_SECONDS } else { seconds };
+        let valid_seconds = if is_extended { EXTENDED_LIFETIME_SECONDS } else { seconds };
         let token = self
             .pki
             .service_account()
@@ -92,7 +92,7 @@ impl Authenticator {
                 "iat": issued_at,
                 "nbf": issued_at,
                 "jti": uuid::Uuid::new_v4().to_string(),
-                "kubernetes.io": kubernetes,
+                "kubernetes.io": kubernetes_claims,
             }))
             .map_err(|error| {
                 tracing::error!(%error, namespace, name, "cannot sign a token");
@@ -104,26 +104,26 @@ impl Authenticator {
         request.put(&["metadata", "name"], json!(name));
         request.put(&["metadata", "namespace"], json!(namespace));
         request.put(&["metadata", "uid"], account["metadata"]["uid"].clone());
-        request.put(&["metadata", "creationTimestamp"], json!(rfc3339(issued_at)));
+        request.put(&["metadata", "creationTimestamp"], json!(format_rfc3339(issued_at)));
         request.put(&["spec", "expirationSeconds"], json!(seconds));
         request.put(&["spec", "audiences"], json!(audiences));
         request.put(
             &["status"],
-            json!({ "token": token, "expirationTimestamp": rfc3339(issued_at + seconds) }),
+            json!({ "token": token, "expirationTimestamp": format_rfc3339(issued_at + seconds) }),
         );
         Ok(request)
     }
 
-    fn audiences(&self, asked: &Value) -> Result<Vec<String>, ApiError> {
-        let asked: Vec<String> = match asked {
+    fn audiences_or_default(&self, requested: &Value) -> Result<Vec<String>, ApiError> {
+        let requested: Vec<String> = match requested {
             Value::Null => Vec::new(),
             list => serde_json::from_value(list.clone())
                 .map_err(|error| ApiError::bad_request(format!("spec.audiences: {error}")))?,
         };
-        Ok(if asked.is_empty() { vec![self.issuer.clone()] } else { asked })
+        Ok(if requested.is_empty() { vec![self.issuer.clone()] } else { requested })
     }
 
-    fn bound_object(
+    fn find_bound_object(
         &self,
         namespace: &str,
         account: &str,
@@ -185,25 +185,25 @@ impl Authenticator {
     }
 }
 
-fn lifetime(asked: &Value) -> Result<i64, ApiError> {
-    let detail = match asked {
-        Value::Null => return Ok(DEFAULT_SECONDS),
+fn parse_lifetime_seconds(requested: &Value) -> Result<i64, ApiError> {
+    let detail = match requested {
+        Value::Null => return Ok(DEFAULT_LIFETIME_SECONDS),
         value => match value.as_i64() {
-            Some(seconds) if seconds < MIN_SECONDS => {
+            Some(seconds) if seconds < MIN_LIFETIME_SECONDS => {
                 "may not specify a duration less than 10 minutes"
             }
-            Some(seconds) if seconds > MAX_SECONDS => {
+            Some(seconds) if seconds > MAX_LIFETIME_SECONDS => {
                 "may not specify a duration larger than 2^32 seconds"
             }
             Some(seconds) => return Ok(seconds),
             None => "must be a number of seconds",
         },
     };
-    let error = invalid_field("spec.expirationSeconds", asked.clone(), detail);
+    let error = invalid_field("spec.expirationSeconds", requested.clone(), detail);
     Err(ApiError::invalid(GROUP, "TokenRequest", "", vec![error]))
 }
 
 /// A time in whole seconds, in Kubernetes' format.
-fn rfc3339(second: i64) -> String {
+fn format_rfc3339(second: i64) -> String {
     Timestamp::from_second(second).unwrap_or(Timestamp::MAX).to_string()
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items};
 
-use super::{Authenticator, authenticated};
+use super::{Authenticator, with_authenticated_group};
 use crate::request::user::UserInfo;
 
 impl Authenticator {
@@ -16,11 +16,11 @@ impl Authenticator {
             audiences.push(self.issuer());
         }
         let token = review["spec"]["token"].as_str().unwrap_or_default().trim_end();
-        let status = match self.token(token, &audiences, skiff_clock::now()) {
-            Some((user, meant)) => json!({
+        let status = match self.authenticate_token(token, &audiences, skiff_clock::now()) {
+            Some((user, matching_audiences)) => json!({
                 "authenticated": true,
-                "user": user_value(&authenticated(user)),
-                "audiences": meant,
+                "user": user_value(&with_authenticated_group(user)),
+                "audiences": matching_audiences,
             }),
             None => json!({ "user": {}, "error": "the token is not valid for this audience" }),
         };

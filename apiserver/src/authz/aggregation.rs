@@ -20,12 +20,12 @@ use skiff_client::Api;
 use super::policy_cache::PolicyCache;
 
 /// Pause after a failed write.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Waits until all aggregated roles are up to date, but no longer than `limit`.
 pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
     let mut changes = policy_cache.role_changes();
-    let gathered = async {
+    let up_to_date = async {
         loop {
             policy_cache.catch_up(limit).await;
             let plan = policy_cache.policy(super::rbac::Policy::plan_aggregation);
@@ -34,7 +34,7 @@ pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
             }
         }
     };
-    if tokio::time::timeout(limit, gathered).await.is_err() {
+    if tokio::time::timeout(limit, up_to_date).await.is_err() {
         tracing::info!("aggregated roles are not up to date yet");
     }
 }
@@ -62,7 +62,7 @@ pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
         }
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY), if failed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if failed => {}
         }
     }
 }

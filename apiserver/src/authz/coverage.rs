@@ -14,50 +14,50 @@ use super::rbac::Rule;
 const MAX_STEPS: usize = 5_000_000;
 
 /// Greatest number of missing rules reported for one rule.
-const MAX_PIECES: usize = 100;
+const MAX_REPORTED_PARTS: usize = 100;
 
 /// Indices of owned rules, sorted.
-type Rules = Vec<usize>;
+type RuleIndexes = Vec<usize>;
 
-/// The permissions in `asked` that the rules `owned` do not cover.
-pub fn uncovered(owned: &[Rule], asked: &[Rule]) -> Vec<Rule> {
-    let index = Index::of(owned);
-    asked.iter().flat_map(|rule| index.uncovered(rule)).collect()
+/// The permissions in `requested` that the rules `owned` do not cover.
+pub fn uncovered(owned: &[Rule], requested: &[Rule]) -> Vec<Rule> {
+    let index = OwnedRulesIndex::new(owned);
+    requested.iter().flat_map(|rule| index.uncovered_parts(rule)).collect()
 }
 
 /// The owned rules by each value that they name.
 #[derive(Default)]
-struct Index<'a> {
-    verbs: HashMap<&'a str, Rules>,
-    groups: HashMap<&'a str, Rules>,
-    resources: HashMap<&'a str, Rules>,
-    names: HashMap<&'a str, Rules>,
+struct OwnedRulesIndex<'a> {
+    verbs: HashMap<&'a str, RuleIndexes>,
+    groups: HashMap<&'a str, RuleIndexes>,
+    resources: HashMap<&'a str, RuleIndexes>,
+    names: HashMap<&'a str, RuleIndexes>,
     /// Rules for all names.
-    unnamed: Rules,
-    urls: HashMap<&'a str, Rules>,
+    for_all_names: RuleIndexes,
+    urls: HashMap<&'a str, RuleIndexes>,
     /// Paths that end with `*`, without it.
-    prefixes: HashMap<&'a str, Rules>,
+    url_prefixes: HashMap<&'a str, RuleIndexes>,
     /// Lengths of these paths.
-    lengths: BTreeSet<usize>,
+    url_prefix_lengths: BTreeSet<usize>,
 }
 
 /// One list of an asked rule, divided into classes.
-struct List<'a> {
+struct ClassifiedValues<'a> {
     /// The owned rules that allow any value.
-    any: &'a [usize],
-    classes: Vec<Class>,
+    wildcard_rules: &'a [usize],
+    classes: Vec<ValueClass>,
 }
 
 /// Values that the same owned rules allow, without the rules for any value.
-struct Class {
+struct ValueClass {
     values: Vec<String>,
-    rules: Rules,
+    rules: RuleIndexes,
 }
 
-impl<'a> Index<'a> {
-    fn of(owned: &'a [Rule]) -> Self {
+impl<'a> OwnedRulesIndex<'a> {
+    fn new(owned: &'a [Rule]) -> Self {
         let mut index = Self::default();
-        for (at, rule) in owned.iter().enumerate() {
+        for (rule_index, rule) in owned.iter().enumerate() {
             for (map, values) in [
                 (&mut index.verbs, &rule.verbs),
                 (&mut index.groups, &rule.api_groups),
@@ -65,42 +65,57 @@ impl<'a> Index<'a> {
                 (&mut index.names, &rule.resource_names),
                 (&mut index.urls, &rule.non_resource_urls),
             ] {
-                values.iter().for_each(|value| map.entry(value).or_default().push(at));
+                values.iter().for_each(|value| map.entry(value).or_default().push(rule_index));
             }
             if rule.resource_names.is_empty() {
-                index.unnamed.push(at);
+                index.for_all_names.push(rule_index);
             }
-            for start in rule.non_resource_urls.iter().filter_map(|url| url.strip_suffix('*')) {
-                index.prefixes.entry(start).or_default().push(at);
-                index.lengths.insert(start.len());
+            for prefix in rule.non_resource_urls.iter().filter_map(|url| url.strip_suffix('*')) {
+                index.url_prefixes.entry(prefix).or_default().push(rule_index);
+                index.url_prefix_lengths.insert(prefix.len());
             }
         }
         index
     }
 
-    fn uncovered(&self, asked: &Rule) -> Vec<Rule> {
+    fn uncovered_parts(&self, requested: &Rule) -> Vec<Rule> {
         let mut missing = Vec::new();
-        let mut steps = MAX_STEPS;
-        let verbs = List::of(&asked.verbs, &self.verbs, |verb| union([self.verbs.get(verb)]));
-        let urls = List {
-            any: any(&self.prefixes, ""),
-            classes: classes(&asked.non_resource_urls, |url| self.allowing_url(url)),
+        let mut steps_left = MAX_STEPS;
+        let verbs = ClassifiedValues::with_star_wildcard(&requested.verbs, &self.verbs, |verb| {
+            sorted_union([self.verbs.get(verb)])
+        });
+        let urls = ClassifiedValues {
+            wildcard_rules: wildcard_rules(&self.url_prefixes, ""),
+            classes: group_into_classes(&requested.non_resource_urls, |url| {
+                self.rules_allowing_url(url)
+            }),
         };
-        multiply([&verbs, &urls], &mut steps, &mut |[verbs, urls]| {
+        find_uncovered_combinations([&verbs, &urls], &mut steps_left, &mut |[verbs, urls]| {
             missing.push(Rule { verbs, non_resource_urls: urls, ..Rule::default() });
         });
-        let groups = List::of(&asked.api_groups, &self.groups, |one| union([self.groups.get(one)]));
-        let resources =
-            List::of(&asked.resources, &self.resources, |one| self.allowing_resource(one));
-        let names = List {
-            any: &self.unnamed,
-            classes: match asked.resource_names.as_slice() {
-                [] => vec![Class { values: Vec::new(), rules: Vec::new() }],
-                names => classes(names, |name| union([self.names.get(name)])),
+        let groups =
+            ClassifiedValues::with_star_wildcard(&requested.api_groups, &self.groups, |group| {
+                sorted_union([self.groups.get(group)])
+            });
+        let resources = ClassifiedValues::with_star_wildcard(
+            &requested.resources,
+            &self.resources,
+            |resource| self.rules_allowing_resource(resource),
+        );
+        let names = ClassifiedValues {
+            wildcard_rules: &self.for_all_names,
+            classes: match requested.resource_names.as_slice() {
+                [] => vec![ValueClass { values: Vec::new(), rules: Vec::new() }],
+                names => group_into_classes(names, |name| sorted_union([self.names.get(name)])),
             },
         };
         let lists = [&verbs, &groups, &resources, &names];
-        multiply(lists, &mut steps, &mut |[verbs, groups, resources, names]| {
+        find_uncovered_combinations(lists, &mut steps_left, &mut |[
+            verbs,
+            groups,
+            resources,
+            names,
+        ]| {
             missing.push(Rule {
                 verbs,
                 api_groups: groups,
@@ -112,91 +127,107 @@ impl<'a> Index<'a> {
         missing
     }
 
-    fn allowing_resource(&self, resource: &str) -> Rules {
-        let any = resource.split_once('/').map(|(_, subresource)| format!("*/{subresource}"));
-        let any = any.and_then(|any| self.resources.get(any.as_str()));
-        union([self.resources.get(resource), any])
+    fn rules_allowing_resource(&self, resource: &str) -> RuleIndexes {
+        let wildcard_pattern =
+            resource.split_once('/').map(|(_, subresource)| format!("*/{subresource}"));
+        let wildcard_rules =
+            wildcard_pattern.and_then(|pattern| self.resources.get(pattern.as_str()));
+        sorted_union([self.resources.get(resource), wildcard_rules])
     }
 
-    fn allowing_url(&self, url: &str) -> Rules {
-        let starts = self.lengths.range(1..).take_while(|&&length| length <= url.len());
-        let by_start = starts.filter_map(|&length| self.prefixes.get(url.get(..length)?));
-        union(by_start.map(Some).chain([self.urls.get(url)]))
+    fn rules_allowing_url(&self, url: &str) -> RuleIndexes {
+        let prefix_lengths =
+            self.url_prefix_lengths.range(1..).take_while(|&&length| length <= url.len());
+        let by_prefix =
+            prefix_lengths.filter_map(|&length| self.url_prefixes.get(url.get(..length)?));
+        sorted_union(by_prefix.map(Some).chain([self.urls.get(url)]))
     }
 }
 
-impl<'a> List<'a> {
+impl<'a> ClassifiedValues<'a> {
     /// A list in which `*` stands for any value.
-    fn of(
+    fn with_star_wildcard(
         values: &[String],
-        owned: &'a HashMap<&str, Rules>,
-        allowed_by: impl Fn(&str) -> Rules,
+        owned: &'a HashMap<&str, RuleIndexes>,
+        allowed_by: impl Fn(&str) -> RuleIndexes,
     ) -> Self {
-        Self { any: any(owned, "*"), classes: classes(values, allowed_by) }
+        Self {
+            wildcard_rules: wildcard_rules(owned, "*"),
+            classes: group_into_classes(values, allowed_by),
+        }
     }
 
-    fn allows(&self, class: usize, rule: &usize) -> bool {
-        self.any.binary_search(rule).is_ok()
+    fn is_class_allowed_by(&self, class: usize, rule: &usize) -> bool {
+        self.wildcard_rules.binary_search(rule).is_ok()
             || self.classes[class].rules.binary_search(rule).is_ok()
     }
 }
 
-fn any<'a>(owned: &'a HashMap<&str, Rules>, star: &str) -> &'a [usize] {
-    owned.get(star).map_or(&[], Vec::as_slice)
+fn wildcard_rules<'a>(owned: &'a HashMap<&str, RuleIndexes>, wildcard: &str) -> &'a [usize] {
+    owned.get(wildcard).map_or(&[], Vec::as_slice)
 }
 
 /// The union of sorted lists.
-fn union<'a>(lists: impl IntoIterator<Item = Option<&'a Rules>>) -> Rules {
-    let mut all: Rules = lists.into_iter().flatten().flatten().copied().collect();
+fn sorted_union<'a>(lists: impl IntoIterator<Item = Option<&'a RuleIndexes>>) -> RuleIndexes {
+    let mut all: RuleIndexes = lists.into_iter().flatten().flatten().copied().collect();
     all.sort_unstable();
     all.dedup();
     all
 }
 
-fn classes(values: &[String], allowed_by: impl Fn(&str) -> Rules) -> Vec<Class> {
-    let mut classes: Vec<Class> = Vec::new();
-    let mut known: HashMap<Rules, usize> = HashMap::new();
+fn group_into_classes(
+    values: &[String],
+    allowed_by: impl Fn(&str) -> RuleIndexes,
+) -> Vec<ValueClass> {
+    let mut classes: Vec<ValueClass> = Vec::new();
+    let mut class_by_rules: HashMap<RuleIndexes, usize> = HashMap::new();
     for value in values {
-        let at = *known.entry(allowed_by(value)).or_insert_with_key(|rules| {
-            classes.push(Class { values: Vec::new(), rules: rules.clone() });
+        let class_index = *class_by_rules.entry(allowed_by(value)).or_insert_with_key(|rules| {
+            classes.push(ValueClass { values: Vec::new(), rules: rules.clone() });
             classes.len() - 1
         });
-        classes[at].values.push(value.clone());
+        classes[class_index].values.push(value.clone());
     }
     classes
 }
 
 /// Calls `missing` for each combination of classes that no single owned rule allows,
-/// and for the one at which `steps` run out.
-fn multiply<const N: usize>(
-    lists: [&List<'_>; N],
-    steps: &mut usize,
+/// and for the one at which `steps_left` run out.
+fn find_uncovered_combinations<const N: usize>(
+    lists: [&ClassifiedValues<'_>; N],
+    steps_left: &mut usize,
     missing: &mut dyn FnMut([Vec<String>; N]),
 ) {
     if lists.iter().any(|list| list.classes.is_empty()) {
         return;
     }
-    let mut at = [0; N];
+    // For each list, the index of its class in the current combination.
+    let mut current = [0; N];
     loop {
-        let choices =
-            |list: &usize| lists[*list].any.len() + lists[*list].classes[at[*list]].rules.len();
-        let fewest = (0..N).min_by_key(choices).unwrap_or(0);
-        let candidates = lists[fewest].any.iter().chain(&lists[fewest].classes[at[fewest]].rules);
-        let mut looked = 1;
-        let allowed = candidates
-            .inspect(|_| looked += 1)
-            .any(|rule| lists.iter().zip(at).all(|(list, class)| list.allows(class, rule)));
-        *steps = steps.saturating_sub(looked);
-        if !allowed || *steps == 0 {
-            *steps = steps.saturating_sub(MAX_STEPS / MAX_PIECES);
-            missing(std::array::from_fn(|list| lists[list].classes[at[list]].values.clone()));
-        }
-        // Counts up to the next combination.
-        let next = (0..N).find(|&list| {
-            at[list] = (at[list] + 1) % lists[list].classes.len();
-            at[list] != 0
+        // A covering rule must allow the class of every list. So it is enough to try the rules of
+        // the list that has the fewest.
+        let rule_count = |list: &usize| {
+            lists[*list].wildcard_rules.len() + lists[*list].classes[current[*list]].rules.len()
+        };
+        let fewest = (0..N).min_by_key(rule_count).unwrap_or(0);
+        let class_rules = &lists[fewest].classes[current[fewest]].rules;
+        let candidates = lists[fewest].wildcard_rules.iter().chain(class_rules);
+        let mut steps_used = 1;
+        let allowed = candidates.inspect(|_| steps_used += 1).any(|rule| {
+            lists.iter().zip(current).all(|(list, class)| list.is_class_allowed_by(class, rule))
         });
-        if next.is_none() || *steps == 0 {
+        *steps_left = steps_left.saturating_sub(steps_used);
+        if !allowed || *steps_left == 0 {
+            // Each report uses up steps too, which limits the number of reports.
+            *steps_left = steps_left.saturating_sub(MAX_STEPS / MAX_REPORTED_PARTS);
+            missing(std::array::from_fn(|list| lists[list].classes[current[list]].values.clone()));
+        }
+        // Advance to the next combination, like a counter with one digit for each list.
+        let next = (0..N).find(|&list| {
+            current[list] = (current[list] + 1) % lists[list].classes.len();
+            current[list] != 0
+        });
+        if next.is_none() || *steps_left == 0 {
             return;
         }
     }
@@ -265,7 +296,7 @@ mod tests {
             ..Rule::default()
         };
         // A separate owned rule for each value makes each value a class.
-        let own: Vec<Rule> = (0..3000)
+        let owned: Vec<Rule> = (0..3000)
             .map(|n| rule(&[&format!("g{n}")], &[&format!("r{n}")], &[&format!("v{n}")]))
             .collect();
         bounded("long lists", || {
@@ -274,7 +305,7 @@ mod tests {
                 1
             );
             assert!(uncovered(std::slice::from_ref(&long), std::slice::from_ref(&long)).is_empty());
-            assert!(!uncovered(&own, std::slice::from_ref(&long)).is_empty());
+            assert!(!uncovered(&owned, std::slice::from_ref(&long)).is_empty());
         });
     }
 }

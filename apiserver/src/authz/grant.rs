@@ -5,35 +5,35 @@
 
 use std::sync::Arc;
 
-use super::{Attributes, Authorizer, CATCH_UP, node};
+use super::{Attributes, Authorizer, CATCH_UP_TIMEOUT, node};
 use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
 /// An access that was allowed when its watch began.
-pub(crate) struct Grant {
+pub(crate) struct WatchGrant {
     authorizer: Arc<Authorizer>,
     user: UserInfo,
     info: RequestInfo,
 }
 
-impl Grant {
+impl WatchGrant {
     /// The access of a request, if it has to be checked again.
-    pub(crate) fn of(
+    pub(crate) fn if_reauthorization_needed(
         user: &UserInfo,
         info: &RequestInfo,
         authorizer: &Arc<Authorizer>,
     ) -> Option<Box<Self>> {
-        let is_guarded = matches!(&*info.resource, "secrets" | "configmaps");
-        (is_guarded && node::node_name(user).is_some()).then(|| {
+        let is_sensitive = matches!(&*info.resource, "secrets" | "configmaps");
+        (is_sensitive && node::node_name(user).is_some()).then(|| {
             let authorizer = Arc::clone(authorizer);
             Box::new(Self { authorizer, user: user.clone(), info: info.clone() })
         })
     }
 
     /// Fails with a 403 unless the newest state still allows the access.
-    pub(crate) async fn check(&self) -> Result<(), ApiError> {
-        self.authorizer.policy_cache().catch_up(CATCH_UP).await;
+    pub(crate) async fn reauthorize(&self) -> Result<(), ApiError> {
+        self.authorizer.policy_cache().catch_up(CATCH_UP_TIMEOUT).await;
         self.authorizer.require(&Attributes::new(&self.user, &self.info)).await
     }
 }

@@ -28,7 +28,7 @@ use policy_cache::PolicyCache;
 pub use crate::compat::authz::*;
 
 /// Time that a refusal waits for the newest roles.
-pub(crate) const CATCH_UP: Duration = Duration::from_millis(500);
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// One access to authorize.
 #[derive(Debug, Clone, Copy)]
@@ -85,12 +85,12 @@ impl<'a> Attributes<'a> {
                 resource = format!("{resource}/{}", self.subresource);
             }
             let group = self.group;
-            let place = match self.namespace {
+            let scope = match self.namespace {
                 "" => "at the cluster scope".to_owned(),
                 namespace => format!("in the namespace {namespace:?}"),
             };
             format!(
-                "User {user:?} cannot {verb} resource {resource:?} in API group {group:?} {place}"
+                "User {user:?} cannot {verb} resource {resource:?} in API group {group:?} {scope}"
             )
         } else {
             format!("User {user:?} cannot {verb} path {:?}", self.path)
@@ -136,7 +136,7 @@ impl Authorizer {
     pub async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         match self.policy_cache.decide(attributes) {
             Decision::Deny(reason) if !self.policy_cache.is_current() => {
-                self.policy_cache.catch_up(CATCH_UP).await;
+                self.policy_cache.catch_up(CATCH_UP_TIMEOUT).await;
                 match self.policy_cache.decide(attributes) {
                     Decision::Deny(_) => Decision::Deny(reason),
                     allowed => allowed,
@@ -147,9 +147,14 @@ impl Authorizer {
     }
 
     /// Whether a pod on `node` has this ServiceAccount. Mirror pods do not count.
-    pub(crate) async fn runs_account(&self, node: &str, namespace: &str, account: &str) -> bool {
-        self.policy_cache.catch_up(CATCH_UP).await;
-        self.policy_cache.runs_account(node, namespace, account)
+    pub(crate) async fn node_runs_service_account(
+        &self,
+        node: &str,
+        namespace: &str,
+        account: &str,
+    ) -> bool {
+        self.policy_cache.catch_up(CATCH_UP_TIMEOUT).await;
+        self.policy_cache.node_runs_service_account(node, namespace, account)
     }
 
     /// Fails with a 403 unless the access is allowed.
@@ -166,9 +171,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forbidden_messages_are_upstreams() {
+    fn forbidden_messages_match_kubernetes() {
         let user = UserInfo::new("jane", []);
-        let ask = |uri: &str| RequestInfo::parse(&http::Method::GET, &uri.parse().unwrap());
+        let get_request = |uri: &str| RequestInfo::parse(&http::Method::GET, &uri.parse().unwrap());
         let cases = [
             (
                 "/api/v1/namespaces/a/pods",
@@ -185,7 +190,7 @@ mod tests {
             ("/metrics", "forbidden: User \"jane\" cannot get path \"/metrics\""),
         ];
         for (uri, message) in cases {
-            let info = ask(uri);
+            let info = get_request(uri);
             assert_eq!(Attributes::new(&user, &info).forbidden("").message, message);
         }
     }

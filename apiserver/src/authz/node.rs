@@ -19,11 +19,11 @@ use crate::request::user::{NODES, UserInfo};
 
 pub use crate::compat::node::*;
 
-const PREFIX: &str = "system:node:";
+const NODE_USER_PREFIX: &str = "system:node:";
 
 /// The node's name, if the user has both the name and the group of a node.
 pub fn node_name(user: &UserInfo) -> Option<&str> {
-    let name = user.name.strip_prefix(PREFIX)?;
+    let name = user.name.strip_prefix(NODE_USER_PREFIX)?;
     (!name.is_empty() && user.in_group(NODES)).then_some(name)
 }
 
@@ -33,26 +33,26 @@ pub(crate) fn node_of(pod: &Value) -> Option<&str> {
 }
 
 /// One object by resource, namespace and name.
-type Object = (&'static str, String, String);
+type ObjectKey = (&'static str, String, String);
 
 #[derive(Debug, Default)]
-struct PodRefs {
+struct PodReferences {
     node: String,
-    objects: HashSet<Object>,
+    objects: HashSet<ObjectKey>,
 }
 
 /// References from the pods of each node to other objects.
 #[derive(Debug, Default)]
 pub struct NodeGraph {
-    pods: HashMap<(String, String), PodRefs>,
+    pods: HashMap<(String, String), PodReferences>,
     /// Number of pods on a node that refer to an object.
-    counts: HashMap<(String, Object), usize>,
+    reference_counts: HashMap<(String, ObjectKey), usize>,
     /// The volume that a claim is bound to.
     volume_of_claim: HashMap<(String, String), String>,
     /// The secrets of a volume's driver.
     secrets_of_volume: HashMap<String, VolumeSecrets>,
     /// The volumes of Skiff's provisioners, with their homes. Agents check requests against them.
-    built_in: HashMap<String, Option<String>>,
+    built_in_volume_homes: HashMap<String, Option<String>>,
 }
 
 /// The Secrets of a volume and its claim, each by namespace and name.
@@ -83,12 +83,13 @@ impl NodeGraph {
 
     fn apply_volume(&mut self, name: &str, volume: Option<&Value>) {
         self.secrets_of_volume.remove(name);
-        self.built_in.remove(name);
+        self.built_in_volume_homes.remove(name);
         let Some(volume) = volume else { return };
         self.secrets_of_volume.insert(name.to_owned(), volume_secrets(volume));
         if skiff_api::meta::annotation(volume, PROVISIONED_BY).is_some_and(is_built_in) {
             let typed = skiff_codec::decode::<PersistentVolume>(volume).ok();
-            self.built_in.insert(name.to_owned(), typed.as_ref().and_then(home).map(str::to_owned));
+            self.built_in_volume_homes
+                .insert(name.to_owned(), typed.as_ref().and_then(home).map(str::to_owned));
         }
     }
 
@@ -96,10 +97,10 @@ impl NodeGraph {
         if let Some(old) = self.pods.remove(&key) {
             for object in old.objects {
                 let slot = (old.node.clone(), object);
-                if let Some(count) = self.counts.get_mut(&slot) {
+                if let Some(count) = self.reference_counts.get_mut(&slot) {
                     *count -= 1;
                     if *count == 0 {
-                        self.counts.remove(&slot);
+                        self.reference_counts.remove(&slot);
                     }
                 }
             }
@@ -109,21 +110,22 @@ impl NodeGraph {
             return;
         };
         // Nodes create mirror pods themselves, so their references grant nothing.
-        let mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
-        let objects = if mirror { HashSet::new() } else { pod_refs(pod, &key.0) };
-        let refs = PodRefs { node: node.to_owned(), objects };
+        let is_mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
+        let objects =
+            if is_mirror { HashSet::new() } else { objects_referenced_by_pod(pod, &key.0) };
+        let refs = PodReferences { node: node.to_owned(), objects };
         for object in &refs.objects {
-            *self.counts.entry((refs.node.clone(), object.clone())).or_default() += 1;
+            *self.reference_counts.entry((refs.node.clone(), object.clone())).or_default() += 1;
         }
         self.pods.insert(key, refs);
     }
 
-    fn runs(&self, node: &str, namespace: &str, name: &str) -> bool {
+    fn runs_pod(&self, node: &str, namespace: &str, name: &str) -> bool {
         let pod = self.pods.get(&(namespace.to_owned(), name.to_owned()));
         pod.is_some_and(|pod| pod.node == node)
     }
 
-    pub(super) fn refers(
+    pub(super) fn refers_to_object(
         &self,
         node: &str,
         resource: &'static str,
@@ -131,7 +133,7 @@ impl NodeGraph {
         name: &str,
     ) -> bool {
         let slot = (node.to_owned(), (resource, namespace.to_owned(), name.to_owned()));
-        self.counts.contains_key(&slot)
+        self.reference_counts.contains_key(&slot)
     }
 
     /// The volume that a claim names, if it names the claim too.
@@ -143,91 +145,105 @@ impl NodeGraph {
     fn refers_to_volume(&self, node: &str, volume: &str) -> bool {
         self.secrets_of_volume.get(volume).is_some_and(|VolumeSecrets { claim, .. }| {
             self.bound_volume(claim) == Some(volume)
-                && self.refers(node, "persistentvolumeclaims", &claim.0, &claim.1)
+                && self.refers_to_object(node, "persistentvolumeclaims", &claim.0, &claim.1)
         })
     }
 
     /// Whether the node has the claim's files. It checks an expansion against the claim.
-    fn holds_claim(&self, node: &str, namespace: &str, name: &str) -> bool {
+    fn is_home_node_of_claim(&self, node: &str, namespace: &str, name: &str) -> bool {
         let volume = self.bound_volume(&(namespace.to_owned(), name.to_owned()));
-        volume.and_then(|volume| self.built_in.get(volume)?.as_deref()) == Some(node)
+        volume.and_then(|volume| self.built_in_volume_homes.get(volume)?.as_deref()) == Some(node)
     }
 
     fn refers_to_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
-        self.refers(node, "secrets", namespace, name)
+        self.refers_to_object(node, "secrets", namespace, name)
             || self.secrets_of_volume.values().any(|VolumeSecrets { claim, secrets }| {
                 secrets.iter().any(|secret| secret.0 == namespace && secret.1 == name)
-                    && self.refers(node, "persistentvolumeclaims", &claim.0, &claim.1)
+                    && self.refers_to_object(node, "persistentvolumeclaims", &claim.0, &claim.1)
             })
     }
 }
 
 /// Decides on an access by `node`.
-pub fn decide(graph: &NodeGraph, node: &str, asked: &Attributes<'_>) -> Decision {
-    if !asked.resource_request {
+pub fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decision {
+    if !access.resource_request {
         return Decision::Deny(String::new());
     }
-    let allow = |yes: bool, why: &str| {
-        if yes { Decision::Allow(String::new()) } else { Decision::Deny(why.to_owned()) }
-    };
-    let &Attributes { verb, namespace, name, subresource, .. } = asked;
-    let reads = matches!(verb, "get" | "list" | "watch");
-    let reads_one = reads && !name.is_empty();
-    let no_path = "no relationship found between node and this object";
-    match (asked.group, asked.resource, subresource) {
-        ("", "secrets", "") => {
-            allow(reads_one && graph.refers_to_secret(node, namespace, name), no_path)
+    let allow_if = |is_allowed: bool, denial_reason: &str| {
+        if is_allowed {
+            Decision::Allow(String::new())
+        } else {
+            Decision::Deny(denial_reason.to_owned())
         }
+    };
+    let &Attributes { verb, namespace, name, subresource, .. } = access;
+    let reads = matches!(verb, "get" | "list" | "watch");
+    let reads_one_object = reads && !name.is_empty();
+    let no_relationship = "no relationship found between node and this object";
+    match (access.group, access.resource, subresource) {
+        ("", "secrets", "") => allow_if(
+            reads_one_object && graph.refers_to_secret(node, namespace, name),
+            no_relationship,
+        ),
         ("", "configmaps", "") => {
-            let known = graph.refers(node, "configmaps", namespace, name);
-            allow(reads_one && known, no_path)
+            let is_referenced = graph.refers_to_object(node, "configmaps", namespace, name);
+            allow_if(reads_one_object && is_referenced, no_relationship)
         }
         ("", "persistentvolumeclaims", "") => {
-            let known = graph.refers(node, "persistentvolumeclaims", namespace, name);
-            let is_held = verb == "get" && graph.holds_claim(node, namespace, name);
-            allow(is_held || reads_one && known, no_path)
+            let is_referenced =
+                graph.refers_to_object(node, "persistentvolumeclaims", namespace, name);
+            let home_node_gets_claim =
+                verb == "get" && graph.is_home_node_of_claim(node, namespace, name);
+            allow_if(home_node_gets_claim || reads_one_object && is_referenced, no_relationship)
         }
         ("", "persistentvolumeclaims", "status") => {
-            let known = graph.refers(node, "persistentvolumeclaims", namespace, name);
-            allow(matches!(verb, "update" | "patch") && known, no_path)
+            let is_referenced =
+                graph.refers_to_object(node, "persistentvolumeclaims", namespace, name);
+            allow_if(matches!(verb, "update" | "patch") && is_referenced, no_relationship)
         }
         ("", "persistentvolumes", "") => {
-            let is_open = verb == "get" && graph.built_in.contains_key(name);
-            allow(is_open || reads_one && graph.refers_to_volume(node, name), no_path)
+            let gets_built_in_volume =
+                verb == "get" && graph.built_in_volume_homes.contains_key(name);
+            allow_if(
+                gets_built_in_volume || reads_one_object && graph.refers_to_volume(node, name),
+                no_relationship,
+            )
         }
-        ("", "pods", "") if verb == "get" => allow(graph.runs(node, namespace, name), no_path),
-        ("", "pods", "") if reads => allow(
-            asked.node == node,
+        ("", "pods", "") if verb == "get" => {
+            allow_if(graph.runs_pod(node, namespace, name), no_relationship)
+        }
+        ("", "pods", "") if reads => allow_if(
+            access.node == node,
             "can only list and watch pods with spec.nodeName set to itself, by field selector",
         ),
         ("", "serviceaccounts", "token") => {
-            let known = graph.refers(node, "serviceaccounts", namespace, name);
-            allow(verb == "create" && known, no_path)
+            let is_referenced = graph.refers_to_object(node, "serviceaccounts", namespace, name);
+            allow_if(verb == "create" && is_referenced, no_relationship)
         }
         ("coordination.k8s.io", "leases", "") => {
-            let own = namespace == "kube-node-lease" && name == node;
+            let is_own_lease = namespace == "kube-node-lease" && name == node;
             // The name of a new object is in the body, which admission checks.
-            let create = verb == "create" && namespace == "kube-node-lease";
-            let verbs = matches!(verb, "get" | "update" | "patch" | "delete");
-            allow(
-                create || own && verbs,
+            let creates_lease = verb == "create" && namespace == "kube-node-lease";
+            let is_allowed_verb = matches!(verb, "get" | "update" | "patch" | "delete");
+            allow_if(
+                creates_lease || is_own_lease && is_allowed_verb,
                 "can only access node lease with the same name as the requesting node",
             )
         }
         ("storage.k8s.io", "csinodes", "") => {
-            let verbs = reads || matches!(verb, "create" | "update" | "patch" | "delete");
-            allow(
-                verbs && (name == node || verb == "create" && name.is_empty()),
+            let is_allowed_verb = reads || matches!(verb, "create" | "update" | "patch" | "delete");
+            allow_if(
+                is_allowed_verb && (name == node || verb == "create" && name.is_empty()),
                 "can only access CSINode with the same name as the requesting node",
             )
         }
-        _ => allow(every_node_may(asked), ""),
+        _ => allow_if(is_allowed_for_every_node(access), ""),
     }
 }
 
 /// Whether all nodes have this permission, independent of their pods.
-fn every_node_may(asked: &Attributes<'_>) -> bool {
-    let verbs: &[&str] = match (asked.group, asked.resource, asked.subresource) {
+fn is_allowed_for_every_node(access: &Attributes<'_>) -> bool {
+    let verbs: &[&str] = match (access.group, access.resource, access.subresource) {
         ("", "services" | "namespaces", "") => &["get", "list", "watch"],
         ("discovery.k8s.io", "endpointslices", "") => &["get", "list", "watch"],
         ("networking.k8s.io", "networkpolicies", "") => &["get", "list", "watch"],
@@ -250,52 +266,52 @@ fn every_node_may(asked: &Attributes<'_>) -> bool {
         ("storage.k8s.io", "volumeattachments", "") => &["get"],
         _ => return false,
     };
-    verbs.contains(&asked.verb)
+    verbs.contains(&access.verb)
 }
 
 /// Whether a pod refers to any object that its node could then read.
 pub(crate) fn refers_to_objects(pod: &Value) -> bool {
-    !pod_refs(pod, "").is_empty()
+    !objects_referenced_by_pod(pod, "").is_empty()
 }
 
 /// The objects in its own namespace that a pod refers to.
-fn pod_refs(pod: &Value, namespace: &str) -> HashSet<Object> {
+fn objects_referenced_by_pod(pod: &Value, namespace: &str) -> HashSet<ObjectKey> {
     let mut refs = HashSet::new();
-    let mut refer = |resource: &'static str, name: &Value| {
+    let mut add_reference = |resource: &'static str, name: &Value| {
         if let Some(name) = name.as_str().filter(|name| !name.is_empty()) {
             refs.insert((resource, namespace.to_owned(), name.to_owned()));
         }
     };
     let spec = &pod["spec"];
-    refer("serviceaccounts", &spec["serviceAccountName"]);
+    add_reference("serviceaccounts", &spec["serviceAccountName"]);
     for secret in items(&spec["imagePullSecrets"]) {
-        refer("secrets", &secret["name"]);
+        add_reference("secrets", &secret["name"]);
     }
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for container in items(&spec[list]) {
             for variable in items(&container["env"]) {
-                refer("secrets", &variable["valueFrom"]["secretKeyRef"]["name"]);
-                refer("configmaps", &variable["valueFrom"]["configMapKeyRef"]["name"]);
+                add_reference("secrets", &variable["valueFrom"]["secretKeyRef"]["name"]);
+                add_reference("configmaps", &variable["valueFrom"]["configMapKeyRef"]["name"]);
             }
             for source in items(&container["envFrom"]) {
-                refer("secrets", &source["secretRef"]["name"]);
-                refer("configmaps", &source["configMapRef"]["name"]);
+                add_reference("secrets", &source["secretRef"]["name"]);
+                add_reference("configmaps", &source["configMapRef"]["name"]);
             }
         }
     }
     for volume in items(&spec["volumes"]) {
-        refer("secrets", &volume["secret"]["secretName"]);
-        refer("configmaps", &volume["configMap"]["name"]);
-        refer("persistentvolumeclaims", &Value::from(claim_name(pod, volume)));
+        add_reference("secrets", &volume["secret"]["secretName"]);
+        add_reference("configmaps", &volume["configMap"]["name"]);
+        add_reference("persistentvolumeclaims", &Value::from(claim_name(pod, volume)));
         for driver in ["csi", "flexVolume", "cephfs", "rbd", "iscsi", "scaleIO", "storageos"] {
             for key in ["nodePublishSecretRef", "secretRef"] {
-                refer("secrets", &volume[driver][key]["name"]);
+                add_reference("secrets", &volume[driver][key]["name"]);
             }
         }
-        refer("secrets", &volume["azureFile"]["secretName"]);
+        add_reference("secrets", &volume["azureFile"]["secretName"]);
         for source in items(&volume["projected"]["sources"]) {
-            refer("secrets", &source["secret"]["name"]);
-            refer("configmaps", &source["configMap"]["name"]);
+            add_reference("secrets", &source["secret"]["name"]);
+            add_reference("configmaps", &source["configMap"]["name"]);
         }
     }
     refs
@@ -311,12 +327,16 @@ fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
 
 /// The Secrets that a volume's driver needs on the node.
 fn volume_secrets(volume: &Value) -> VolumeSecrets {
-    let target =
-        |to: &Value| Some((to["namespace"].as_str()?.to_owned(), to["name"].as_str()?.to_owned()));
+    let namespace_and_name = |reference: &Value| {
+        Some((reference["namespace"].as_str()?.to_owned(), reference["name"].as_str()?.to_owned()))
+    };
     let keys = ["nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
     VolumeSecrets {
-        claim: target(&volume["spec"]["claimRef"]).unwrap_or_default(),
-        secrets: keys.iter().filter_map(|key| target(&volume["spec"]["csi"][key])).collect(),
+        claim: namespace_and_name(&volume["spec"]["claimRef"]).unwrap_or_default(),
+        secrets: keys
+            .iter()
+            .filter_map(|key| namespace_and_name(&volume["spec"]["csi"][key]))
+            .collect(),
     }
 }
 
@@ -358,30 +378,30 @@ mod tests {
         graph
     }
 
-    fn ask(
+    fn is_allowed(
         graph: &NodeGraph,
         node: &str,
         verb: &str,
         group: &str,
         resource: &str,
-        at: (&str, &str),
+        object: (&str, &str),
     ) -> bool {
-        let user = UserInfo::new(&format!("{PREFIX}{node}"), [NODES]);
+        let user = UserInfo::new(&format!("{NODE_USER_PREFIX}{node}"), [NODES]);
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        let asked = Attributes {
+        let access = Attributes {
             user: &user,
             verb,
             group,
             version: "v1",
             resource,
             subresource,
-            namespace: at.0,
-            name: at.1,
+            namespace: object.0,
+            name: object.1,
             node: "",
             path: "",
             resource_request: true,
         };
-        matches!(decide(graph, node_name(&user).unwrap(), &asked), Decision::Allow(_))
+        matches!(decide(graph, node_name(&user).unwrap(), &access), Decision::Allow(_))
     }
 
     #[test]
@@ -424,18 +444,21 @@ mod tests {
             ("n1", "create", "pods/exec", ("a", "p"), false),
             ("n1", "delete", "nodes", ("", "n1"), false),
         ];
-        for (node, verb, resource, at, allowed) in cases {
-            let answer = ask(&graph, node, verb, "", resource, at);
-            assert_eq!(answer, allowed, "{node} {verb} {resource} {at:?}");
+        for (node, verb, resource, object, allowed) in cases {
+            let result = is_allowed(&graph, node, verb, "", resource, object);
+            assert_eq!(result, allowed, "{node} {verb} {resource} {object:?}");
         }
         for (resource, by_name) in [("csinodes", true), ("volumeattachments", false)] {
-            assert_eq!(ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "n1")), by_name);
-            assert!(!ask(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "")));
+            assert_eq!(
+                is_allowed(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "n1")),
+                by_name
+            );
+            assert!(!is_allowed(&graph, "n1", "watch", "storage.k8s.io", resource, ("", "")));
         }
         let lease = ("coordination.k8s.io", "leases");
-        assert!(ask(&graph, "n1", "update", lease.0, lease.1, ("kube-node-lease", "n1")));
-        assert!(!ask(&graph, "n1", "update", lease.0, lease.1, ("kube-node-lease", "n2")));
-        assert!(!ask(&graph, "n1", "update", lease.0, lease.1, ("kube-system", "n1")));
+        assert!(is_allowed(&graph, "n1", "update", lease.0, lease.1, ("kube-node-lease", "n1")));
+        assert!(!is_allowed(&graph, "n1", "update", lease.0, lease.1, ("kube-node-lease", "n2")));
+        assert!(!is_allowed(&graph, "n1", "update", lease.0, lease.1, ("kube-system", "n1")));
     }
 
     #[test]
@@ -459,14 +482,14 @@ mod tests {
         graph.apply("pods", "a", "q", Some(&pod("n1")));
         graph.apply("pods", "a", "p", None);
         assert!(
-            ask(&graph, "n1", "get", "", "secrets", ("a", "pull")),
+            is_allowed(&graph, "n1", "get", "", "secrets", ("a", "pull")),
             "the other pod still refers"
         );
         graph.apply("pods", "a", "q", Some(&pod("n2")));
-        assert!(!ask(&graph, "n1", "get", "", "secrets", ("a", "pull")));
-        assert!(ask(&graph, "n2", "get", "", "secrets", ("a", "pull")));
+        assert!(!is_allowed(&graph, "n1", "get", "", "secrets", ("a", "pull")));
+        assert!(is_allowed(&graph, "n2", "get", "", "secrets", ("a", "pull")));
         graph.apply("pods", "a", "q", None);
-        assert!(graph.counts.is_empty() && graph.pods.is_empty(), "nothing is kept");
+        assert!(graph.reference_counts.is_empty() && graph.pods.is_empty(), "nothing is kept");
     }
 
     #[test]
@@ -475,18 +498,19 @@ mod tests {
         graph.apply("pods", "b", "p", Some(&pod("n2")));
         let claim = json!({ "spec": { "volumeName": "pv1" } });
         graph.apply("persistentvolumeclaims", "b", "data", Some(&claim));
-        assert!(!ask(&graph, "n2", "get", "", "secrets", ("csi", "stage")));
-        assert!(!ask(&graph, "n2", "get", "", "persistentvolumes", ("", "pv1")));
+        assert!(!is_allowed(&graph, "n2", "get", "", "secrets", ("csi", "stage")));
+        assert!(!is_allowed(&graph, "n2", "get", "", "persistentvolumes", ("", "pv1")));
     }
 
     #[test]
     fn the_home_of_a_volume_reads_its_claim() {
         let mut graph = graph();
-        let notes = json!({ PROVISIONED_BY: "skiff.dev/shared", "skiff.dev/home": "n2" });
+        let annotations = json!({ PROVISIONED_BY: "skiff.dev/shared", "skiff.dev/home": "n2" });
         let spec = json!({ "claimRef": { "namespace": "a", "name": "data" } });
-        let volume = json!({ "metadata": { "annotations": notes }, "spec": spec });
+        let volume = json!({ "metadata": { "annotations": annotations }, "spec": spec });
         graph.apply("persistentvolumes", "", "pv1", Some(&volume));
-        let reads = |node| ask(&graph, node, "get", "", "persistentvolumeclaims", ("a", "data"));
+        let reads =
+            |node| is_allowed(&graph, node, "get", "", "persistentvolumeclaims", ("a", "data"));
         assert_eq!(["n2", "n3"].map(reads), [true, false]);
     }
 
@@ -504,6 +528,6 @@ mod tests {
         mirror["metadata"]["annotations"] = json!({ "kubernetes.io/config.mirror": "x" });
         let mut graph = NodeGraph::default();
         graph.apply("pods", "a", "m", Some(&mirror));
-        assert!(!ask(&graph, "n1", "get", "", "secrets", ("a", "pull")));
+        assert!(!is_allowed(&graph, "n1", "get", "", "secrets", ("a", "pull")));
     }
 }

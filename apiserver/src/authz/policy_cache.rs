@@ -20,36 +20,36 @@ use super::{
 };
 use crate::request::user::MASTERS;
 use crate::stored::decode;
-use crate::stored::object::{self, Wanted};
+use crate::stored::object::{self, ParseExtent};
 use crate::stored::object_keys::split;
 
-const CLUSTER_ROLES: &str = "/rbac.authorization.k8s.io/clusterroles/";
+const CLUSTER_ROLE_KEY_PREFIX: &str = "/rbac.authorization.k8s.io/clusterroles/";
 
 /// Roles, bindings and the references of pods at one revision.
 #[derive(Debug, Default)]
-struct State {
+struct AuthorizationState {
     policy: Policy,
     nodes: NodeGraph,
 }
 
-impl State {
-    fn read(snapshot: &Snapshot) -> Self {
+impl AuthorizationState {
+    fn from_snapshot(snapshot: &Snapshot) -> Self {
         let mut state = Self::default();
         for entry in snapshot.range(&KeyRange::all()) {
-            state.apply(&entry.key, Some(entry));
+            state.apply_catching_panic(&entry.key, Some(entry));
         }
         state
     }
 
     /// An object that causes a panic counts as deleted, so it grants nothing.
-    fn apply(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
+    fn apply_catching_panic(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
         let name = || format!("authorization by {key}");
-        if catch(Work::Controller, name, || self.change(key, entry)).is_err() {
-            self.change(key, None);
+        if catch(Work::Controller, name, || self.apply_change(key, entry)).is_err() {
+            self.apply_change(key, None);
         }
     }
 
-    fn change(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
+    fn apply_change(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
         let Some((group, resource, namespace, name)) = split(key) else { return };
         let object = || entry.and_then(|entry| decode(entry));
         match (group, resource) {
@@ -71,9 +71,9 @@ impl State {
 fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     memchr::memmem::find(&entry.value, b"\"nodeName\"")?;
     let wanted = |part: &str| match part {
-        "metadata" => Wanted::WithoutLists,
-        "spec" => Wanted::Everything,
-        _ => Wanted::Nothing,
+        "metadata" => ParseExtent::WithoutLists,
+        "spec" => ParseExtent::Everything,
+        _ => ParseExtent::Nothing,
     };
     object::decode_parts(&entry.value, &wanted).ok()
 }
@@ -81,8 +81,8 @@ fn decode_bound_pod(entry: &Entry) -> Option<Value> {
 /// The cache, and the revision that it has reached.
 pub struct PolicyCache {
     store: Store,
-    state: RwLock<State>,
-    seen: watch::Sender<Revision>,
+    state: RwLock<AuthorizationState>,
+    seen_revision: watch::Sender<Revision>,
     roles_changed: watch::Sender<Revision>,
 }
 
@@ -90,9 +90,14 @@ impl PolicyCache {
     /// Reads the store's current state; [`PolicyCache::follow`] applies later changes.
     pub fn new(store: Store) -> Self {
         let snapshot = store.snapshot();
-        let state = RwLock::new(State::read(&snapshot));
-        let at = snapshot.revision();
-        Self { store, state, seen: watch::Sender::new(at), roles_changed: watch::Sender::new(at) }
+        let state = RwLock::new(AuthorizationState::from_snapshot(&snapshot));
+        let revision = snapshot.revision();
+        Self {
+            store,
+            state,
+            seen_revision: watch::Sender::new(revision),
+            roles_changed: watch::Sender::new(revision),
+        }
     }
 
     /// Follows the store until cancelled or the store has ended.
@@ -100,13 +105,13 @@ impl PolicyCache {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
-                ended = self.follow_once() => match ended {
+                ended = self.watch_until_error() => match ended {
                     error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
                         tracing::info!(%error, "authorization reads everything anew");
                         let snapshot = self.store.snapshot();
-                        let state = State::read(&snapshot);
+                        let state = AuthorizationState::from_snapshot(&snapshot);
                         *self.state.write() = state;
-                        self.seen.send_replace(snapshot.revision());
+                        self.seen_revision.send_replace(snapshot.revision());
                         self.roles_changed.send_replace(snapshot.revision());
                     }
                     _ => return,
@@ -115,8 +120,8 @@ impl PolicyCache {
         }
     }
 
-    async fn follow_once(&self) -> StoreError {
-        let after = *self.seen.borrow();
+    async fn watch_until_error(&self) -> StoreError {
+        let after = *self.seen_revision.borrow();
         let mut watch = match self.store.watch(KeyRange::all(), after) {
             Ok(watch) => watch,
             Err(error) => return error,
@@ -131,12 +136,12 @@ impl PolicyCache {
                 let mut state = self.state.write();
                 for event in &batch {
                     if let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) {
-                        roles_changed |= entry.key.starts_with(CLUSTER_ROLES);
-                        state.apply(&entry.key, event.entry.as_ref());
+                        roles_changed |= entry.key.starts_with(CLUSTER_ROLE_KEY_PREFIX);
+                        state.apply_catching_panic(&entry.key, event.entry.as_ref());
                     }
                 }
             }
-            self.seen.send_replace(watch.revision());
+            self.seen_revision.send_replace(watch.revision());
             if roles_changed {
                 self.roles_changed.send_replace(watch.revision());
             }
@@ -145,43 +150,48 @@ impl PolicyCache {
 
     /// Whether everything committed so far has been seen.
     pub fn is_current(&self) -> bool {
-        *self.seen.borrow() >= self.store.revision()
+        *self.seen_revision.borrow() >= self.store.revision()
     }
 
     /// Waits until everything committed so far has been seen, but no longer
     /// than `limit`.
     pub async fn catch_up(&self, limit: Duration) {
         let wanted = self.store.revision();
-        let mut seen = self.seen.subscribe();
+        let mut seen = self.seen_revision.subscribe();
         // After a time-out or at shutdown the caller uses the current state.
         let _ = tokio::time::timeout(limit, seen.wait_for(|seen| *seen >= wanted)).await;
     }
 
     /// Decides from the cached state.
-    pub fn decide(&self, asked: &Attributes<'_>) -> Decision {
-        if asked.user.in_group(MASTERS) {
+    pub fn decide(&self, access: &Attributes<'_>) -> Decision {
+        if access.user.in_group(MASTERS) {
             return Decision::Allow(String::new());
         }
-        if let Some(why) = gateway::barred(asked) {
+        if let Some(why) = gateway::unconditional_denial_reason(access) {
             return Decision::Deny(why.into());
         }
         let state = self.state.read();
         let mut reason = String::new();
-        if let Some(node) = node::node_name(asked.user) {
-            match node::decide(&state.nodes, node, asked) {
+        if let Some(node) = node::node_name(access.user) {
+            match node::decide(&state.nodes, node, access) {
                 Decision::Allow(why) => return Decision::Allow(why),
                 Decision::Deny(why) => reason = why,
             }
         }
-        match state.policy.allows(asked) {
+        match state.policy.allows(access) {
             Some(why) => Decision::Allow(why),
             None => Decision::Deny(reason),
         }
     }
 
-    pub(super) fn runs_account(&self, node: &str, namespace: &str, account: &str) -> bool {
+    pub(super) fn node_runs_service_account(
+        &self,
+        node: &str,
+        namespace: &str,
+        account: &str,
+    ) -> bool {
         let state = self.state.read();
-        state.nodes.refers(node, "serviceaccounts", namespace, account)
+        state.nodes.refers_to_object(node, "serviceaccounts", namespace, account)
     }
 
     /// Reads the roles and bindings under a lock. Keep `read` short: writers wait.

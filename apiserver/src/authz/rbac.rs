@@ -47,25 +47,25 @@ fn list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<String>
 
 impl Rule {
     /// Whether the rule allows an access.
-    pub fn allows(&self, asked: &Attributes<'_>) -> bool {
-        if !matches(&self.verbs, asked.verb) {
+    pub fn allows(&self, access: &Attributes<'_>) -> bool {
+        if !contains_value_or_wildcard(&self.verbs, access.verb) {
             return false;
         }
-        if !asked.resource_request {
-            return self.non_resource_urls.iter().any(|url| path_matches(url, asked.path));
+        if !access.resource_request {
+            return self.non_resource_urls.iter().any(|url| path_matches(url, access.path));
         }
-        matches(&self.api_groups, asked.group)
+        contains_value_or_wildcard(&self.api_groups, access.group)
             && self
                 .resources
                 .iter()
-                .any(|rule| resource_matches(rule, asked.resource, asked.subresource))
+                .any(|rule| resource_matches(rule, access.resource, access.subresource))
             && (self.resource_names.is_empty()
-                || self.resource_names.iter().any(|name| name == asked.name))
+                || self.resource_names.iter().any(|name| name == access.name))
     }
 }
 
-fn matches(values: &[String], asked: &str) -> bool {
-    values.iter().any(|value| value == "*" || value == asked)
+fn contains_value_or_wildcard(values: &[String], requested: &str) -> bool {
+    values.iter().any(|value| value == "*" || value == requested)
 }
 
 fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
@@ -85,7 +85,7 @@ fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
 fn path_matches(rule: &str, path: &str) -> bool {
     rule == "*"
         || rule == path
-        || rule.strip_suffix('*').is_some_and(|start| path.starts_with(start))
+        || rule.strip_suffix('*').is_some_and(|prefix| path.starts_with(prefix))
 }
 
 /// The role that a binding grants.
@@ -117,7 +117,7 @@ enum Subject {
 }
 
 impl Subject {
-    fn read(subject: &Value, namespace: &str) -> Option<Self> {
+    fn parse(subject: &Value, namespace: &str) -> Option<Self> {
         let name = subject["name"].as_str()?.to_owned();
         match subject["kind"].as_str()? {
             "User" => Some(Self::User(name)),
@@ -152,7 +152,7 @@ pub struct Policy {
     cluster_roles: HashMap<String, ClusterRole>,
     roles: HashMap<(String, String), Vec<Rule>>,
     bindings: HashMap<(String, String), Binding>,
-    by_subject: HashMap<(String, Subject), HashSet<String>>,
+    bindings_by_subject: HashMap<(String, Subject), HashSet<String>>,
 }
 
 impl Policy {
@@ -173,10 +173,10 @@ impl Policy {
                 if let Some(old) = self.bindings.remove(&key) {
                     for subject in old.subjects {
                         let slot = (key.0.clone(), subject);
-                        if let Some(names) = self.by_subject.get_mut(&slot) {
+                        if let Some(names) = self.bindings_by_subject.get_mut(&slot) {
                             names.remove(name);
                             if names.is_empty() {
-                                self.by_subject.remove(&slot);
+                                self.bindings_by_subject.remove(&slot);
                             }
                         }
                     }
@@ -184,7 +184,7 @@ impl Policy {
                 if let Some(binding) = object.and_then(|object| read_binding(object, namespace)) {
                     for subject in &binding.subjects {
                         let slot = (key.0.clone(), subject.clone());
-                        self.by_subject.entry(slot).or_default().insert(key.1.clone());
+                        self.bindings_by_subject.entry(slot).or_default().insert(key.1.clone());
                     }
                     self.bindings.insert(key, binding);
                 }
@@ -194,10 +194,10 @@ impl Policy {
     }
 
     /// Describes the binding that allows an access; `None` if there is none.
-    pub fn allows(&self, asked: &Attributes<'_>) -> Option<String> {
+    pub fn allows(&self, access: &Attributes<'_>) -> Option<String> {
         let mut reason = None;
-        self.visit(asked.user, asked.namespace, &mut |namespace, binding, rules| {
-            if rules.iter().any(|rule| rule.allows(asked)) {
+        self.visit_bindings(access.user, access.namespace, &mut |namespace, binding, rules| {
+            if rules.iter().any(|rule| rule.allows(access)) {
                 reason = Some(match namespace {
                     "" => format!("RBAC: allowed by ClusterRoleBinding {binding:?}"),
                     namespace => {
@@ -214,7 +214,7 @@ impl Policy {
     /// empty.
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<Rule> {
         let mut all = Vec::new();
-        self.visit(user, namespace, &mut |_, _, rules| {
+        self.visit_bindings(user, namespace, &mut |_, _, rules| {
             all.extend_from_slice(rules);
             true
         });
@@ -246,20 +246,23 @@ impl Policy {
             // Selected aggregates count by their parts. Their stored rules would circle for
             // ever among roles that select each other.
             let mut desired = Vec::new();
-            let mut seen = HashSet::new();
-            let mut open = vec![name];
-            while let Some(next) = open.pop() {
-                let part = &self.cluster_roles[next];
-                if part.selectors.is_empty() {
-                    for rule in &part.rules {
+            let mut visited = HashSet::new();
+            let mut to_visit = vec![name];
+            while let Some(next) = to_visit.pop() {
+                let selected_role = &self.cluster_roles[next];
+                if selected_role.selectors.is_empty() {
+                    for rule in &selected_role.rules {
                         if !desired.contains(rule) {
                             desired.push(rule.clone());
                         }
                     }
-                } else if seen.insert(next) {
-                    open.extend(names.iter().rev().copied().filter(|other| {
+                } else if visited.insert(next) {
+                    to_visit.extend(names.iter().rev().copied().filter(|other| {
                         let labels = &self.cluster_roles[*other].labels;
-                        part.selectors.iter().any(|selector| selects(selector, labels))
+                        selected_role
+                            .selectors
+                            .iter()
+                            .any(|selector| selector_matches(selector, labels))
                     }));
                 }
             }
@@ -270,13 +273,13 @@ impl Policy {
         plan
     }
 
-    /// Calls `seen` with namespace, name and rules of each binding of the user, until
+    /// Calls `visitor` with namespace, name and rules of each binding of the user, until
     /// it returns false.
-    fn visit(
+    fn visit_bindings(
         &self,
         user: &UserInfo,
         namespace: &str,
-        seen: &mut dyn FnMut(&str, &str, &[Rule]) -> bool,
+        visitor: &mut dyn FnMut(&str, &str, &[Rule]) -> bool,
     ) {
         let subjects = std::iter::once(Subject::User(user.name.clone()))
             .chain(user.groups.iter().cloned().map(Subject::Group));
@@ -284,12 +287,14 @@ impl Policy {
         for subject in subjects {
             for scope in scopes {
                 let slot = ((*scope).to_owned(), subject.clone());
-                for name in self.by_subject.get(&slot).into_iter().flatten() {
+                for name in self.bindings_by_subject.get(&slot).into_iter().flatten() {
                     let rules = self
                         .bindings
                         .get(&(slot.0.clone(), name.clone()))
                         .and_then(|binding| self.role(&binding.role, scope));
-                    if !rules.is_none_or(|rules| seen(scope, name, rules)) {
+                    // A binding whose role does not exist grants nothing.
+                    let Some(rules) = rules else { continue };
+                    if !visitor(scope, name, rules) {
                         return;
                     }
                 }
@@ -299,21 +304,24 @@ impl Policy {
 }
 
 /// Whether a label selector matches a set of labels.
-fn selects(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let equal = selector["matchLabels"].as_object().into_iter().flatten();
+fn selector_matches(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
+    let match_labels = selector["matchLabels"].as_object().into_iter().flatten();
     let expressions = items(&selector["matchExpressions"]).iter();
-    equal.into_iter().all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str())
+    match_labels
+        .into_iter()
+        .all(|(key, value)| labels.get(key).map(String::as_str) == value.as_str())
         && expressions.into_iter().all(|expression| {
             let value = labels.get(expression["key"].as_str().unwrap_or_default());
-            let listed = || {
+            let is_listed = || {
                 let values = expression["values"].as_array();
                 value.is_some_and(|value| {
-                    values.is_some_and(|values| values.iter().any(|one| one == value.as_str()))
+                    values
+                        .is_some_and(|values| values.iter().any(|listed| listed == value.as_str()))
                 })
             };
             match expression["operator"].as_str() {
-                Some("In") => listed(),
-                Some("NotIn") => !listed(),
+                Some("In") => is_listed(),
+                Some("NotIn") => !is_listed(),
                 Some("Exists") => value.is_some(),
                 Some("DoesNotExist") => value.is_none(),
                 _ => false,
@@ -340,13 +348,13 @@ fn read_cluster_role(object: &Value) -> ClusterRole {
 fn read_binding(object: &Value, namespace: &str) -> Option<Binding> {
     let subjects = items(&object["subjects"])
         .iter()
-        .filter_map(|subject| Subject::read(subject, namespace))
+        .filter_map(|subject| Subject::parse(subject, namespace))
         .collect();
     Some(Binding { role: RoleRef::read(&object["roleRef"])?, subjects })
 }
 
 /// The rules that allow every request.
-pub(crate) fn everything() -> [Rule; 2] {
+pub(crate) fn allow_all_rules() -> [Rule; 2] {
     let all = || vec!["*".to_owned()];
     [
         Rule { verbs: all(), api_groups: all(), resources: all(), ..Rule::default() },

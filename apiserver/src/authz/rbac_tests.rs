@@ -5,16 +5,16 @@ use serde_json::json;
 use super::*;
 
 fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> Rule {
-    let own = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
+    let to_strings = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
     Rule {
-        api_groups: own(groups),
-        resources: own(resources),
-        verbs: own(verbs),
+        api_groups: to_strings(groups),
+        resources: to_strings(resources),
+        verbs: to_strings(verbs),
         ..Rule::default()
     }
 }
 
-fn asked<'a>(
+fn resource_access<'a>(
     user: &'a UserInfo,
     verb: &'a str,
     resource: &'a str,
@@ -36,7 +36,7 @@ fn asked<'a>(
     }
 }
 
-fn policy() -> Policy {
+fn example_policy() -> Policy {
     let mut policy = Policy::default();
     let reader = json!({ "rules": [{ "apiGroups": [""], "resources": ["pods", "pods/log"], "verbs": ["get"] }] });
     policy.apply("clusterroles", "", "reader", Some(&reader));
@@ -73,7 +73,7 @@ fn policy() -> Policy {
 
 #[test]
 fn bindings_grant_only_in_their_namespace() {
-    let policy = policy();
+    let policy = example_policy();
     let dev = UserInfo::new("jane", ["dev"]);
     let bot = UserInfo::new("system:serviceaccount:ci:bot", []);
     let joe = UserInfo::new("joe", []);
@@ -92,30 +92,30 @@ fn bindings_grant_only_in_their_namespace() {
         (&joe, "get", "pods", "", false),
     ];
     for (user, verb, resource, namespace, allowed) in cases {
-        let answer = policy.allows(&asked(user, verb, resource, namespace));
-        assert_eq!(answer.is_some(), allowed, "{} {verb} {resource} in {namespace:?}", user.name);
+        let reason = policy.allows(&resource_access(user, verb, resource, namespace));
+        assert_eq!(reason.is_some(), allowed, "{} {verb} {resource} in {namespace:?}", user.name);
     }
 }
 
 #[test]
 fn removing_a_binding_or_a_role_takes_effect() {
     let dev = UserInfo::new("jane", ["dev"]);
-    let question = asked(&dev, "get", "pods", "a");
+    let access = resource_access(&dev, "get", "pods", "a");
     for (resource, name) in [("clusterrolebindings", "all-read"), ("clusterroles", "reader")] {
-        let mut policy = policy();
-        assert!(policy.allows(&question).is_some());
+        let mut policy = example_policy();
+        assert!(policy.allows(&access).is_some());
         policy.apply(resource, "", name, None);
-        assert_eq!(policy.allows(&question), None, "{resource}");
+        assert_eq!(policy.allows(&access), None, "{resource}");
     }
 }
 
 #[test]
 fn paths_match_by_prefix_only_with_a_star() {
     let user = UserInfo::new("u", []);
-    let at = |path: &'static str| Attributes {
+    let path_access = |path: &'static str| Attributes {
         resource_request: false,
         path,
-        ..asked(&user, "get", "", "")
+        ..resource_access(&user, "get", "", "")
     };
     let health = Rule {
         non_resource_urls: vec!["/healthz".into(), "/readyz/*".into()],
@@ -125,9 +125,12 @@ fn paths_match_by_prefix_only_with_a_star() {
     for (path, allowed) in
         [("/healthz", true), ("/healthz/x", false), ("/readyz/x", true), ("/metrics", false)]
     {
-        assert_eq!(health.allows(&at(path)), allowed, "{path}");
+        assert_eq!(health.allows(&path_access(path)), allowed, "{path}");
     }
-    assert!(!rule(&["*"], &["*"], &["*"]).allows(&at("/healthz")), "resources are not paths");
+    assert!(
+        !rule(&["*"], &["*"], &["*"]).allows(&path_access("/healthz")),
+        "resources are not paths"
+    );
 }
 
 #[test]

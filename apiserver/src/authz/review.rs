@@ -3,16 +3,16 @@
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
 
-use super::rbac::{Rule, everything};
+use super::rbac::{Rule, allow_all_rules};
 use super::{Attributes, Authorizer, Decision};
 use crate::error::ApiError;
-use crate::request::info::selected;
+use crate::request::info::required_field_value;
 use crate::request::user::{MASTERS, UserInfo};
 
 impl Authorizer {
     /// SelfSubjectAccessReview: checks an access of the requesting user.
     pub async fn review_self(&self, user: &UserInfo, review: Value) -> Result<Value, ApiError> {
-        self.review(user, review).await
+        self.review_access(user, review).await
     }
 
     /// SubjectAccessReview: checks an access of any user.
@@ -25,7 +25,7 @@ impl Authorizer {
             return Err(ApiError::bad_request("at least one of user or group must be specified"));
         }
         let user = UserInfo::new(name, groups);
-        self.review(&user, review).await
+        self.review_access(&user, review).await
     }
 
     /// LocalSubjectAccessReview: checks an access of any user in one namespace.
@@ -38,7 +38,7 @@ impl Authorizer {
         self.review_subject(review).await
     }
 
-    async fn review(&self, user: &UserInfo, mut review: Value) -> Result<Value, ApiError> {
+    async fn review_access(&self, user: &UserInfo, mut review: Value) -> Result<Value, ApiError> {
         let decision = {
             let resource = &review["spec"]["resourceAttributes"];
             let path = &review["spec"]["nonResourceAttributes"];
@@ -47,12 +47,12 @@ impl Authorizer {
                     "exactly one of nonResourceAttributes or resourceAttributes must be specified",
                 ));
             }
-            let side = if resource.is_object() { resource } else { path };
+            let given_attributes = if resource.is_object() { resource } else { path };
             let selector = text(&resource["fieldSelector"]["rawSelector"]);
-            let node = selected(selector, "spec.nodeName").unwrap_or_default();
+            let node = required_field_value(selector, "spec.nodeName").unwrap_or_default();
             self.authorize(&Attributes {
                 user,
-                verb: text(&side["verb"]),
+                verb: text(&given_attributes["verb"]),
                 group: text(&resource["group"]),
                 version: text(&resource["version"]),
                 resource: text(&resource["resource"]),
@@ -88,18 +88,18 @@ impl Authorizer {
         };
         let mut rules = self.policy_cache().policy(|policy| policy.rules_for(user, namespace));
         if user.in_group(MASTERS) {
-            rules.extend(everything());
+            rules.extend(allow_all_rules());
         }
         let (resources, paths): (Vec<Rule>, Vec<Rule>) =
             rules.into_iter().partition(|rule| rule.non_resource_urls.is_empty());
-        let node = super::node::node_name(user).is_some();
+        let is_node = super::node::node_name(user).is_some();
         review.put(
             &["status"],
             json!({
                 "resourceRules": resources,
                 "nonResourceRules": paths,
                 // The Node authorizer's permissions depend on pods and are not listed.
-                "incomplete": node,
+                "incomplete": is_node,
             }),
         );
         Ok(review)

@@ -9,11 +9,11 @@ use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Catalogue;
 
-use crate::discovery::{self, Shown};
-use crate::registry::takeover::AUTOMANAGED;
-use crate::request::in_process::{send, settled};
+use crate::discovery::{self, ListedVersions};
+use crate::registry::takeover::AUTOMANAGED_LABEL;
+use crate::request::in_process::{ignore_lost_race, send_json_request};
 
-const COLLECTION: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const API_SERVICES_PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
 /// Number of concurrent writes, so that the store syncs them together.
 const CONCURRENCY: usize = 64;
@@ -26,49 +26,58 @@ const VERSION_PRIORITY: usize = 100;
 const VERSION_STEP: usize = 10;
 
 #[derive(Debug, PartialEq)]
-enum Step {
+enum ApiServiceChange {
     Create(Value),
     Delete(String),
 }
 
 /// Creates missing APIServices and deletes those that are not served.
-pub(super) async fn ensure(client: &Client) -> Result<(), kube::Error> {
-    let list = send(client, Method::GET, COLLECTION, None).await?;
+pub(super) async fn ensure_api_services(client: &Client) -> Result<(), kube::Error> {
+    let list = send_json_request(client, Method::GET, API_SERVICES_PATH, None).await?;
     let observed = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
-    stream::iter(plan(&served(), observed))
+    stream::iter(plan_api_service_changes(&desired_api_services(), observed))
         .map(Ok)
         .try_for_each_concurrent(CONCURRENCY, |step| async move {
-            let done = match &step {
-                Step::Create(object) => send(client, Method::POST, COLLECTION, Some(object)).await,
-                Step::Delete(name) => {
-                    send(client, Method::DELETE, &format!("{COLLECTION}/{name}"), None).await
+            let result = match &step {
+                ApiServiceChange::Create(object) => {
+                    send_json_request(client, Method::POST, API_SERVICES_PATH, Some(object)).await
+                }
+                ApiServiceChange::Delete(name) => {
+                    send_json_request(
+                        client,
+                        Method::DELETE,
+                        &format!("{API_SERVICES_PATH}/{name}"),
+                        None,
+                    )
+                    .await
                 }
             };
             // Another master may have done it.
-            settled(done)
+            ignore_lost_race(result)
         })
         .await
 }
 
 /// An APIService for each served group version, in order of preference.
-fn served() -> Vec<Value> {
+fn desired_api_services() -> Vec<Value> {
     let catalogue = Catalogue::built_in();
     let groups = std::iter::once("").chain(discovery::group_names(catalogue)).enumerate();
     groups
-        .flat_map(|(nth, group)| {
-            let versions =
-                discovery::versions(catalogue, group, Shown::All).into_iter().enumerate();
-            versions.map(move |(mth, version)| {
+        .flat_map(|(group_index, group)| {
+            let versions = discovery::group_versions(catalogue, group, ListedVersions::All)
+                .into_iter()
+                .enumerate();
+            versions.map(move |(version_index, version)| {
                 json!({
                     "metadata": {
                         "name": format!("{version}.{group}"),
-                        "labels": {AUTOMANAGED: "onstart"},
+                        "labels": {AUTOMANAGED_LABEL: "onstart"},
                     },
                     "spec": {
                         "group": group,
                         "version": version,
-                        "groupPriorityMinimum": GROUP_PRIORITY - nth * GROUP_STEP,
-                        "versionPriority": VERSION_PRIORITY - mth * VERSION_STEP,
+                        "groupPriorityMinimum": GROUP_PRIORITY - group_index * GROUP_STEP,
+                        "versionPriority": VERSION_PRIORITY - version_index * VERSION_STEP,
                     },
                 })
             })
@@ -77,19 +86,20 @@ fn served() -> Vec<Value> {
 }
 
 /// The necessary writes. APIServices that users have registered are not changed.
-fn plan(served: &[Value], observed: &[Value]) -> Vec<Step> {
+fn plan_api_service_changes(served: &[Value], observed: &[Value]) -> Vec<ApiServiceChange> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let names = |objects: &[Value]| objects.iter().map(name).collect::<HashSet<_>>();
     let desired = names(served);
     let existing = names(observed);
     let missing = served.iter().filter(|object| !existing.contains(&name(object)));
     let dropped = observed.iter().filter(|object| {
-        object["metadata"]["labels"][AUTOMANAGED].is_string() && !desired.contains(&name(object))
+        object["metadata"]["labels"][AUTOMANAGED_LABEL].is_string()
+            && !desired.contains(&name(object))
     });
     missing
         .cloned()
-        .map(Step::Create)
-        .chain(dropped.map(|object| Step::Delete(name(object))))
+        .map(ApiServiceChange::Create)
+        .chain(dropped.map(|object| ApiServiceChange::Delete(name(object))))
         .collect()
 }
 
@@ -99,20 +109,28 @@ mod tests {
 
     #[test]
     fn creates_missing_and_deletes_dropped_versions() {
-        let served = served();
-        let own =
-            |name: &str| json!({"metadata": {"name": name, "labels": {AUTOMANAGED: "onstart"}}});
-        let somebodys = json!({"metadata": {"name": "v1.somebody.example"}});
-        assert_eq!(plan(&served, &served), []);
-        assert_eq!(plan(&served, &[&served[..], &[somebodys]].concat()), []);
-        assert_eq!(plan(&served, &served[1..]), [Step::Create(served[0].clone())]);
-        let more = [&served[..], &[own("v1alpha1.gone.example")]].concat();
-        assert_eq!(plan(&served, &more), [Step::Delete("v1alpha1.gone.example".into())]);
+        let served = desired_api_services();
+        let automanaged = |name: &str| json!({"metadata": {"name": name, "labels": {AUTOMANAGED_LABEL: "onstart"}}});
+        let registered_by_user = json!({"metadata": {"name": "v1.somebody.example"}});
+        assert_eq!(plan_api_service_changes(&served, &served), []);
+        assert_eq!(
+            plan_api_service_changes(&served, &[&served[..], &[registered_by_user]].concat()),
+            []
+        );
+        assert_eq!(
+            plan_api_service_changes(&served, &served[1..]),
+            [ApiServiceChange::Create(served[0].clone())]
+        );
+        let more = [&served[..], &[automanaged("v1alpha1.gone.example")]].concat();
+        assert_eq!(
+            plan_api_service_changes(&served, &more),
+            [ApiServiceChange::Delete("v1alpha1.gone.example".into())]
+        );
     }
 
     #[test]
     fn priorities_follow_the_order_of_discovery_and_are_valid() {
-        let served = served();
+        let served = desired_api_services();
         assert_eq!(served[0]["metadata"]["name"], "v1.");
         let priority = |name: &str| {
             let found = served.iter().find(|object| object["metadata"]["name"] == name);

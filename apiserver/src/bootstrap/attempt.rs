@@ -16,7 +16,10 @@ pub(crate) fn lacks_quorum(error: &kube::Error) -> bool {
 }
 
 /// Runs `write` until it meets a quorum, or the store closes.
-pub(crate) async fn with_quorum<W>(store: &Store, write: impl Fn() -> W) -> Result<(), kube::Error>
+pub(crate) async fn retry_until_quorum<W>(
+    store: &Store,
+    write: impl Fn() -> W,
+) -> Result<(), kube::Error>
 where
     W: Future<Output = Result<(), kube::Error>>,
 {
@@ -25,17 +28,17 @@ where
         match write().await {
             Err(error) if lacks_quorum(&error) => {
                 tracing::warn!(error = chain(&error), "the store takes no writes yet, waiting");
-                if leadership.wait_for(|now| now.leader.is_some()).await.is_err() {
+                if leadership.wait_for(|state| state.leader.is_some()).await.is_err() {
                     return Err(error);
                 }
             }
-            done => return done,
+            result => return result,
         }
     }
 }
 
 /// Runs `write` until it succeeds.
-pub(crate) async fn until_accepted<W>(write: impl Fn() -> W)
+pub(crate) async fn retry_until_accepted<W>(write: impl Fn() -> W)
 where
     W: Future<Output = Result<(), kube::Error>>,
 {

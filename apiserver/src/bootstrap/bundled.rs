@@ -18,50 +18,57 @@ use skiff_api::untyped::{Place as _, items};
 use skiff_store::{Compare, Key, Snapshot, Store, StoreError, Txn, Write};
 
 use crate::error::ApiError;
-use crate::extensions::crds::{self, Kinds, is_definition};
-use crate::registry::takeover::{BOOTSTRAPPING, INSTALLED, RETURNED, installed_hash};
+use crate::extensions::crds::{self, KindRegistry, is_crd_resource};
+use crate::registry::takeover::{
+    BOOTSTRAPPING_LABEL, INSTALLED_ANNOTATION, RETURNED_BY_HELM, installed_hash,
+};
 use crate::stored::object;
 use crate::stored::object_keys;
 
 /// Installs cluster-scoped objects, given as JSON, in one transaction. Returns the keys of the
 /// definitions among them.
-pub(crate) async fn ensure(
+pub(crate) async fn ensure_bundled_objects(
     store: &Store,
-    kinds: &Kinds,
+    kinds: &KindRegistry,
     texts: &[String],
 ) -> Result<Vec<Key>, ApiError> {
     let mut snapshot = store.snapshot();
     loop {
         kinds.refresh(&snapshot);
-        let (txn, keys) = plan(&snapshot, kinds, texts)?;
+        let (txn, keys) = plan_install_transaction(&snapshot, kinds, texts)?;
         if txn.writes.is_empty() {
             return Ok(keys);
         }
         match store.commit(txn).await {
             // Another master or an installer has written one of them.
             Err(StoreError::Conflict { .. }) => snapshot = store.snapshot_latest().await?,
-            committed => return Ok(committed.map(|_| keys)?),
+            Err(error) => return Err(error.into()),
+            Ok(_) => return Ok(keys),
         }
     }
 }
 
-fn plan(snapshot: &Snapshot, kinds: &Kinds, texts: &[String]) -> Result<(Txn, Vec<Key>), ApiError> {
+fn plan_install_transaction(
+    snapshot: &Snapshot,
+    kinds: &KindRegistry,
+    texts: &[String],
+) -> Result<(Txn, Vec<Key>), ApiError> {
     let mut keys = Vec::new();
     let now = object::timestamp(Timestamp::now());
     let mut txn = Txn::default();
     for text in texts {
         let mut desired = object::decode(text.as_bytes())?;
         let kind =
-            meta::gvk(&desired).and_then(|of| kinds.find_kind(of.group, of.version, of.kind));
+            meta::gvk(&desired).and_then(|gvk| kinds.find_kind(gvk.group, gvk.version, gvk.kind));
         // The user's own definition may lack this version.
         let Some(kind) = kind else { continue };
         let key: Key =
             Arc::from(object_keys::object(kind.group, kind.plural, "", meta::name(&desired)));
-        keys.extend(is_definition(kind).then(|| key.clone()));
+        keys.extend(is_crd_resource(kind).then(|| key.clone()));
         let entry = snapshot.get(&key);
         let observed = entry.as_ref().map(|entry| object::decode_entry(entry)).transpose()?;
         let hash = BASE64_URL_SAFE_NO_PAD.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..9]);
-        if observed.as_ref().is_some_and(|observed| !is_outdated(observed, &hash)) {
+        if observed.as_ref().is_some_and(|observed| !is_outdated_bundled_object(observed, &hash)) {
             continue;
         }
         if let Some(custom) = kind.behaviour.custom() {
@@ -71,49 +78,49 @@ fn plan(snapshot: &Snapshot, kinds: &Kinds, texts: &[String]) -> Result<(Txn, Ve
                 continue;
             }
             let revision = skiff_store::Revision(definition.revision);
-            txn.compares.push(Compare::Unchanged(crds::key(&definition.name), revision));
+            txn.compares.push(Compare::Unchanged(crds::crd_store_key(&definition.name), revision));
         }
-        set_metadata(&mut desired, observed.as_ref(), &hash, &now);
-        if is_definition(kind) {
+        set_bundled_metadata(&mut desired, observed.as_ref(), &hash, &now);
+        if is_crd_resource(kind) {
             kind.behaviour.default(&mut desired);
             keep_stored_versions(&mut desired, observed.as_ref());
-            kinds.accept(&mut desired, &now);
+            kinds.set_crd_status(&mut desired, &now);
         }
         txn.compares.push(match entry {
             Some(entry) => Compare::Unchanged(key.clone(), entry.modified),
             None => Compare::Absent(key.clone()),
         });
-        txn.writes.push(Write::Put(key, object::draft(kind, &desired)?));
+        txn.writes.push(Write::Put(key, object::encode_draft(kind, &desired)?));
     }
     Ok((txn, keys))
 }
 
 /// Whether another release of Skiff installed the object, and its spec is unchanged since.
-fn is_outdated(observed: &Value, hash: &str) -> bool {
-    installed_hash(observed).is_some_and(|known| known != hash)
+fn is_outdated_bundled_object(observed: &Value, hash: &str) -> bool {
+    installed_hash(observed).is_some_and(|installed| installed != hash)
 }
 
-fn generation(object: &Value) -> i64 {
+fn metadata_generation(object: &Value) -> i64 {
     object["metadata"]["generation"].as_i64().unwrap_or_default()
 }
 
-fn set_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: &str) {
+fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: &str) {
     let (uid, created) = match observed {
         Some(old) => (meta::uid(old).to_owned(), meta::text(old, "creationTimestamp")),
         None => (uuid::Uuid::new_v4().to_string(), now),
     };
     let mut metadata = match observed {
-        Some(old) if installed_hash(old) != Some(RETURNED) => old["metadata"].clone(),
+        Some(old) if installed_hash(old) != Some(RETURNED_BY_HELM) => old["metadata"].clone(),
         _ => json!({
             "name": meta::name(desired),
             "uid": uid,
             "creationTimestamp": created,
-            "labels": {BOOTSTRAPPING: "skiff"},
+            "labels": {BOOTSTRAPPING_LABEL: "skiff"},
             // Without any manager, the first apply would attribute all fields to one.
             "managedFields": [{
                 "manager": "skiff", "operation": "Update", "time": now,
                 "apiVersion": desired["apiVersion"], "fieldsType": "FieldsV1",
-                "fieldsV1": {"f:metadata": {"f:annotations": {format!("f:{INSTALLED}"): {}}}},
+                "fieldsV1": {"f:metadata": {"f:annotations": {format!("f:{INSTALLED_ANNOTATION}"): {}}}},
             }],
         }),
     };
@@ -122,23 +129,25 @@ fn set_metadata(desired: &mut Value, observed: Option<&Value>, hash: &str, now: 
             metadata.put(&[field, key], value.clone());
         }
     }
-    let generation = observed.map_or(0, generation) + 1;
+    let generation = observed.map_or(0, metadata_generation) + 1;
     metadata.put(&["generation"], json!(generation));
-    metadata.put(&["annotations", INSTALLED], json!(format!("{generation}/{hash}")));
+    metadata.put(&["annotations", INSTALLED_ANNOTATION], json!(format!("{generation}/{hash}")));
     desired.put(&["metadata"], metadata);
 }
 
 /// Objects may still be stored in the versions of the replaced definition. A valid status
 /// lists only versions of the spec.
 fn keep_stored_versions(desired: &mut Value, observed: Option<&Value>) {
-    let known = items(&desired["spec"]["versions"]).iter().map(|version| version["name"].clone());
-    let known = Vec::from_iter(known);
+    let spec_versions =
+        items(&desired["spec"]["versions"]).iter().map(|version| version["name"].clone());
+    let spec_versions = Vec::from_iter(spec_versions);
     let Some(Value::Array(versions)) = desired.pointer_mut("/status/storedVersions") else {
         return;
     };
-    let earlier = observed.and_then(|observed| observed["status"]["storedVersions"].as_array());
-    for version in earlier.into_iter().flatten() {
-        if known.contains(version) && !versions.contains(version) {
+    let old_stored_versions =
+        observed.and_then(|observed| observed["status"]["storedVersions"].as_array());
+    for version in old_stored_versions.into_iter().flatten() {
+        if spec_versions.contains(version) && !versions.contains(version) {
             versions.push(version.clone());
         }
     }
@@ -152,14 +161,14 @@ mod tests {
     fn only_unchanged_objects_of_another_release_are_replaced() {
         let mut first = json!({"metadata": {"name": "a"}});
         let mut second = first.clone();
-        assert!(!is_outdated(&first, "new"), "the user's own");
-        set_metadata(&mut first, None, "old", "now");
-        assert!(!is_outdated(&first, "old"));
-        assert!(is_outdated(&first, "new"));
-        set_metadata(&mut second, Some(&first), "new", "later");
+        assert!(!is_outdated_bundled_object(&first, "new"), "the user's own");
+        set_bundled_metadata(&mut first, None, "old", "now");
+        assert!(!is_outdated_bundled_object(&first, "old"));
+        assert!(is_outdated_bundled_object(&first, "new"));
+        set_bundled_metadata(&mut second, Some(&first), "new", "later");
         assert_eq!(meta::uid(&second), meta::uid(&first));
-        assert!(is_outdated(&second, "newer"));
+        assert!(is_outdated_bundled_object(&second, "newer"));
         second["metadata"]["generation"] = json!(3);
-        assert!(!is_outdated(&second, "newer"), "changed by the user");
+        assert!(!is_outdated_bundled_object(&second, "newer"), "changed by the user");
     }
 }

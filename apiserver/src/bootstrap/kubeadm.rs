@@ -16,13 +16,13 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 use skiff_store::KeyRange;
 
-use super::kubernetes_service::{PAUSE, changed_in};
-use super::{Desired, apply_all};
+use super::kubernetes_service::{RETRY_DELAY, wait_for_range_change};
+use super::{DesiredObject, apply_all_objects};
 use crate::authn::bootstrap_token::{NAMESPACE, signing_key};
 use crate::config::Config;
 use crate::discovery::KUBERNETES_VERSION;
 use crate::masters::Masters;
-use crate::request::in_process::send;
+use crate::request::in_process::send_json_request;
 use crate::stored::Objects;
 use crate::stored::object_keys;
 
@@ -30,30 +30,40 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 /// Name of all roles and bindings.
 const ROLE: &str = "skiff:kubeadm-join";
 /// Group of kubeadm's tokens.
-const JOINING: &str = "system:bootstrappers:kubeadm:default-node-token";
-const PUBLIC_MAPS: &str = "/api/v1/namespaces/kube-public/configmaps";
+const KUBEADM_TOKEN_GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
+const PUBLIC_CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-public/configmaps";
 const CLUSTER_INFO: &str = "cluster-info";
-const SIGNATURE: &str = "jws-kubeconfig-";
+const SIGNATURE_KEY_PREFIX: &str = "jws-kubeconfig-";
 /// A `cluster-info` without this label is the administrator's, and only signed.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 
 /// Writes the objects now, and after each change of a token or of `cluster-info`.
-pub(crate) async fn keep(masters: &Masters, objects: &Objects, config: &Config, client: Client) {
-    let kubeconfig = kubeconfig(masters.own, masters.pki.ca_pem());
+pub(crate) async fn maintain_kubeadm_objects(
+    masters: &Masters,
+    objects: &Objects,
+    config: &Config,
+    client: Client,
+) {
+    let kubeconfig = cluster_info_kubeconfig(masters.local_address, masters.pki.ca_pem());
     let tokens = object_keys::object("", "secrets", NAMESPACE, "bootstrap-token-");
     let info = object_keys::object("", "configmaps", "kube-public", CLUSTER_INFO);
     loop {
         let seen = masters.store.revision();
-        if let Err(error) = ensure(&client, objects, config, &kubeconfig).await {
+        if let Err(error) = ensure_kubeadm_objects(&client, objects, config, &kubeconfig).await {
             tracing::warn!(%error, "cannot publish cluster-info for kubeadm, will try again");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
-        changed_in(&masters.store, seen, [KeyRange::prefix(&tokens), KeyRange::one(&info)]).await;
+        wait_for_range_change(
+            &masters.store,
+            seen,
+            [KeyRange::prefix(&tokens), KeyRange::one(&info)],
+        )
+        .await;
     }
 }
 
-async fn ensure(
+async fn ensure_kubeadm_objects(
     client: &Client,
     objects: &Objects,
     config: &Config,
@@ -61,18 +71,28 @@ async fn ensure(
 ) -> kube::Result<()> {
     let secrets = objects.list("", "secrets", NAMESPACE);
     let now = jiff::Timestamp::now();
-    let keys: BTreeMap<_, _> = secrets.iter().filter_map(|one| signing_key(one, now)).collect();
+    let keys: BTreeMap<_, _> =
+        secrets.iter().filter_map(|secret| signing_key(secret, now)).collect();
     ensure_permissions(client, objects, !keys.is_empty()).await?;
     if !keys.is_empty() {
         let info = json!({"metadata": {"name": CLUSTER_INFO, "labels": {MANAGED_BY: "skiff"}}});
-        let all = settings(config).into_iter().chain([Desired::new(PUBLIC_MAPS, info)]);
-        apply_all(client, all.map(|one| Desired { once: true, ..one }).collect()).await?;
+        let config_maps = kubeadm_config_maps(config)
+            .into_iter()
+            .chain([DesiredObject::new(PUBLIC_CONFIG_MAPS_PATH, info)]);
+        let config_maps =
+            config_maps.map(|config_map| DesiredObject { create_only: true, ..config_map });
+        apply_all_objects(client, config_maps.collect()).await?;
     }
     if let Some(observed) = objects.get("", "configmaps", "kube-public", CLUSTER_INFO) {
         let desired = plan_cluster_info(&observed, kubeconfig, &keys);
         if desired != observed {
-            send(client, Method::PUT, &format!("{PUBLIC_MAPS}/{CLUSTER_INFO}"), Some(&desired))
-                .await?;
+            send_json_request(
+                client,
+                Method::PUT,
+                &format!("{PUBLIC_CONFIG_MAPS_PATH}/{CLUSTER_INFO}"),
+                Some(&desired),
+            )
+            .await?;
         }
     }
     Ok(())
@@ -87,23 +107,26 @@ fn plan_cluster_info(observed: &Value, kubeconfig: &str, keys: &BTreeMap<String,
     if let Some(content) = desired["data"]["kubeconfig"].as_str().map(str::to_owned)
         && let Some(Value::Object(data)) = desired.get_mut("data")
     {
-        data.retain(|key, _| !key.starts_with(SIGNATURE));
+        data.retain(|key, _| !key.starts_with(SIGNATURE_KEY_PREFIX));
         for (id, secret) in keys {
-            data.insert(format!("{SIGNATURE}{id}"), sign(&content, id, secret).into());
+            data.insert(
+                format!("{SIGNATURE_KEY_PREFIX}{id}"),
+                sign_detached_jws(&content, id, secret).into(),
+            );
         }
     }
     desired
 }
 
 /// A JSON Web Signature without its content. kubeadm compares it as text, header included.
-fn sign(content: &str, id: &str, secret: &str) -> String {
+fn sign_detached_jws(content: &str, id: &str, secret: &str) -> String {
     let header = BASE64_URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"HS256","kid":"{id}"}}"#));
     let signed = format!("{header}.{}", BASE64_URL_SAFE_NO_PAD.encode(content));
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), signed.as_bytes());
     format!("{header}..{}", BASE64_URL_SAFE_NO_PAD.encode(tag))
 }
 
-fn kubeconfig(server: SocketAddr, ca_pem: &str) -> String {
+fn cluster_info_kubeconfig(server: SocketAddr, ca_pem: &str) -> String {
     let cluster = json!({
         "server": format!("https://{server}"),
         "certificate-authority-data": BASE64_STANDARD.encode(ca_pem),
@@ -113,7 +136,7 @@ fn kubeconfig(server: SocketAddr, ca_pem: &str) -> String {
 }
 
 /// The settings of kubeadm and of its kubelets. kubeadm adds its own defaults.
-fn settings(config: &Config) -> [Desired; 2] {
+fn kubeadm_config_maps(config: &Config) -> [DesiredObject; 2] {
     let cluster = json!({
         "apiVersion": "kubeadm.k8s.io/v1beta4",
         "kind": "ClusterConfiguration",
@@ -132,7 +155,7 @@ fn settings(config: &Config) -> [Desired; 2] {
     [("kubeadm-config", "ClusterConfiguration", cluster), ("kubelet-config", "kubelet", kubelet)]
         .map(|(name, key, value)| {
             let map = json!({"metadata": {"name": name}, "data": {key: format!("{value:#}")}});
-            Desired::new("/api/v1/namespaces/kube-system/configmaps", map)
+            DesiredObject::new("/api/v1/namespaces/kube-system/configmaps", map)
         })
 }
 
@@ -144,9 +167,14 @@ async fn ensure_permissions(
 ) -> kube::Result<()> {
     for (namespace, group, resource, names) in [
         ("kube-public", "system:unauthenticated", "configmaps", json!([CLUSTER_INFO])),
-        ("kube-system", JOINING, "configmaps", json!(["kubeadm-config", "kubelet-config"])),
+        (
+            "kube-system",
+            KUBEADM_TOKEN_GROUP,
+            "configmaps",
+            json!(["kubeadm-config", "kubelet-config"]),
+        ),
         // It checks that the node's name is free.
-        ("", JOINING, "nodes", json!([])),
+        ("", KUBEADM_TOKEN_GROUP, "nodes", json!([])),
     ] {
         let (kind, plurals, scope) = match namespace {
             "" => ("ClusterRole", ["clusterroles", "clusterrolebindings"], String::new()),
@@ -163,9 +191,12 @@ async fn ensure_permissions(
         for (plural, object) in plurals.into_iter().zip([role, binding]) {
             let path = format!("/apis/{RBAC}/v1{scope}/{plural}");
             match (are_needed, objects.get(RBAC, plural, namespace, ROLE)) {
-                (true, None) => send(client, Method::POST, &path, Some(&object)).await?,
+                (true, None) => {
+                    send_json_request(client, Method::POST, &path, Some(&object)).await?
+                }
                 (false, Some(_)) => {
-                    send(client, Method::DELETE, &format!("{path}/{ROLE}"), None).await?
+                    send_json_request(client, Method::DELETE, &format!("{path}/{ROLE}"), None)
+                        .await?
                 }
                 _ => continue,
             };

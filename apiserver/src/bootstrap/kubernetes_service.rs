@@ -19,55 +19,63 @@ const KEYS: [&str; 3] = [
 ];
 
 /// Pause after a failure.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Writes the objects now, and after each change of them or of the masters' health.
-pub(crate) async fn keep(masters: &Masters, config: &Config, client: Client) {
-    tokio::join!(publish(masters, config, client), masters.resign_with_odd_clock());
+pub(crate) async fn maintain_kubernetes_service(
+    masters: &Masters,
+    config: &Config,
+    client: Client,
+) {
+    tokio::join!(
+        publish_healthy_masters(masters, config, client),
+        masters.resign_if_clock_disagrees()
+    );
 }
 
-async fn publish(masters: &Masters, config: &Config, client: Client) {
+async fn publish_healthy_masters(masters: &Masters, config: &Config, client: Client) {
     loop {
         // Changes during the pass must trigger another one.
         let seen = masters.store.revision();
-        let healthy = masters.healthy().await;
+        let healthy = masters.healthy_addresses().await;
         let endpoints = masters.as_endpoints(&healthy);
         if let Err(error) = super::ensure_kubernetes_service(&client, config, &endpoints).await {
             tracing::warn!(%error, "cannot restore the service default/kubernetes, will try again");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         tokio::select! {
-            () = changed(&masters.store, seen, KEYS) => {}
-            () = masters.health_changed(&healthy) => {}
+            () = wait_for_key_change(&masters.store, seen, KEYS) => {}
+            () = masters.wait_for_health_change(&healthy) => {}
         }
     }
 }
 
 /// Waits until one of `keys` may have been written or deleted after `seen`.
-pub(super) async fn changed(
+pub(super) async fn wait_for_key_change(
     store: &Store,
     seen: Revision,
     keys: impl IntoIterator<Item: AsRef<str>>,
 ) {
     let ranges: Vec<_> = keys.into_iter().map(|key| KeyRange::one(key.as_ref())).collect();
-    changed_in(store, seen, ranges).await;
+    wait_for_range_change(store, seen, ranges).await;
 }
 
 /// The same for ranges of keys.
-pub(super) async fn changed_in(
+pub(super) async fn wait_for_range_change(
     store: &Store,
     seen: Revision,
     ranges: impl IntoIterator<Item = KeyRange>,
 ) {
-    let next = async |range| store.watch(range, seen)?.next().await.map(drop);
-    let mut all = Vec::new();
+    let next_change = async |range| store.watch(range, seen)?.next().await.map(drop);
+    let mut watches = Vec::new();
     for range in ranges {
-        all.push(Box::pin(next(range)));
+        watches.push(Box::pin(next_change(range)));
     }
-    // Other errors mean that the watch has lagged too far, so changes are possible.
-    if let Err(StoreError::Closed | StoreError::Removed) = futures::future::select_all(all).await.0
-    {
+    let (first_result, _, _) = futures::future::select_all(watches).await;
+    // Keep waiting only if the store has stopped. Any other error means that the watch has fallen
+    // too far behind, so a key may have changed.
+    if let Err(StoreError::Closed | StoreError::Removed) = first_result {
         // The server's shutdown cancels this task.
         std::future::pending::<()>().await;
     }

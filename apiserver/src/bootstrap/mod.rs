@@ -25,27 +25,27 @@ use serde_json::{Value, json};
 use skiff_api::gateway::NGINX_DEFAULTS;
 use skiff_api::meta;
 
-use crate::config::{Config, Mode};
+use crate::config::{Config, ServerMode};
 use crate::extensions::aggregation;
 use crate::pki::Pki;
-use crate::request::in_process::send;
+use crate::request::in_process::send_json_request;
 use crate::stored::workload::VALIDATED_SINCE;
 
 /// Namespace of the nodes' heartbeats, the only one of the system that users can delete.
-const LEASES: &str = "kube-node-lease";
+const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 /// One object that must exist.
-struct Desired {
+struct DesiredObject {
     /// Path of its collection.
     collection: &'static str,
     object: Value,
     /// Whether it is only created, and then left to the user.
-    once: bool,
+    create_only: bool,
 }
 
-impl Desired {
+impl DesiredObject {
     fn new(collection: &'static str, object: Value) -> Self {
-        Self { collection, object, once: false }
+        Self { collection, object, create_only: false }
     }
 
     fn path(&self) -> String {
@@ -54,72 +54,81 @@ impl Desired {
 }
 
 /// Creates missing objects and repairs changed ones.
-pub(crate) async fn ensure(
+pub(crate) async fn ensure_initial_objects(
     client: &Client,
     config: &Config,
     pki: &Pki,
     masters: &[SocketAddr],
-    mode: Mode,
+    mode: ServerMode,
 ) -> Result<(), kube::Error> {
-    let trust = aggregation::authentication_objects(pki).into_iter();
-    let trust = trust.map(|(collection, object)| Desired::new(collection, object));
-    let dns = (mode == Mode::Cluster).then(|| dns_service(config));
-    let all = plan(config, masters).into_iter().chain(dns).chain(trust);
-    let mut ensured = apply_all(client, all.collect()).await;
+    let authentication = aggregation::authentication_objects(pki)
+        .into_iter()
+        .map(|(collection, object)| DesiredObject::new(collection, object));
+    let dns = (mode == ServerMode::Cluster).then(|| desired_dns_service(config));
+    let objects =
+        plan_standard_objects(config, masters).into_iter().chain(dns).chain(authentication);
+    let mut ensured = apply_all_objects(client, objects.collect()).await;
     if config.service_cidr.secondary().is_some() {
-        match apply_all(client, vec![Desired { once: false, ..service_range(config) }]).await {
+        // In a dual-stack cluster, an existing ServiceCIDR may still lack the second range.
+        let service_cidr = DesiredObject { create_only: false, ..desired_service_cidr(config) };
+        match apply_all_objects(client, vec![service_cidr]).await {
             // The object has other ranges, which cannot change.
             Err(kube::Error::Api(status)) if status.code == 422 => {}
             other => ensured = ensured.and(other),
         }
     }
-    ensured = ensured.and(ensure_validation_date(client).await);
-    api_services::ensure(client).await.and(ensured)
+    ensured = ensured.and(ensure_validated_since_annotation(client).await);
+    api_services::ensure_api_services(client).await.and(ensured)
 }
 
 /// Sets [`VALIDATED_SINCE`] once.
-async fn ensure_validation_date(client: &Client) -> Result<(), kube::Error> {
+async fn ensure_validated_since_annotation(client: &Client) -> Result<(), kube::Error> {
     let path = "/api/v1/namespaces/kube-system";
-    let system = find(client, path).await?;
+    let system = get_object_if_exists(client, path).await?;
     if system.is_some_and(|system| meta::annotation(&system, VALIDATED_SINCE).is_none()) {
         let now = meta::rfc3339(jiff::Timestamp::now());
         let patch = json!({"metadata": {"annotations": {VALIDATED_SINCE: now}}});
-        send(client, Method::PATCH, path, Some(&patch)).await?;
+        send_json_request(client, Method::PATCH, path, Some(&patch)).await?;
     }
     Ok(())
 }
 
 async fn ensure_lease_namespace(client: &Client) -> Result<(), kube::Error> {
-    apply_all(client, vec![namespace(LEASES)]).await
+    apply_all_objects(client, vec![desired_namespace(NODE_LEASE_NAMESPACE)]).await
 }
 
-fn namespace(name: &str) -> Desired {
+fn desired_namespace(name: &str) -> DesiredObject {
     let metadata = match name {
         "kube-system" => json!({"name": name, "annotations": {NGINX_DEFAULTS: "true"}}),
         _ => json!({"name": name}),
     };
     // Only a new cluster gets the annotation.
-    Desired { once: true, ..Desired::new("/api/v1/namespaces", json!({"metadata": metadata})) }
+    DesiredObject {
+        create_only: true,
+        ..DesiredObject::new("/api/v1/namespaces", json!({"metadata": metadata}))
+    }
 }
 
 /// The objects that kube-apiserver creates, each after those that it depends on.
-fn plan(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
-    let mut plan = Vec::from(["default", "kube-system", "kube-public", LEASES].map(namespace));
-    for (name, value, what) in [
+fn plan_standard_objects(config: &Config, masters: &[SocketAddr]) -> Vec<DesiredObject> {
+    let mut plan = Vec::from(
+        ["default", "kube-system", "kube-public", NODE_LEASE_NAMESPACE].map(desired_namespace),
+    );
+    for (name, value, scope) in [
         ("system-cluster-critical", 2_000_000_000, "cluster"),
         ("system-node-critical", 2_000_001_000, "node"),
     ] {
-        plan.push(Desired::new(
+        plan.push(DesiredObject::new(
             "/apis/scheduling.k8s.io/v1/priorityclasses",
             json!({
                 "metadata": {"name": name},
                 "value": value,
-                "description": format!("Used for system critical pods that must run in the cluster, and must not be moved from their {what}."),
+                "description": format!("Used for system critical pods that must run in the cluster, and must not be moved from their {scope}."),
             }),
         ));
     }
-    plan.extend(kubernetes_service(config, masters));
-    plan.push(service_range(config));
+    plan.extend(desired_kubernetes_service_objects(config, masters));
+    plan.push(desired_service_cidr(config));
     plan
 }
 
@@ -129,16 +138,19 @@ pub(crate) async fn ensure_kubernetes_service(
     config: &Config,
     masters: &[SocketAddr],
 ) -> Result<(), kube::Error> {
-    apply_all(client, kubernetes_service(config, masters)).await
+    apply_all_objects(client, desired_kubernetes_service_objects(config, masters)).await
 }
 
 /// The Service `default/kubernetes`, through which pods reach the masters, and its
 /// endpoints. These only have the masters with the same port as the first.
-fn kubernetes_service(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
+fn desired_kubernetes_service_objects(
+    config: &Config,
+    masters: &[SocketAddr],
+) -> Vec<DesiredObject> {
     let Some((address, port)) = masters.first().map(|first| (first.ip(), first.port())) else {
         return Vec::new();
     };
-    let same: Vec<String> = masters
+    let endpoint_ips: Vec<String> = masters
         .iter()
         .filter(|master| master.port() == port && master.is_ipv4() == address.is_ipv4())
         .map(|master| master.ip().to_string())
@@ -153,7 +165,7 @@ fn kubernetes_service(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
             "ports": [{"name": "https", "protocol": "TCP", "port": 443, "targetPort": port}],
         },
     });
-    let service = Desired::new("/api/v1/namespaces/default/services", service);
+    let service = DesiredObject::new("/api/v1/namespaces/default/services", service);
     if address.is_loopback() {
         // Pods cannot reach a loopback address, and the API refuses it in endpoints.
         return vec![service];
@@ -161,14 +173,14 @@ fn kubernetes_service(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     let endpoints = json!({
         "metadata": {"name": "kubernetes", "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
         "subsets": [{
-            "addresses": same.iter().map(|ip| json!({"ip": ip})).collect::<Vec<_>>(),
+            "addresses": endpoint_ips.iter().map(|ip| json!({"ip": ip})).collect::<Vec<_>>(),
             "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
         }],
     });
     let slice = json!({
         "metadata": {"name": "kubernetes", "labels": {"kubernetes.io/service-name": "kubernetes"}},
         "addressType": if address.is_ipv4() { "IPv4" } else { "IPv6" },
-        "endpoints": same
+        "endpoints": endpoint_ips
             .iter()
             .map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}}))
             .collect::<Vec<_>>(),
@@ -176,24 +188,27 @@ fn kubernetes_service(config: &Config, masters: &[SocketAddr]) -> Vec<Desired> {
     });
     vec![
         service,
-        Desired::new("/api/v1/namespaces/default/endpoints", endpoints),
-        Desired::new("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice),
+        DesiredObject::new("/api/v1/namespaces/default/endpoints", endpoints),
+        DesiredObject::new("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", slice),
     ]
 }
 
 /// The range of service addresses. Ranges are immutable; only a second one can be added.
-fn service_range(config: &Config) -> Desired {
+fn desired_service_cidr(config: &Config) -> DesiredObject {
     let range = json!({
         "metadata": {"name": "kubernetes"},
         "spec": {"cidrs": Vec::from_iter(config.service_cidr.iter())},
     });
-    Desired { once: true, ..Desired::new("/apis/networking.k8s.io/v1/servicecidrs", range) }
+    DesiredObject {
+        create_only: true,
+        ..DesiredObject::new("/apis/networking.k8s.io/v1/servicecidrs", range)
+    }
 }
 
 /// The Service `kube-system/kube-dns`. It reserves the address at which every node
 /// answers DNS.
-fn dns_service(config: &Config) -> Desired {
-    Desired::new(
+fn desired_dns_service(config: &Config) -> DesiredObject {
+    DesiredObject::new(
         "/api/v1/namespaces/kube-system/services",
         json!({
             "metadata": {
@@ -221,13 +236,21 @@ fn dns_service(config: &Config) -> Desired {
 }
 
 /// Applies all objects, also those after one that is refused.
-async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error> {
+async fn apply_all_objects(
+    client: &Client,
+    objects: Vec<DesiredObject>,
+) -> Result<(), kube::Error> {
     // Each read waits for a quorum, which takes seconds on slow disks. These share one wait.
-    let paths = Vec::from_iter(all.iter().map(Desired::path));
-    let found = join_all(Vec::from_iter(paths.iter().map(|path| find(client, path)))).await;
+    let paths = Vec::from_iter(objects.iter().map(DesiredObject::path));
+    let read_results =
+        join_all(Vec::from_iter(paths.iter().map(|path| get_object_if_exists(client, path)))).await;
     let mut ensured = Ok(());
-    for (desired, observed) in all.iter().zip(found) {
-        match async { apply(client, desired, observed?).await }.await {
+    for (desired, observed) in objects.iter().zip(read_results) {
+        let result = match observed {
+            Ok(observed) => create_or_repair_object(client, desired, observed).await,
+            Err(error) => Err(error),
+        };
+        match result {
             Err(error) if attempt::lacks_quorum(&error) => return Err(error),
             applied => ensured = ensured.and(applied),
         }
@@ -235,15 +258,17 @@ async fn apply_all(client: &Client, all: Vec<Desired>) -> Result<(), kube::Error
     ensured
 }
 
-async fn apply(
+async fn create_or_repair_object(
     client: &Client,
-    desired: &Desired,
+    desired: &DesiredObject,
     observed: Option<Value>,
 ) -> Result<(), kube::Error> {
     let path = desired.path();
     match observed {
         None => {
-            match send(client, Method::POST, desired.collection, Some(&desired.object)).await {
+            match send_json_request(client, Method::POST, desired.collection, Some(&desired.object))
+                .await
+            {
                 // Another master has created it.
                 Err(kube::Error::Api(status)) if status.code == 409 => {}
                 other => {
@@ -251,32 +276,36 @@ async fn apply(
                 }
             }
         }
-        Some(_) if desired.once => {}
-        Some(observed) if contains(&observed, &desired.object) => {}
+        Some(_) if desired.create_only => {}
+        Some(observed) if has_desired_fields(&observed, &desired.object) => {}
         Some(_) => {
             tracing::info!(path, "repairing an object that was changed");
-            send(client, Method::PATCH, &path, Some(&desired.object)).await?;
+            send_json_request(client, Method::PATCH, &path, Some(&desired.object)).await?;
         }
     }
     Ok(())
 }
 
-async fn find(client: &Client, path: &str) -> Result<Option<Value>, kube::Error> {
-    match send(client, Method::GET, path, None).await {
+async fn get_object_if_exists(client: &Client, path: &str) -> Result<Option<Value>, kube::Error> {
+    match send_json_request(client, Method::GET, path, None).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
 /// Whether `observed` has all fields of `desired`.
-fn contains(observed: &Value, desired: &Value) -> bool {
+fn has_desired_fields(observed: &Value, desired: &Value) -> bool {
     match (observed, desired) {
-        (Value::Object(observed), Value::Object(desired)) => desired
-            .iter()
-            .all(|(key, value)| observed.get(key).is_some_and(|own| contains(own, value))),
+        (Value::Object(observed), Value::Object(desired)) => desired.iter().all(|(key, value)| {
+            observed
+                .get(key)
+                .is_some_and(|observed_value| has_desired_fields(observed_value, value))
+        }),
         (Value::Array(observed), Value::Array(desired)) => {
             observed.len() == desired.len()
-                && observed.iter().zip(desired).all(|(own, value)| contains(own, value))
+                && observed.iter().zip(desired).all(|(observed_item, desired_item)| {
+                    has_desired_fields(observed_item, desired_item)
+                })
         }
         (observed, desired) => observed == desired,
     }
@@ -296,15 +325,15 @@ mod tests {
             (json!({}), false),
         ];
         for (observed, expected) in cases {
-            assert_eq!(contains(&observed, &desired), expected, "{observed}");
+            assert_eq!(has_desired_fields(&observed, &desired), expected, "{observed}");
         }
     }
 
     #[test]
     fn services_have_their_reserved_addresses() {
         let config = Config::new("/x", ([0, 0, 0, 0], 6443).into(), [192, 168, 0, 1].into());
-        let mut plan = plan(&config, &[([192, 168, 0, 1], 6443).into()]);
-        plan.push(dns_service(&config));
+        let mut plan = plan_standard_objects(&config, &[([192, 168, 0, 1], 6443).into()]);
+        plan.push(desired_dns_service(&config));
         let addresses: Vec<&str> = plan
             .iter()
             .filter_map(|desired| desired.object["spec"]["clusterIP"].as_str())

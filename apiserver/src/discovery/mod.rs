@@ -26,7 +26,7 @@ use skiff_api::catalogue::{Catalogue, Resource};
 use skiff_api::untyped::Place as _;
 
 use crate::error::ApiError;
-use crate::extensions::crds::Kinds;
+use crate::extensions::crds::KindRegistry;
 use crate::extensions::resource_metrics;
 use crate::request::negotiate::{Form, Output};
 use crate::request::response::json_response;
@@ -35,15 +35,15 @@ use crate::request::response::json_response;
 pub const KUBERNETES_VERSION: &str = "v1.35.0";
 
 pub(crate) struct Discovery {
-    kinds: Arc<Kinds>,
+    kinds: Arc<KindRegistry>,
     /// The aggregated document of all groups but the core group, for one catalogue.
-    groups: Mutex<Option<(Arc<Catalogue>, Arc<Aggregated>)>>,
-    legacy: Aggregated,
+    groups_cache: Mutex<Option<(Arc<Catalogue>, Arc<AggregatedDocument>)>>,
+    core_group: AggregatedDocument,
     server_address: String,
 }
 
 /// An aggregated document with its ETag.
-struct Aggregated {
+struct AggregatedDocument {
     /// JSON without `apiVersion`. As a value it would take many times the memory.
     text: String,
     etag: String,
@@ -51,34 +51,38 @@ struct Aggregated {
 
 impl Discovery {
     /// Builds the documents. `/api` contains `server_address`.
-    pub(crate) fn new(server_address: String, kinds: Arc<Kinds>) -> Self {
-        let legacy = Aggregated::new(Catalogue::built_in(), &[""]);
-        Self { kinds, groups: Mutex::default(), legacy, server_address }
+    pub(crate) fn new(server_address: String, kinds: Arc<KindRegistry>) -> Self {
+        let legacy = AggregatedDocument::new(Catalogue::built_in(), &[""]);
+        Self { kinds, groups_cache: Mutex::default(), core_group: legacy, server_address }
     }
 
     /// The aggregated document of the kinds that are served now.
-    fn aggregated(&self, catalogue: Arc<Catalogue>) -> Arc<Aggregated> {
-        let mut groups = self.groups.lock();
-        if let Some((known, document)) = &*groups
-            && Arc::ptr_eq(known, &catalogue)
+    fn aggregated_document(&self, catalogue: Arc<Catalogue>) -> Arc<AggregatedDocument> {
+        let mut groups = self.groups_cache.lock();
+        if let Some((cached_catalogue, document)) = &*groups
+            && Arc::ptr_eq(cached_catalogue, &catalogue)
         {
             return Arc::clone(document);
         }
         let names: Vec<&str> = group_names(&catalogue).collect();
-        let document = Arc::new(Aggregated::new(&catalogue, &names));
+        let document = Arc::new(AggregatedDocument::new(&catalogue, &names));
         *groups = Some((catalogue, Arc::clone(&document)));
         document
     }
 
     /// Answers a discovery path. 404 for any other.
-    pub(crate) fn page(&self, path: &str, headers: &HeaderMap) -> Result<Response<Body>, ApiError> {
+    pub(crate) fn serve_document(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<Response<Body>, ApiError> {
         let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
         let catalogue = self.kinds.newest().catalogue;
         let value = match parts.as_slice() {
-            [] => root(&catalogue),
-            ["version"] => version(),
+            [] => root_paths_document(&catalogue),
+            ["version"] => version_document(),
             ["api"] => match Output::negotiate(headers)?.form {
-                Form::Discovery(version) => return Ok(self.legacy.respond(version, headers)),
+                Form::Discovery(version) => return Ok(self.core_group.respond(version, headers)),
                 _ => json!({
                     "kind": "APIVersions",
                     "versions": ["v1"],
@@ -87,31 +91,32 @@ impl Discovery {
             },
             ["apis"] => match Output::negotiate(headers)?.form {
                 Form::Discovery(version) => {
-                    return Ok(self.aggregated(catalogue).respond(version, headers));
+                    return Ok(self.aggregated_document(catalogue).respond(version, headers));
                 }
                 _ => {
-                    let shown = Shown::to(headers);
+                    let shown = ListedVersions::for_client(headers);
                     let groups = group_names(&catalogue);
-                    let groups = groups.map(|name| (name, versions(&catalogue, name, shown)));
+                    let groups = groups.map(|name| (name, group_versions(&catalogue, name, shown)));
                     let groups: Vec<Value> = groups
                         .filter(|(_, versions)| !versions.is_empty())
-                        .map(|(name, versions)| group(name, &versions))
+                        .map(|(name, versions)| api_group_document(name, &versions))
                         .collect();
                     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
                 }
             },
-            ["api", version] => resources(&catalogue, "", version)?,
+            ["api", version] => api_resource_list(&catalogue, "", version)?,
             ["apis", name] if group_names(&catalogue).any(|known| known == *name) => {
-                let mut shown = versions(&catalogue, name, Shown::to(headers));
+                let mut shown =
+                    group_versions(&catalogue, name, ListedVersions::for_client(headers));
                 if shown.is_empty() {
-                    shown = versions(&catalogue, name, Shown::All);
+                    shown = group_versions(&catalogue, name, ListedVersions::All);
                 }
-                let mut group = group(name, &shown);
+                let mut group = api_group_document(name, &shown);
                 group.put(&["kind"], "APIGroup");
                 group.put(&["apiVersion"], "v1");
                 group
             }
-            ["apis", group, version] => resources(&catalogue, group, version)?,
+            ["apis", group, version] => api_resource_list(&catalogue, group, version)?,
             _ => return Err(ApiError::no_such_resource()),
         };
         Ok(json_response(StatusCode::OK, Body::from(value.to_string())))
@@ -120,24 +125,24 @@ impl Discovery {
 
 /// The versions that a client sees in lists of groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shown {
+pub(crate) enum ListedVersions {
     /// Every version that is served.
     All,
     /// The versions that Kubernetes has not dropped.
-    Offered,
+    NotDropped,
 }
 
-impl Shown {
+impl ListedVersions {
     /// Recognises client-go before 1.26, and so old versions of kubectl and Helm, by
     /// `Accept: application/json, */*`. They look up the type of a manifest only in
     /// the list of groups.
-    fn to(headers: &HeaderMap) -> Self {
+    fn for_client(headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accepts = |media: &str| {
             let mut entries = accept.unwrap_or_default().split(',');
             entries.any(|entry| entry.split(';').next().unwrap_or_default().trim() == media)
         };
-        if accepts("application/json") && accepts("*/*") { Self::All } else { Self::Offered }
+        if accepts("application/json") && accepts("*/*") { Self::All } else { Self::NotDropped }
     }
 }
 
@@ -148,7 +153,11 @@ pub(crate) fn group_names(catalogue: &Catalogue) -> impl Iterator<Item = &'stati
 }
 
 /// The versions of a group, in order of preference.
-pub(crate) fn versions(catalogue: &Catalogue, group: &str, shown: Shown) -> Vec<&'static str> {
+pub(crate) fn group_versions(
+    catalogue: &Catalogue,
+    group: &str,
+    shown: ListedVersions,
+) -> Vec<&'static str> {
     if group == resource_metrics::GROUP {
         return vec![resource_metrics::VERSION];
     }
@@ -157,12 +166,12 @@ pub(crate) fn versions(catalogue: &Catalogue, group: &str, shown: Shown) -> Vec<
     versions
         .filter(|version| {
             let mut members = catalogue.members(group, version).iter();
-            shown == Shown::All || !members.any(|resource| resource.is_dropped())
+            shown == ListedVersions::All || !members.any(|resource| resource.is_dropped())
         })
         .collect()
 }
 
-fn group(name: &str, versions: &[&str]) -> Value {
+fn api_group_document(name: &str, versions: &[&str]) -> Value {
     let versions: Vec<Value> = versions
         .iter()
         .map(|version| json!({"groupVersion": format!("{name}/{version}"), "version": version}))
@@ -170,13 +179,13 @@ fn group(name: &str, versions: &[&str]) -> Value {
     json!({"name": name, "versions": versions, "preferredVersion": versions.first()})
 }
 
-fn verbs(resource: &Resource) -> &'static [&'static str] {
+fn advertised_verbs(resource: &Resource) -> &'static [&'static str] {
     if resource.is_dropped() { &[] } else { resource.verbs }
 }
 
 /// The resources of `metrics.k8s.io`. They are not stored, so the catalogue has no
 /// entries for them.
-fn measured(group: &str, version: &str) -> &'static [(&'static str, &'static str, bool)] {
+fn metrics_resources(group: &str, version: &str) -> &'static [(&'static str, &'static str, bool)] {
     if (group, version) == (resource_metrics::GROUP, resource_metrics::VERSION) {
         &resource_metrics::RESOURCES
     } else {
@@ -185,9 +194,9 @@ fn measured(group: &str, version: &str) -> &'static [(&'static str, &'static str
 }
 
 /// `APIResourceList` of one group and version.
-fn resources(catalogue: &Catalogue, group: &str, version: &str) -> Result<Value, ApiError> {
+fn api_resource_list(catalogue: &Catalogue, group: &str, version: &str) -> Result<Value, ApiError> {
     let mut list = Vec::new();
-    for (plural, kind, namespaced) in measured(group, version) {
+    for (plural, kind, namespaced) in metrics_resources(group, version) {
         list.push(json!({
             "name": plural,
             "singularName": "",
@@ -202,11 +211,11 @@ fn resources(catalogue: &Catalogue, group: &str, version: &str) -> Result<Value,
             "singularName": resource.singular,
             "namespaced": resource.namespaced,
             "kind": resource.kind,
-            "verbs": verbs(resource),
+            "verbs": advertised_verbs(resource),
         });
         add_short_names(resource, &mut entry);
         if resource.is_stored() {
-            entry.put(&["storageVersionHash"], json!(storage_hash(resource.stored())));
+            entry.put(&["storageVersionHash"], json!(storage_version_hash(resource.stored())));
         }
         list.push(entry);
         for sub in resource.subresources {
@@ -248,21 +257,21 @@ fn add_short_names(resource: &Resource, entry: &mut Value) {
     }
 }
 
-fn storage_hash(resource: &Resource) -> String {
+fn storage_version_hash(resource: &Resource) -> String {
     use base64::Engine as _;
     let digest =
         Sha256::digest(format!("{}/{}/{}", resource.group, resource.version, resource.kind));
     base64::engine::general_purpose::STANDARD.encode(&digest[..8])
 }
 
-impl Aggregated {
+impl AggregatedDocument {
     fn new(catalogue: &Catalogue, groups: &[&str]) -> Self {
         let items: Vec<Value> = groups
             .iter()
             .map(|name| {
-                let versions: Vec<Value> = versions(catalogue, name, Shown::All)
+                let versions: Vec<Value> = group_versions(catalogue, name, ListedVersions::All)
                     .into_iter()
-                    .map(|version| aggregated_version(catalogue, name, version))
+                    .map(|version| aggregated_version_entry(catalogue, name, version))
                     .collect();
                 let metadata = if name.is_empty() {
                     json!({"creationTimestamp": null})
@@ -281,15 +290,17 @@ impl Aggregated {
 
     fn respond(&self, version: &'static str, headers: &HeaderMap) -> Response<Body> {
         let quoted = format!("\"{}\"", self.etag);
-        let known = headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
-        let mut response = if known.is_some_and(|known| known.contains(&quoted)) {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-            response
-        } else {
-            let head = format!(r#"{{"apiVersion":"apidiscovery.k8s.io/{version}","#);
-            json_response(StatusCode::OK, Body::from(self.text.replacen('{', &head, 1)))
-        };
+        let if_none_match =
+            headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
+        let mut response =
+            if if_none_match.is_some_and(|client_etags| client_etags.contains(&quoted)) {
+                let mut response = Response::new(Body::empty());
+                *response.status_mut() = StatusCode::NOT_MODIFIED;
+                response
+            } else {
+                let head = format!(r#"{{"apiVersion":"apidiscovery.k8s.io/{version}","#);
+                json_response(StatusCode::OK, Body::from(self.text.replacen('{', &head, 1)))
+            };
         let media =
             format!("application/json;g=apidiscovery.k8s.io;v={version};as=APIGroupDiscoveryList");
         let headers = response.headers_mut();
@@ -304,23 +315,24 @@ impl Aggregated {
     }
 }
 
-fn aggregated_version(catalogue: &Catalogue, group: &str, version: &str) -> Value {
-    let measured = measured(group, version).iter().map(|(plural, kind_name, namespaced)| {
-        json!({
-            "resource": plural,
-            "responseKind": kind(group, version, kind_name),
-            "scope": if *namespaced { "Namespaced" } else { "Cluster" },
-            "singularResource": "",
-            "verbs": ["get", "list"],
-        })
-    });
-    let stored = catalogue.members(group, version).iter().map(|resource| {
+fn aggregated_version_entry(catalogue: &Catalogue, group: &str, version: &str) -> Value {
+    let metrics_entries =
+        metrics_resources(group, version).iter().map(|(plural, kind_name, namespaced)| {
+            json!({
+                "resource": plural,
+                "responseKind": group_version_kind(group, version, kind_name),
+                "scope": if *namespaced { "Namespaced" } else { "Cluster" },
+                "singularResource": "",
+                "verbs": ["get", "list"],
+            })
+        });
+    let catalogue_entries = catalogue.members(group, version).iter().map(|resource| {
         let mut entry = json!({
             "resource": resource.plural,
-            "responseKind": kind(resource.group, resource.version, resource.kind),
+            "responseKind": group_version_kind(resource.group, resource.version, resource.kind),
             "scope": if resource.namespaced { "Namespaced" } else { "Cluster" },
             "singularResource": resource.singular,
-            "verbs": verbs(resource),
+            "verbs": advertised_verbs(resource),
         });
         add_short_names(resource, &mut entry);
         let subresources: Vec<Value> = resource
@@ -329,7 +341,7 @@ fn aggregated_version(catalogue: &Catalogue, group: &str, version: &str) -> Valu
             .map(|sub| {
                 json!({
                     "subresource": sub.name,
-                    "responseKind": kind(sub.group, sub.version, sub.kind),
+                    "responseKind": group_version_kind(sub.group, sub.version, sub.kind),
                     "verbs": sub.verbs,
                 })
             })
@@ -339,15 +351,15 @@ fn aggregated_version(catalogue: &Catalogue, group: &str, version: &str) -> Valu
         }
         entry
     });
-    let resources: Vec<Value> = measured.chain(stored).collect();
+    let resources: Vec<Value> = metrics_entries.chain(catalogue_entries).collect();
     json!({"version": version, "freshness": "Current", "resources": resources})
 }
 
-fn kind(group: &str, version: &str, kind: &str) -> Value {
+fn group_version_kind(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
-fn root(catalogue: &Catalogue) -> Value {
+fn root_paths_document(catalogue: &Catalogue) -> Value {
     let mut paths: Vec<String> = [
         "/api",
         "/api/v1",
@@ -364,7 +376,7 @@ fn root(catalogue: &Catalogue) -> Value {
     .into();
     for name in group_names(catalogue) {
         paths.push(format!("/apis/{name}"));
-        let versions = versions(catalogue, name, Shown::All).into_iter();
+        let versions = group_versions(catalogue, name, ListedVersions::All).into_iter();
         paths.extend(versions.map(|version| format!("/apis/{name}/{version}")));
     }
     paths.sort();
@@ -372,7 +384,7 @@ fn root(catalogue: &Catalogue) -> Value {
 }
 
 /// `/version`.
-fn version() -> Value {
+fn version_document() -> Value {
     json!({
         "major": "1",
         "minor": "35",
@@ -382,12 +394,12 @@ fn version() -> Value {
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "",
         "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, platform()),
+        "platform": format!("{}/{}", std::env::consts::OS, go_architecture()),
     })
 }
 
 /// Go's name for the architecture, which clients compare.
-fn platform() -> &'static str {
+fn go_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -400,13 +412,13 @@ mod tests {
     use super::*;
     use http_body_util::BodyExt as _;
 
-    async fn get(path: &str, accept: &str) -> (u16, Value) {
+    async fn get_document(path: &str, accept: &str) -> (u16, Value) {
         let store = skiff_store::Store::memory().await.unwrap();
-        let kinds = Arc::new(Kinds::new(store));
+        let kinds = Arc::new(KindRegistry::new(store));
         let discovery = Discovery::new("10.0.0.1:6443".to_owned(), kinds);
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, accept.parse().unwrap());
-        match discovery.page(path, &headers) {
+        match discovery.serve_document(path, &headers) {
             Ok(response) => {
                 let code = response.status().as_u16();
                 let bytes = response.into_body().collect().await.unwrap().to_bytes();
@@ -416,41 +428,45 @@ mod tests {
         }
     }
 
-    const KUBECTL_1_25: &str = "application/json, */*";
+    const KUBECTL_1_25_ACCEPT: &str = "application/json, */*";
 
     /// Looks up kinds as Python's dynamic client does: in every version of every
     /// group of the plain list.
     #[tokio::test]
     async fn a_name_matches_one_kind() {
-        let (_, list) = get("/apis", "application/json").await;
-        let mut found = std::collections::HashMap::<String, Vec<String>>::new();
+        let (_, list) = get_document("/apis", "application/json").await;
+        let mut versions_by_kind = std::collections::HashMap::<String, Vec<String>>::new();
         for group in list["groups"].as_array().unwrap() {
             for version in group["versions"].as_array().unwrap() {
                 let version = version["groupVersion"].as_str().unwrap();
-                let (_, list) = get(&format!("/apis/{version}"), "application/json").await;
+                let (_, list) = get_document(&format!("/apis/{version}"), "application/json").await;
                 for resource in list["resources"].as_array().unwrap() {
                     if !resource["name"].as_str().unwrap().contains('/') {
                         let kind = resource["kind"].as_str().unwrap().to_owned();
-                        found.entry(kind).or_default().push(version.to_owned());
+                        versions_by_kind.entry(kind).or_default().push(version.to_owned());
                     }
                 }
             }
         }
-        let several: Vec<_> = found.iter().filter(|(_, versions)| versions.len() > 1).collect();
+        let several: Vec<_> =
+            versions_by_kind.iter().filter(|(_, versions)| versions.len() > 1).collect();
         // Upstream has both versions of the autoscaler.
         let autoscaler = (
             "HorizontalPodAutoscaler".to_owned(),
             vec!["autoscaling/v2".to_owned(), "autoscaling/v1".to_owned()],
         );
         assert_eq!(several, [(&autoscaler.0, &autoscaler.1)]);
-        assert!(found.contains_key("Deployment") && found.contains_key("PodPreset"));
+        assert!(
+            versions_by_kind.contains_key("Deployment")
+                && versions_by_kind.contains_key("PodPreset")
+        );
     }
 
     #[tokio::test]
     async fn kubectl_apply_finds_dropped_versions() {
         let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-        let (_, old) = get("/apis", KUBECTL_1_25).await;
-        let (_, new) = get("/apis", aggregated).await;
+        let (_, old) = get_document("/apis", KUBECTL_1_25_ACCEPT).await;
+        let (_, new) = get_document("/apis", aggregated).await;
         let group = |list: &Value, name| {
             list.as_array().unwrap().iter().find(|g| g["name"] == name).cloned()
         };
@@ -465,22 +481,22 @@ mod tests {
         let resources = extensions["versions"][0]["resources"].as_array().unwrap();
         assert!(resources.iter().any(|r| r["responseKind"]["kind"] == "Deployment"));
         assert!(resources.iter().all(|r| r["verbs"] == json!([])));
-        let (code, alone) = get("/apis/extensions", "application/json").await;
+        let (code, alone) = get_document("/apis/extensions", "application/json").await;
         assert_eq!((code, &alone["preferredVersion"]["version"]), (200, &json!("v1beta1")));
     }
 
     #[tokio::test]
     async fn both_formats_have_the_same_resources() {
         let aggregated = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-        let (_, all) = get("/apis", aggregated).await;
+        let (_, all) = get_document("/apis", aggregated).await;
         assert_eq!(all["apiVersion"], "apidiscovery.k8s.io/v2");
-        let (_, old) = get("/apis", KUBECTL_1_25).await;
+        let (_, old) = get_document("/apis", KUBECTL_1_25_ACCEPT).await;
         assert_eq!(old["groups"].as_array().unwrap().len(), all["items"].as_array().unwrap().len());
         for item in all["items"].as_array().unwrap() {
             let group = item["metadata"]["name"].as_str().unwrap();
             for version in item["versions"].as_array().unwrap() {
                 let path = format!("/apis/{group}/{}", version["version"].as_str().unwrap());
-                let (code, list) = get(&path, "application/json").await;
+                let (code, list) = get_document(&path, "application/json").await;
                 assert_eq!(code, 200, "{path}");
                 let plain = |name: &str| !name.contains('/');
                 let names = list["resources"]
@@ -496,9 +512,9 @@ mod tests {
     #[tokio::test]
     async fn unknown_paths_are_not_found() {
         for path in ["/apis/nope", "/apis/apps/v9", "/api/v9", "/nope"] {
-            assert_eq!(get(path, "application/json").await.0, 404, "{path}");
+            assert_eq!(get_document(path, "application/json").await.0, 404, "{path}");
         }
-        let (_, version) = get("/version", "application/json").await;
+        let (_, version) = get_document("/version", "application/json").await;
         assert!(version["gitVersion"].as_str().unwrap().starts_with("v1.35."));
     }
 }

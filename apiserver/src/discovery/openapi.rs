@@ -22,14 +22,14 @@ use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::Mutex;
 
 use crate::error::ApiError;
-use crate::extensions::crds::Kinds;
+use crate::extensions::crds::KindRegistry;
 use crate::request::info::param;
 use crate::request::negotiate::accepts_gzip;
 use crate::request::response::json_response;
 
 /// Size of the pieces in which a document is decompressed for a client that does
 /// not accept gzip.
-const PIECE: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Document {
@@ -45,57 +45,60 @@ enum Document {
 
 /// Cache of generated documents. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Documents {
-    kinds: Arc<Kinds>,
+pub(crate) struct OpenApiDocuments {
+    kinds: Arc<KindRegistry>,
     /// Compressed documents with their hashes. Only the newest one of each is kept.
     cache: Arc<RwLock<HashMap<Document, (String, Bytes)>>>,
     /// Held while a document is generated.
     generating: Arc<Mutex<()>>,
 }
 
-impl Documents {
+impl OpenApiDocuments {
     /// The documents about these kinds.
-    pub(crate) fn new(kinds: Arc<Kinds>) -> Self {
+    pub(crate) fn new(kinds: Arc<KindRegistry>) -> Self {
         Self { kinds, cache: Arc::default(), generating: Arc::default() }
     }
 
     /// Answers `/openapi/…`, `None` for any other path.
-    pub(crate) async fn page(
+    pub(crate) async fn serve_document(
         &self,
         path: &str,
         query: &str,
         headers: &HeaderMap,
     ) -> Result<Option<Response<Body>>, ApiError> {
-        let Some(rest) = path.strip_prefix("/openapi/") else { return Ok(None) };
+        let Some(document_path) = path.strip_prefix("/openapi/") else { return Ok(None) };
         let catalogue = self.kinds.newest().catalogue;
-        let document = find(&catalogue, rest, headers).ok_or_else(ApiError::no_such_resource)?;
-        let hash = document.hash(&catalogue);
-        let tag = format!("\"{hash}\"");
-        let known = headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
-        let mut response = if known.is_some_and(|known| known.contains(&tag)) {
+        let document = document_for_path(&catalogue, document_path, headers)
+            .ok_or_else(ApiError::no_such_resource)?;
+        let hash = document.content_hash(&catalogue);
+        let etag = format!("\"{hash}\"");
+        let if_none_match =
+            headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok());
+        let mut response = if if_none_match.is_some_and(|client_etags| client_etags.contains(&etag))
+        {
             let mut response = Response::new(Body::empty());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             response
         } else {
-            let compressed = self.compressed(document, &hash, catalogue).await?;
+            let compressed = self.get_or_generate(document, &hash, catalogue).await?;
             if accepts_gzip(headers) {
                 let mut response = json_response(StatusCode::OK, Body::from(compressed));
                 let gzip = HeaderValue::from_static("gzip");
                 response.headers_mut().insert(header::CONTENT_ENCODING, gzip);
                 response
             } else {
-                json_response(StatusCode::OK, plain(compressed))
+                json_response(StatusCode::OK, decompressing_body(compressed))
             }
         };
         let headers = response.headers_mut();
         if document == Document::V2Protobuf {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(openapi::V2_PROTOBUF));
         }
-        if let Ok(tag) = HeaderValue::from_str(&tag) {
+        if let Ok(tag) = HeaderValue::from_str(&etag) {
             headers.insert(header::ETAG, tag);
         }
         headers.insert(header::VARY, HeaderValue::from_static("Accept, Accept-Encoding"));
-        if param(query, "hash").is_some_and(|asked| asked == hash) {
+        if param(query, "hash").is_some_and(|requested_hash| requested_hash == hash) {
             let forever = HeaderValue::from_static("public, max-age=31536000, immutable");
             headers.insert(header::CACHE_CONTROL, forever);
         }
@@ -103,18 +106,18 @@ impl Documents {
     }
 
     /// The compressed document, generated if it is not cached.
-    async fn compressed(
+    async fn get_or_generate(
         &self,
         document: Document,
         hash: &str,
         catalogue: Arc<Catalogue>,
     ) -> Result<Bytes, ApiError> {
-        let broken = || ApiError::internal("the document could not be made");
-        if let Some(bytes) = self.cached(document, hash) {
+        let generation_failed = || ApiError::internal("the document could not be made");
+        if let Some(bytes) = self.get_cached(document, hash) {
             return Ok(bytes);
         }
         let lock = Arc::clone(&self.generating).lock_owned().await;
-        if let Some(bytes) = self.cached(document, hash) {
+        if let Some(bytes) = self.get_cached(document, hash) {
             return Ok(bytes);
         }
         let documents = self.clone();
@@ -131,12 +134,15 @@ impl Documents {
             drop(lock);
             generated
         });
-        generated.await.map_err(|_| broken())?.ok_or_else(broken)
+        generated.await.map_err(|_| generation_failed())?.ok_or_else(generation_failed)
     }
 
-    fn cached(&self, document: Document, hash: &str) -> Option<Bytes> {
+    fn get_cached(&self, document: Document, hash: &str) -> Option<Bytes> {
         let cache = self.cache.read();
-        cache.get(&document).filter(|(known, _)| known == hash).map(|(_, bytes)| bytes.clone())
+        cache
+            .get(&document)
+            .filter(|(cached_hash, _)| cached_hash == hash)
+            .map(|(_, bytes)| bytes.clone())
     }
 }
 
@@ -145,15 +151,15 @@ impl Document {
     fn generate(self, catalogue: &Catalogue) -> Option<Bytes> {
         // Serde writes a few bytes at a time, and each write would run the compressor.
         let mut gzip = BufWriter::new(GzEncoder::new(Vec::new(), Compression::default()));
-        let json = |gzip: &mut BufWriter<GzEncoder<Vec<u8>>>, value: &Value| {
+        let write_json = |gzip: &mut BufWriter<GzEncoder<Vec<u8>>>, value: &Value| {
             serde_json::to_writer(gzip, value)
         };
         match self {
-            Self::V2 => json(&mut gzip, &openapi::v2(catalogue)).ok()?,
+            Self::V2 => write_json(&mut gzip, &openapi::v2(catalogue)).ok()?,
             Self::V2Protobuf => gzip.write_all(&openapi::v2_protobuf(catalogue)).ok()?,
-            Self::Index => json(&mut gzip, &openapi::v3_index(catalogue)).ok()?,
+            Self::Index => write_json(&mut gzip, &openapi::v3_index(catalogue)).ok()?,
             Self::V3(group, version) => {
-                json(&mut gzip, &openapi::v3(catalogue, group, version)?).ok()?
+                write_json(&mut gzip, &openapi::v3(catalogue, group, version)?).ok()?
             }
         }
         // A boxed slice drops the excess capacity of the encoder's buffer.
@@ -161,7 +167,7 @@ impl Document {
     }
 
     /// Hash of the document's content.
-    fn hash(self, catalogue: &Catalogue) -> String {
+    fn content_hash(self, catalogue: &Catalogue) -> String {
         match self {
             Self::V3(group, version) => openapi::v3_hash(catalogue, group, version),
             Self::V2 | Self::V2Protobuf | Self::Index => openapi::hash_of_all(catalogue),
@@ -170,19 +176,19 @@ impl Document {
 }
 
 /// A body that is decompressed while the client reads it.
-fn plain(compressed: Bytes) -> Body {
+fn decompressing_body(compressed: Bytes) -> Body {
     let decoder = GzDecoder::new(compressed.reader());
     Body::from_stream(futures::stream::unfold(decoder, |mut decoder| async move {
-        let mut piece = Vec::with_capacity(PIECE);
-        match decoder.by_ref().take(PIECE as u64).read_to_end(&mut piece) {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        match decoder.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk) {
             Ok(0) => None,
-            Ok(_) => Some((Ok(Bytes::from(piece)), decoder)),
+            Ok(_) => Some((Ok(Bytes::from(chunk)), decoder)),
             Err(error) => Some((Err(error), decoder)),
         }
     }))
 }
 
-fn find(catalogue: &Catalogue, path: &str, headers: &HeaderMap) -> Option<Document> {
+fn document_for_path(catalogue: &Catalogue, path: &str, headers: &HeaderMap) -> Option<Document> {
     let accept =
         headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (group, version) = match path.split('/').collect::<Vec<_>>().as_slice() {
@@ -204,63 +210,66 @@ mod tests {
 
     use super::*;
 
-    async fn documents() -> Documents {
+    async fn empty_document_cache() -> OpenApiDocuments {
         let store = skiff_store::Store::memory().await.unwrap();
-        Documents::new(Arc::new(Kinds::new(store)))
+        OpenApiDocuments::new(Arc::new(KindRegistry::new(store)))
     }
 
     #[test]
     fn only_served_versions_have_documents() {
         let mut headers = HeaderMap::new();
-        assert_eq!(find(Catalogue::built_in(), "v2", &headers), Some(Document::V2));
-        assert_eq!(find(Catalogue::built_in(), "v3", &headers), Some(Document::Index));
+        assert_eq!(document_for_path(Catalogue::built_in(), "v2", &headers), Some(Document::V2));
+        assert_eq!(document_for_path(Catalogue::built_in(), "v3", &headers), Some(Document::Index));
         assert_eq!(
-            find(Catalogue::built_in(), "v3/api/v1", &headers),
+            document_for_path(Catalogue::built_in(), "v3/api/v1", &headers),
             Some(Document::V3("", "v1"))
         );
         assert_eq!(
-            find(Catalogue::built_in(), "v3/apis/apps/v1", &headers),
+            document_for_path(Catalogue::built_in(), "v3/apis/apps/v1", &headers),
             Some(Document::V3("apps", "v1"))
         );
         for path in ["v3/api/v2", "v3/apis/nope/v1", "v3/apis/apps", "v4", ""] {
-            assert_eq!(find(Catalogue::built_in(), path, &headers), None, "{path}");
+            assert_eq!(document_for_path(Catalogue::built_in(), path, &headers), None, "{path}");
         }
         headers.insert(header::ACCEPT, HeaderValue::from_static(openapi::V2_PROTOBUF));
-        assert_eq!(find(Catalogue::built_in(), "v2", &headers), Some(Document::V2Protobuf));
+        assert_eq!(
+            document_for_path(Catalogue::built_in(), "v2", &headers),
+            Some(Document::V2Protobuf)
+        );
     }
 
     #[tokio::test]
     async fn known_etags_get_not_modified() {
-        let documents = documents().await;
+        let documents = empty_document_cache().await;
         let mut headers = HeaderMap::new();
-        let first = documents.page("/openapi/v3", "", &headers).await.unwrap().unwrap();
+        let first = documents.serve_document("/openapi/v3", "", &headers).await.unwrap().unwrap();
         headers.insert(header::IF_NONE_MATCH, first.headers()[header::ETAG].clone());
-        let again = documents.page("/openapi/v3", "", &headers).await.unwrap().unwrap();
+        let again = documents.serve_document("/openapi/v3", "", &headers).await.unwrap().unwrap();
         assert_eq!(again.status(), StatusCode::NOT_MODIFIED);
-        assert!(documents.page("/apis", "", &headers).await.unwrap().is_none());
+        assert!(documents.serve_document("/apis", "", &headers).await.unwrap().is_none());
     }
 
     #[tokio::test]
     async fn plain_and_gzip_share_one_cached_document() {
-        let documents = documents().await;
+        let documents = empty_document_cache().await;
         let path = "/openapi/v3/apis/policy/v1";
         let read = async |headers: &HeaderMap| {
-            let page = documents.page(path, "", headers).await.unwrap().unwrap();
+            let page = documents.serve_document(path, "", headers).await.unwrap().unwrap();
             let encoded = page.headers().contains_key(header::CONTENT_ENCODING);
             (encoded, page.into_body().collect().await.unwrap().to_bytes())
         };
         let (encoded, plain) = read(&HeaderMap::new()).await;
         assert!(!encoded);
-        let made: Value = serde_json::from_slice(&plain).unwrap();
-        assert_eq!(made, openapi::v3(Catalogue::built_in(), "policy", "v1").unwrap());
+        let served: Value = serde_json::from_slice(&plain).unwrap();
+        assert_eq!(served, openapi::v3(Catalogue::built_in(), "policy", "v1").unwrap());
 
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         let (encoded, compressed) = read(&headers).await;
         assert!(encoded && compressed.len() < plain.len() / 3);
-        let mut back = Vec::new();
-        GzDecoder::new(&compressed[..]).read_to_end(&mut back).unwrap();
-        assert_eq!(back, plain);
+        let mut decompressed = Vec::new();
+        GzDecoder::new(&compressed[..]).read_to_end(&mut decompressed).unwrap();
+        assert_eq!(decompressed, plain);
         assert_eq!(documents.cache.read().len(), 1);
     }
 }

@@ -11,65 +11,67 @@ use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items, text};
 
 use crate::error::ApiError;
-use crate::extensions::service_client::InvalidAnswer::{self, Rule};
-use crate::extensions::service_client::{ServiceClient, target};
+use crate::extensions::service_client::InvalidWebhookResponse::{self, Rule};
+use crate::extensions::service_client::{ServiceClient, parse_client_config};
 
 /// Time-out of a conversion, as upstream.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const GROUP: &str = "apiextensions.k8s.io";
 
 /// Converts objects to `desired`, such as `example.com/v2`, with the webhook of
 /// `spec.conversion` of their CustomResourceDefinition. Objects that have that version
 /// already are not sent.
-pub(crate) async fn convert(
+pub(crate) async fn convert_objects(
     services: &ServiceClient,
     conversion: &Value,
     desired: &str,
     mut objects: Vec<Value>,
 ) -> Result<Vec<Value>, ApiError> {
-    let (sent, places): (Vec<Value>, Vec<usize>) = (objects.iter().enumerate())
+    let (sent, original_indices): (Vec<Value>, Vec<usize>) = (objects.iter().enumerate())
         .filter(|(_, object)| object["apiVersion"] != desired)
-        .map(|(place, object)| (object.clone(), place))
+        .map(|(index, object)| (object.clone(), index))
         .unzip();
     let Some(first) = sent.first() else { return Ok(objects) };
     let kind = format!("{}, Kind={}", text(&first["apiVersion"]), text(&first["kind"]));
     let failed = |why: &dyn std::fmt::Display| {
         let why = format!("conversion webhook for {kind} failed: {why}");
         tracing::info!(why, "objects cannot be converted");
-        ApiError::internal(why).by_webhook()
+        ApiError::internal(why).caused_by_webhook()
     };
     let webhook = &conversion["webhook"];
-    let version = review_version(&webhook["conversionReviewVersions"]).ok_or_else(|| {
+    let version = choose_review_version(&webhook["conversionReviewVersions"]).ok_or_else(|| {
         failed(&"webhook does not accept known ConversionReview versions (v1, v1beta1)")
     })?;
-    let (server, path) = target(&webhook["clientConfig"]).map_err(|error| failed(&error))?;
-    let client = services.client(&server).map_err(|error| failed(&error))?;
+    let (server, path) =
+        parse_client_config(&webhook["clientConfig"]).map_err(|error| failed(&error))?;
+    let client = services.client_for_server(&server).map_err(|error| failed(&error))?;
     let uid = uuid::Uuid::new_v4().to_string();
     let review = json!({
         "kind": "ConversionReview",
         "apiVersion": format!("{GROUP}/{version}"),
         "request": { "uid": uid, "desiredAPIVersion": desired, "objects": sent },
     });
-    let answer = client.post(&path, &review, TIMEOUT).await;
+    let answer = client.post_review(&path, &review, CONVERSION_TIMEOUT).await;
     let answer = answer.map_err(|error| failed(&error))?;
-    let converted = read(answer, version, &uid).map_err(|error| failed(&error))?;
+    let converted =
+        parse_converted_objects(answer, version, &uid).map_err(|error| failed(&error))?;
     if converted.len() != sent.len() {
         let got = converted.len();
         let expected = sent.len();
         return Err(failed(&format!("it returned {got} objects, expected {expected}")));
     }
     for ((index, new), old) in converted.into_iter().enumerate().zip(&sent) {
-        let new = check(new, old, desired).map_err(|why| {
+        let new = validate_converted_object(new, old, desired).map_err(|why| {
             failed(&format!("it returned an invalid converted object at index {index}: {why}"))
         })?;
-        objects[places[index]] = new;
+        objects[original_indices[index]] = new;
     }
     Ok(objects)
 }
 
 /// The first known version in `conversionReviewVersions`.
-fn review_version(accepted: &Value) -> Option<&'static str> {
+fn choose_review_version(accepted: &Value) -> Option<&'static str> {
     let known = |version: &Value| ["v1", "v1beta1"].into_iter().find(|known| version == known);
     items(accepted).iter().find_map(known)
 }
@@ -99,7 +101,11 @@ struct Outcome {
 
 /// The objects in an answer to the review `uid`. Answers in `v1beta1` are checked less
 /// strictly, as upstream.
-pub(crate) fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>, InvalidAnswer> {
+pub(crate) fn parse_converted_objects(
+    answer: Value,
+    version: &str,
+    uid: &str,
+) -> Result<Vec<Value>, InvalidWebhookResponse> {
     let review: Review = serde_json::from_value(answer)?;
     let response = review.response.ok_or_else(|| Rule("no response provided".into()))?;
     if version == "v1" {
@@ -112,22 +118,24 @@ pub(crate) fn read(answer: Value, version: &str, uid: &str) -> Result<Vec<Value>
         }
         let got = response.uid.unwrap_or_default();
         if got != uid {
-            return Err(InvalidAnswer::Uid { expected: uid.into(), got });
+            return Err(InvalidWebhookResponse::Uid { expected: uid.into(), got });
         }
     }
     let status = response.result.status.unwrap_or_default();
     if status != "Success" {
         let message = response.result.message.filter(|message| !message.is_empty());
-        return Err(Rule(
-            message
-                .unwrap_or_else(|| format!("response.result.status was '{status}', not 'Success'")),
-        ));
+        let default_message = || format!("response.result.status was '{status}', not 'Success'");
+        return Err(Rule(message.unwrap_or_else(default_message)));
     }
     Ok(response.converted_objects.unwrap_or_default())
 }
 
 /// Checks one converted object, and restores its metadata.
-pub(crate) fn check(mut new: Value, old: &Value, desired: &str) -> Result<Value, InvalidAnswer> {
+pub(crate) fn validate_converted_object(
+    mut new: Value,
+    old: &Value,
+    desired: &str,
+) -> Result<Value, InvalidWebhookResponse> {
     let version = text(&new["apiVersion"]);
     let kind = text(&new["kind"]);
     if version != desired {
@@ -183,7 +191,7 @@ mod tests {
             skiff_api::patch::apply_merge(&mut new, &change);
             new
         };
-        let checked = check(new(json!({})), &old, "e.com/v2").unwrap();
+        let checked = validate_converted_object(new(json!({})), &old, "e.com/v2").unwrap();
         let metadata = json!({"name": "a", "uid": "u", "generation": 3, "annotations": {"c": "d"}});
         assert_eq!(checked["metadata"], metadata);
         let cases = [
@@ -195,7 +203,8 @@ mod tests {
             (json!({"metadata": null}), "no metadata"),
         ];
         for (change, expected) in cases {
-            let why = check(new(change), &old, "e.com/v2").unwrap_err().to_string();
+            let why =
+                validate_converted_object(new(change), &old, "e.com/v2").unwrap_err().to_string();
             assert!(why.contains(expected), "{why}");
         }
     }
@@ -204,8 +213,14 @@ mod tests {
     fn answers_are_checked() {
         let answer = |response: Value| json!({"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1", "response": response});
         let good = json!({"uid": "u", "result": {"status": "Success"}, "convertedObjects": [{}]});
-        assert_eq!(read(answer(good.clone()), "v1", "u").unwrap(), vec![json!({})]);
-        assert_eq!(read(json!({"response": good}), "v1beta1", "v").unwrap(), vec![json!({})]);
+        assert_eq!(
+            parse_converted_objects(answer(good.clone()), "v1", "u").unwrap(),
+            vec![json!({})]
+        );
+        assert_eq!(
+            parse_converted_objects(json!({"response": good}), "v1beta1", "v").unwrap(),
+            vec![json!({})]
+        );
         let failed = json!({"uid": "u", "result": {"status": "Failed", "message": "no way"}});
         let cases = [
             (answer(Value::Null), "no response provided"),
@@ -216,7 +231,7 @@ mod tests {
             (json!("garbage"), "invalid type"),
         ];
         for (answer, expected) in cases {
-            let why = read(answer, "v1", "u").unwrap_err().to_string();
+            let why = parse_converted_objects(answer, "v1", "u").unwrap_err().to_string();
             assert!(why.contains(expected), "{why}");
         }
     }

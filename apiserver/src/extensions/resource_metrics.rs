@@ -20,7 +20,7 @@ use crate::error::{ApiError, internal};
 use crate::request::info::RequestInfo;
 use crate::request::response::json_response;
 use crate::stored::{Objects, decode, labels, object_keys};
-use crate::stream::{Streams, node_of};
+use crate::stream::{Streams, node_of_pod};
 
 pub(crate) const GROUP: &str = "metrics.k8s.io";
 pub(crate) const VERSION: &str = "v1beta1";
@@ -29,29 +29,29 @@ pub(crate) const RESOURCES: [(&str, &str, bool); 2] =
     [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)];
 
 /// Number of agents queried at once.
-const CONCURRENCY: usize = 64;
+const MAX_CONCURRENT_AGENTS: usize = 64;
 /// Time-out for one agent, which measures for a second.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Greatest length of an agent's summary in bytes.
-const MAX_SUMMARY: usize = 16 << 20;
+const MAX_SUMMARY_BYTES: usize = 16 << 20;
 
 /// Answers an authorized request for `metrics.k8s.io`.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     streams: &Streams,
     objects: &Objects,
     info: &RequestInfo,
     query: &str,
 ) -> Result<Response<Body>, ApiError> {
-    let known = RESOURCES.iter().find(|(plural, ..)| *plural == info.resource);
-    let known = known.filter(|(.., namespaced)| *namespaced || info.namespace.is_empty());
-    let Some((_, kind, _)) = known.filter(|_| info.api_version == VERSION) else {
+    let resource = RESOURCES.iter().find(|(plural, ..)| *plural == info.resource);
+    let resource = resource.filter(|(.., namespaced)| *namespaced || info.namespace.is_empty());
+    let Some((_, kind, _)) = resource.filter(|_| info.api_version == VERSION) else {
         return Err(ApiError::no_such_resource());
     };
     if !matches!(info.verb, "get" | "list") || !info.subresource.is_empty() {
         return Err(ApiError::method_not_allowed());
     }
-    let measured = select(objects, info, query)?;
-    let summaries = summaries(streams, nodes_of(info, &measured)).await;
+    let measured = select_objects(objects, info, query)?;
+    let summaries = fetch_summaries(streams, nodes_to_query(info, &measured)).await;
     let items: Vec<Value> = measured
         .iter()
         .filter_map(|object| match *kind {
@@ -72,14 +72,18 @@ pub(crate) async fn answer(
 }
 
 /// The nodes or pods that a request selects. Only those with matching labels are parsed.
-fn select(objects: &Objects, info: &RequestInfo, query: &str) -> Result<Vec<Value>, ApiError> {
-    let given = |name: &str| {
+fn select_objects(
+    objects: &Objects,
+    info: &RequestInfo,
+    query: &str,
+) -> Result<Vec<Value>, ApiError> {
+    let query_parameter = |name: &str| {
         let pair = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);
         pair.unwrap_or_default().1
     };
     let invalid = |error: SelectorError| ApiError::bad_request(error.to_string());
-    let labels = LabelSelector::parse(&given("labelSelector")).map_err(invalid)?;
-    let fields = FieldSelector::parse(&given("fieldSelector")).map_err(invalid)?;
+    let labels = LabelSelector::parse(&query_parameter("labelSelector")).map_err(invalid)?;
+    let fields = FieldSelector::parse(&query_parameter("fieldSelector")).map_err(invalid)?;
     let kind = skiff_api::catalogue::find("", "v1", &info.resource);
     let kind = kind.ok_or_else(ApiError::no_such_resource)?;
     let has_fields = |object: &Value| {
@@ -95,52 +99,55 @@ fn select(objects: &Objects, info: &RequestInfo, query: &str) -> Result<Vec<Valu
         _ => object_keys::range("", kind.plural, &info.namespace),
     };
     let snapshot = objects.store().snapshot();
-    let labelled = snapshot.range(&range).filter(|entry| labels::selects(&labels, entry));
+    let labelled =
+        snapshot.range(&range).filter(|entry| labels::selector_matches_entry(&labels, entry));
     Ok(labelled.filter_map(|entry| decode(entry)).filter(has_name).filter(has_fields).collect())
 }
 
 /// The summaries of all nodes that answer in time, by node.
-async fn summaries(streams: &Streams, nodes: Vec<String>) -> BTreeMap<String, Value> {
+async fn fetch_summaries(streams: &Streams, nodes: Vec<String>) -> BTreeMap<String, Value> {
     futures::stream::iter(nodes)
-        .map(async |node| match tokio::time::timeout(TIMEOUT, summary(streams, &node)).await {
-            Ok(Ok(summary)) => Some((node, summary)),
-            Ok(Err(error)) => {
-                tracing::debug!(node, error = error.message, "no metrics from node");
-                None
-            }
-            Err(_) => {
-                tracing::debug!(node, "no metrics from node in time");
-                None
+        .map(async |node| {
+            match tokio::time::timeout(AGENT_TIMEOUT, fetch_summary(streams, &node)).await {
+                Ok(Ok(summary)) => Some((node, summary)),
+                Ok(Err(error)) => {
+                    tracing::debug!(node, error = error.message, "no metrics from node");
+                    None
+                }
+                Err(_) => {
+                    tracing::debug!(node, "no metrics from node in time");
+                    None
+                }
             }
         })
-        .buffer_unordered(CONCURRENCY)
+        .buffer_unordered(MAX_CONCURRENT_AGENTS)
         .filter_map(std::future::ready)
         .collect()
         .await
 }
 
-async fn summary(streams: &Streams, node: &str) -> Result<Value, ApiError> {
+async fn fetch_summary(streams: &Streams, node: &str) -> Result<Value, ApiError> {
     let response = streams.get_from_agent(node, "/stats/summary?only_cpu_and_memory=true").await?;
-    let body = Limited::new(response.into_body(), MAX_SUMMARY).collect().await;
+    let body = Limited::new(response.into_body(), MAX_SUMMARY_BYTES).collect().await;
     let body = body.map_err(internal)?.to_bytes();
     serde_json::from_slice(&body).map_err(internal)
 }
 
 /// The nodes whose agents measure these objects.
-fn nodes_of(info: &RequestInfo, objects: &[Value]) -> Vec<String> {
+fn nodes_to_query(info: &RequestInfo, objects: &[Value]) -> Vec<String> {
     let name = |object: &Value| match info.resource.as_str() {
         "nodes" => object["metadata"]["name"].as_str().map(str::to_owned),
-        _ => node_of(object).map(str::to_owned),
+        _ => node_of_pod(object).map(str::to_owned),
     };
     let names: std::collections::BTreeSet<String> = objects.iter().filter_map(name).collect();
     names.into_iter().collect()
 }
 
 /// The common fields of NodeMetrics and PodMetrics.
-fn metrics(kind: &str, object: &Value, stats: &Value) -> Value {
-    let at = &stats["cpu"]["time"];
+fn common_metrics_fields(kind: &str, object: &Value, stats: &Value) -> Value {
+    let measured_at = &stats["cpu"]["time"];
     let meta = &object["metadata"];
-    let mut metadata = json!({"name": meta["name"], "creationTimestamp": at});
+    let mut metadata = json!({"name": meta["name"], "creationTimestamp": measured_at});
     for key in ["namespace", "labels"] {
         if !meta[key].is_null() {
             metadata.put(&[key], meta[key].clone());
@@ -150,7 +157,7 @@ fn metrics(kind: &str, object: &Value, stats: &Value) -> Value {
         "kind": kind,
         "apiVersion": format!("{GROUP}/{VERSION}"),
         "metadata": metadata,
-        "timestamp": at,
+        "timestamp": measured_at,
         // An agent of an earlier version does not report it.
         "window": stats["window"].as_str().unwrap_or("1s"),
     })
@@ -158,28 +165,30 @@ fn metrics(kind: &str, object: &Value, stats: &Value) -> Value {
 
 fn node_metrics(node: &Value, summaries: &BTreeMap<String, Value>) -> Option<Value> {
     let stats = &summaries.get(node["metadata"]["name"].as_str()?)?["node"];
-    let mut metrics = metrics("NodeMetrics", node, stats);
-    metrics.put(&["usage"], usage(stats)?);
+    let mut metrics = common_metrics_fields("NodeMetrics", node, stats);
+    metrics.put(&["usage"], cpu_and_memory_usage(stats)?);
     Some(metrics)
 }
 
 fn pod_metrics(pod: &Value, summaries: &BTreeMap<String, Value>) -> Option<Value> {
-    let summary = summaries.get(node_of(pod)?)?;
+    let summary = summaries.get(node_of_pod(pod)?)?;
     let mut pods = summary["pods"].as_array()?.iter();
     let stats = pods.find(|stats| stats["podRef"]["uid"] == pod["metadata"]["uid"])?;
-    let mut metrics = metrics("PodMetrics", pod, stats);
+    let mut metrics = common_metrics_fields("PodMetrics", pod, stats);
     let containers = stats["containers"].as_array()?.iter();
     metrics.put(
         &["containers"],
         containers
-            .filter_map(|one| Some(json!({"name": one["name"], "usage": usage(one)?})))
+            .filter_map(|container| {
+                Some(json!({"name": container["name"], "usage": cpu_and_memory_usage(container)?}))
+            })
             .collect::<Value>(),
     );
     Some(metrics)
 }
 
 /// Usage in nanocores and KiB, as in metrics-server.
-fn usage(stats: &Value) -> Option<Value> {
+fn cpu_and_memory_usage(stats: &Value) -> Option<Value> {
     let cpu = stats["cpu"]["usageNanoCores"].as_u64()?;
     let memory = stats["memory"]["workingSetBytes"].as_u64()?;
     Some(json!({"cpu": format!("{cpu}n"), "memory": format!("{}Ki", memory >> 10)}))
@@ -201,7 +210,10 @@ mod tests {
         pod["containers"] = json!([web, {"name": "just started"}]);
         let summaries =
             BTreeMap::from([("n1".to_owned(), json!({"node": used(7, 4096), "pods": [pod]}))]);
-        assert_eq!(metrics("x", &json!({}), &json!({"window": "15s"}))["window"], "15s");
+        assert_eq!(
+            common_metrics_fields("x", &json!({}), &json!({"window": "15s"}))["window"],
+            "15s"
+        );
         let node = json!({"metadata": {"name": "n1", "labels": {"a": "b"}}});
         let metrics = node_metrics(&node, &summaries).unwrap();
         assert_eq!(metrics["usage"], json!({"cpu": "7n", "memory": "4Ki"}));
@@ -234,7 +246,7 @@ mod tests {
         }
         let query = "labelSelector=app%3Dx&fieldSelector=spec.nodeName%3Dn1,metadata.name!%3Da";
         let info = RequestInfo { verb: "list", resource: "pods".into(), ..RequestInfo::default() };
-        let selected = select(&objects, &info, query).unwrap();
+        let selected = select_objects(&objects, &info, query).unwrap();
         assert_eq!(Vec::from_iter(selected.iter().map(|pod| &pod["metadata"]["name"])), ["b"]);
     }
 }

@@ -16,10 +16,10 @@ use crate::authz::node;
 use crate::request::user::{MASTERS, UserInfo};
 
 /// Bytes of request bodies that the users of one class may have in memory.
-const BODIES: usize = 256 << 20;
+const MAX_BODY_BYTES_PER_CLASS: usize = 256 << 20;
 
 /// Users of the control plane: scheduler, controllers, DNS.
-const CONTROL_PLANE: &str = "system:kube-";
+const CONTROL_PLANE_USER_PREFIX: &str = "system:kube-";
 
 /// The limits of all users.
 pub(crate) struct InFlightLimits {
@@ -32,29 +32,29 @@ pub(crate) struct InFlightLimits {
 /// The limits of one class of users: the system's own, or all others.
 pub(crate) struct ClassLimits {
     /// Requests that read, without watches and streams.
-    pub(crate) reading: Arc<Pool>,
+    pub(crate) reading: Arc<CapacityPool>,
     /// Requests that write.
-    pub(crate) writing: Arc<Pool>,
+    pub(crate) writing: Arc<CapacityPool>,
     /// Bytes of request bodies, from their arrival to the end of the request.
-    pub(crate) bodies: Arc<Pool>,
+    pub(crate) bodies: Arc<CapacityPool>,
 }
 
 /// A limited amount that requests take from, with a smaller limit for each user.
-pub(crate) struct Pool {
+pub(crate) struct CapacityPool {
     limit: usize,
-    pub(crate) share: usize,
-    taken: Mutex<Taken>,
+    pub(crate) per_user_limit: usize,
+    usage: Mutex<PoolUsage>,
 }
 
 #[derive(Default)]
-struct Taken {
-    all: usize,
+struct PoolUsage {
+    total: usize,
     by_user: HashMap<String, usize>,
 }
 
 /// The part of a pool that one request has taken. Returned on drop.
 pub(crate) struct Permit {
-    pool: Arc<Pool>,
+    pool: Arc<CapacityPool>,
     user: String,
     count: usize,
 }
@@ -62,57 +62,64 @@ pub(crate) struct Permit {
 impl InFlightLimits {
     /// Allows each class of users `reading` and `writing` requests at once.
     pub(crate) fn new(reading: usize, writing: usize) -> Self {
-        let class = || ClassLimits {
-            reading: Pool::new(reading, reading.div_ceil(2)),
-            writing: Pool::new(writing, writing.div_ceil(2)),
-            bodies: Pool::new(BODIES, BODIES / 8),
+        let new_class_limits = || ClassLimits {
+            reading: CapacityPool::new(reading, reading.div_ceil(2)),
+            writing: CapacityPool::new(writing, writing.div_ceil(2)),
+            bodies: CapacityPool::new(MAX_BODY_BYTES_PER_CLASS, MAX_BODY_BYTES_PER_CLASS / 8),
         };
-        Self { others: class(), system: class(), health_checks: class() }
+        Self {
+            others: new_class_limits(),
+            system: new_class_limits(),
+            health_checks: new_class_limits(),
+        }
     }
 
     /// The limits that apply to a user's request; `None` without limits.
-    pub(crate) fn of(&self, user: &UserInfo, path: &str) -> Option<&ClassLimits> {
+    pub(crate) fn limits_for_request(&self, user: &UserInfo, path: &str) -> Option<&ClassLimits> {
         if user.in_group(MASTERS) {
             return None;
         }
         if matches!(path, "/healthz" | "/livez" | "/readyz") {
             return Some(&self.health_checks);
         }
-        Some(if is_system(user) { &self.system } else { &self.others })
+        Some(if is_system_user(user) { &self.system } else { &self.others })
     }
 }
 
 /// Whether a user is a node or a part of the control plane.
-pub(crate) fn is_system(user: &UserInfo) -> bool {
-    node::node_name(user).is_some() || user.name.starts_with(CONTROL_PLANE) || user.is_loopback()
+pub(crate) fn is_system_user(user: &UserInfo) -> bool {
+    node::node_name(user).is_some()
+        || user.name.starts_with(CONTROL_PLANE_USER_PREFIX)
+        || user.is_loopback()
 }
 
-impl Pool {
-    /// A pool of `limit`, of which one user can take `share`.
-    pub(crate) fn new(limit: usize, share: usize) -> Arc<Self> {
-        Arc::new(Self { limit, share, taken: Mutex::default() })
+impl CapacityPool {
+    /// A pool of `limit`, of which one user can take `per_user_limit`.
+    pub(crate) fn new(limit: usize, per_user_limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit, per_user_limit, usage: Mutex::default() })
     }
 
     /// An empty permit for a user.
-    pub(crate) fn permit(self: &Arc<Self>, user: &UserInfo) -> Permit {
+    pub(crate) fn empty_permit(self: &Arc<Self>, user: &UserInfo) -> Permit {
         Permit { pool: Arc::clone(self), user: user.name.clone(), count: 0 }
     }
 }
 
 impl Permit {
-    /// Takes `more`, or returns false if that exceeds a limit.
-    pub(crate) fn take(&mut self, more: usize) -> bool {
-        let mut taken = self.pool.taken.lock();
-        let own = taken.by_user.get(&self.user).copied().unwrap_or(0);
-        if taken.all + more > self.pool.limit || own + more > self.pool.share {
+    /// Takes `amount`, or returns false if that exceeds a limit.
+    pub(crate) fn try_reserve(&mut self, amount: usize) -> bool {
+        let mut usage = self.pool.usage.lock();
+        let user_usage = usage.by_user.get(&self.user).copied().unwrap_or(0);
+        if usage.total + amount > self.pool.limit || user_usage + amount > self.pool.per_user_limit
+        {
             return false;
         }
-        taken.all += more;
-        match taken.by_user.get_mut(&self.user) {
-            Some(own) => *own += more,
-            None => drop(taken.by_user.insert(self.user.clone(), more)),
+        usage.total += amount;
+        match usage.by_user.get_mut(&self.user) {
+            Some(user_usage) => *user_usage += amount,
+            None => drop(usage.by_user.insert(self.user.clone(), amount)),
         }
-        self.count += more;
+        self.count += amount;
         true
     }
 }
@@ -122,12 +129,12 @@ impl Drop for Permit {
         if self.count == 0 {
             return;
         }
-        let mut taken = self.pool.taken.lock();
-        taken.all -= self.count;
-        if let Some(own) = taken.by_user.get_mut(&self.user) {
-            *own -= self.count;
-            if *own == 0 {
-                taken.by_user.remove(&self.user);
+        let mut usage = self.pool.usage.lock();
+        usage.total -= self.count;
+        if let Some(user_usage) = usage.by_user.get_mut(&self.user) {
+            *user_usage -= self.count;
+            if *user_usage == 0 {
+                usage.by_user.remove(&self.user);
             }
         }
     }
@@ -139,10 +146,10 @@ mod tests {
 
     #[test]
     fn a_user_is_limited_to_its_share_until_it_returns_it() {
-        let pool = Pool::new(5, 3);
+        let pool = CapacityPool::new(5, 3);
         let take = |name: &str, count| {
-            let mut permit = pool.permit(&UserInfo::new(name, []));
-            permit.take(count).then_some(permit)
+            let mut permit = pool.empty_permit(&UserInfo::new(name, []));
+            permit.try_reserve(count).then_some(permit)
         };
         let first = take("a", 3).unwrap();
         assert!(take("a", 1).is_none(), "more than the share");
@@ -150,23 +157,26 @@ mod tests {
         assert!(take("c", 1).is_none(), "nothing is left");
         drop(first);
         assert!(take("c", 1).is_some());
-        assert_eq!(pool.taken.lock().by_user.len(), 1, "idle users are forgotten");
+        assert_eq!(pool.usage.lock().by_user.len(), 1, "idle users are forgotten");
     }
 
     #[test]
     fn a_busy_server_answers_health_checks() {
         let limits = InFlightLimits::new(1, 1);
         let user = UserInfo::new("a", []);
-        let mut permits = ["/api", "/api", "/readyz"]
-            .map(|path| limits.of(&user, path).unwrap().reading.permit(&user));
-        assert_eq!(permits.each_mut().map(|permit| permit.take(1)), [true, false, true]);
+        let mut permits = ["/api", "/api", "/readyz"].map(|path| {
+            limits.limits_for_request(&user, path).unwrap().reading.empty_permit(&user)
+        });
+        assert_eq!(permits.each_mut().map(|permit| permit.try_reserve(1)), [true, false, true]);
     }
 
     #[test]
     fn nodes_and_the_control_plane_have_their_own_limits() {
         let limits = InFlightLimits::new(4, 4);
         let system = |user: UserInfo| {
-            limits.of(&user, "/api").map(|class| std::ptr::eq(class, &limits.system))
+            limits
+                .limits_for_request(&user, "/api")
+                .map(|class| std::ptr::eq(class, &limits.system))
         };
         assert_eq!(system(UserInfo::new("system:node:n1", ["system:nodes"])), Some(true));
         assert_eq!(system(UserInfo::new("system:kube-scheduler", [])), Some(true));

@@ -12,43 +12,46 @@ use http_body_util::BodyExt as _;
 
 use crate::config::Limits;
 use crate::error::ApiError;
-use crate::limits::in_flight::{Permit, Pool, is_system};
+use crate::limits::in_flight::{CapacityPool, Permit, is_system_user};
 use crate::request::user::UserInfo;
 
 pub(crate) struct WatchLimit {
-    users: Arc<Pool>,
-    system: Arc<Pool>,
+    users: Arc<CapacityPool>,
+    system: Arc<CapacityPool>,
 }
 
 impl WatchLimit {
     pub(crate) fn new(per_user: usize) -> Self {
         let system = per_user.max(Limits::default().watches_per_user);
-        Self { users: Pool::new(usize::MAX, per_user), system: Pool::new(usize::MAX, system) }
+        Self {
+            users: CapacityPool::new(usize::MAX, per_user),
+            system: CapacityPool::new(usize::MAX, system),
+        }
     }
 
     /// Counts a new watch, or fails with a 429.
-    pub(crate) fn permit(&self, user: &UserInfo) -> Result<Permit, ApiError> {
-        let is_own = is_system(user) || user.is_built_in_proxy();
-        let pool = if is_own { &self.system } else { &self.users };
+    pub(crate) fn acquire_permit(&self, user: &UserInfo) -> Result<Permit, ApiError> {
+        let is_skiff_component = is_system_user(user) || user.is_built_in_proxy();
+        let pool = if is_skiff_component { &self.system } else { &self.users };
         let holder = match user.node_of_token() {
             Some(node) => format!("user {:?} on node {node:?}", user.name),
             None => format!("user {:?}", user.name),
         };
-        let mut permit = pool.permit(&UserInfo::new(&holder, []));
-        if permit.take(1) {
+        let mut permit = pool.empty_permit(&UserInfo::new(&holder, []));
+        if permit.try_reserve(1) {
             return Ok(permit);
         }
         let message = format!(
             "too many watches: {holder} has {} open on this master; close some, or raise \
              --max-watches-per-user",
-            pool.share
+            pool.per_user_limit
         );
         Err(ApiError::too_many(message, 1))
     }
 }
 
 /// Keeps `permit` until the response has ended or its client has gone.
-pub(crate) fn hold(permit: Permit, response: Response<Body>) -> Response<Body> {
+pub(crate) fn attach_permit(permit: Permit, response: Response<Body>) -> Response<Body> {
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
             let _held = &permit;

@@ -51,7 +51,7 @@ impl Stamp {
         })
     }
 
-    pub(crate) fn write(&self, headers: &mut HeaderMap) {
+    pub(crate) fn add_to_headers(&self, headers: &mut HeaderMap) {
         let Self { cluster, group, revision } = self;
         let value = HeaderValue::try_from(format!("{cluster} {group} {revision}"));
         headers.extend(value.ok().map(|value| (HEADER, value)));
@@ -81,11 +81,11 @@ impl Stamp {
 }
 
 /// Refuses a request for another cluster. The code makes a node try its other masters.
-pub(crate) fn check(headers: &HeaderMap, store: &Store) -> Result<(), ApiError> {
+pub(crate) fn check_requested_cluster(headers: &HeaderMap, store: &Store) -> Result<(), ApiError> {
     let Some(wanted) = headers.get(HEADER) else { return Ok(()) };
     let message = match Stamp::of(store) {
-        Some(own) if wanted == ANY || wanted == own.cluster.as_str() => return Ok(()),
-        Some(own) => format!("this master serves another cluster, {}", own.cluster),
+        Some(stamp) if wanted == ANY || wanted == stamp.cluster.as_str() => return Ok(()),
+        Some(stamp) => format!("this master serves another cluster, {}", stamp.cluster),
         None => "this master has no cluster yet".to_owned(),
     };
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message))
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn only_a_later_group_of_the_same_cluster_replaces_a_store() {
         let stamp = |id: &str, group, revision| Stamp { cluster: id.into(), group, revision };
-        let own = stamp("a", 1, 50);
+        let local_stamp = stamp("a", 1, 50);
         for (name, other, shares, replaces) in [
             ("a peer that is ahead", stamp("a", 1, 90), true, false),
             ("restored", stamp("a", 2, 90), false, true),
@@ -107,9 +107,9 @@ mod tests {
             ("on etcd", stamp("a", 0, 90), false, false),
         ] {
             let mut headers = HeaderMap::new();
-            other.write(&mut headers);
+            other.add_to_headers(&mut headers);
             let read = Stamp::read(&headers).unwrap();
-            let found = (read.shares_store_with(&own), read.replaces(&own));
+            let found = (read.shares_store_with(&local_stamp), read.replaces(&local_stamp));
             assert_eq!(found, (shares, replaces), "{name}");
         }
     }

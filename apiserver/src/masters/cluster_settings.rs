@@ -21,16 +21,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Publishes the settings, and again after every change of the masters or of the published
 /// objects. Never returns.
-pub(crate) async fn keep(masters: &Masters, settings: &ClusterSettings, client: Client) {
+pub(crate) async fn keep_published(masters: &Masters, settings: &ClusterSettings, client: Client) {
     loop {
-        let masters_changed = masters.changed();
-        let seen = masters.store.revision();
-        let settings = ClusterSettings { masters: masters.all(), ..settings.clone() };
+        let masters_changed = masters.wait_for_change();
+        let seen_revision = masters.store.revision();
+        let settings = ClusterSettings { masters: masters.voter_addresses(), ..settings.clone() };
         let error = match publish(&client, &settings).await {
             Err(error) => format!("cannot publish the cluster's settings: {}", chain(&error)),
             Ok(()) => tokio::select! {
                 () = masters_changed => continue,
-                changed = changed(&masters.store, seen) => match changed {
+                changed = changed(&masters.store, seen_revision) => match changed {
                     Ok(()) => continue,
                     Err(error) => chain(&error),
                 },
@@ -69,17 +69,19 @@ pub async fn changed(store: &Store, seen: Revision) -> Result<(), StoreError> {
 /// Publishes the settings. Writes only changes.
 pub async fn publish(client: &Client, settings: &ClusterSettings) -> kube::Result<()> {
     let data = json!({KEY: serde_json::to_string(settings).map_err(kube::Error::SerdeError)?});
-    ensure(&Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE), json!({"data": data})).await?;
+    ensure_object(&Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE), json!({"data": data}))
+        .await?;
     let rules = json!([{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [NAME], "verbs": ["get", "list", "watch"]}]);
-    ensure(&Api::<Role>::namespaced(client.clone(), NAMESPACE), json!({"rules": rules})).await?;
+    ensure_object(&Api::<Role>::namespaced(client.clone(), NAMESPACE), json!({"rules": rules}))
+        .await?;
     let binding = json!({
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": NAME},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": "system:nodes"}]
     });
-    ensure(&Api::<RoleBinding>::namespaced(client.clone(), NAMESPACE), binding).await
+    ensure_object(&Api::<RoleBinding>::namespaced(client.clone(), NAMESPACE), binding).await
 }
 
-async fn ensure<K>(api: &Api<K>, mut desired: Value) -> kube::Result<()>
+async fn ensure_object<K>(api: &Api<K>, mut desired: Value) -> kube::Result<()>
 where
     K: Serialize + serde::de::DeserializeOwned,
 {

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// Runs `work` whenever this master leads, until cancelled or done. At the end of a
 /// term its work is dropped. The server refuses pending writes of its client from
 /// then on, because `client_of` binds it to the term. After a panic it starts anew.
-pub(crate) fn while_leading<W: Future<Output = ()> + Send + 'static>(
+pub(crate) fn run_while_leading<W: Future<Output = ()> + Send + 'static>(
     client_of: impl Fn(u64) -> Client + Send + Sync + 'static,
     work: impl Fn(Client) -> W + Send + Sync + 'static,
     leadership: watch::Receiver<Leadership>,
@@ -32,8 +32,7 @@ async fn run_in_each_term(
 ) {
     let lead = async {
         // An error means that the store has closed.
-        while let Ok(now) = leadership.wait_for(|now| now.is_leader).await.map(|now| *now) {
-            let term = now.term;
+        while let Ok(term) = leadership.wait_for(|now| now.is_leader).await.map(|now| now.term) {
             tokio::select! {
                 () = skiff_panics::keep_running(name, || work(term)) => return,
                 _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
@@ -54,9 +53,9 @@ mod tests {
     use super::*;
 
     /// Sends an event when it is dropped.
-    struct OnDrop(u64, mpsc::UnboundedSender<(u64, &'static str)>);
+    struct DropReporter(u64, mpsc::UnboundedSender<(u64, &'static str)>);
 
-    impl Drop for OnDrop {
+    impl Drop for DropReporter {
         fn drop(&mut self) {
             let _ = self.1.send((self.0, "left"));
         }
@@ -70,7 +69,7 @@ mod tests {
             let seen_tx = seen_tx.clone();
             let service = tower::service_fn(move |_: http::Request<Body>| {
                 let _ = seen_tx.send((term, "asked"));
-                let waiting = OnDrop(term, seen_tx.clone());
+                let waiting = DropReporter(term, seen_tx.clone());
                 async move {
                     let _waiting = waiting;
                     std::future::pending::<Result<http::Response<Body>, std::io::Error>>().await
@@ -81,20 +80,21 @@ mod tests {
         let work = |client: Client| async move {
             let _ = client.apiserver_version().await;
         };
-        let now = |term, is_leader| Leadership { term, leader: Some(1), is_leader };
-        let (leadership_tx, leadership_rx) = watch::channel(now(1, false));
+        let leadership = |term, is_leader| Leadership { term, leader: Some(1), is_leader };
+        let (leadership_tx, leadership_rx) = watch::channel(leadership(1, false));
         let cancel = CancellationToken::new();
-        let working = tokio::spawn(while_leading(client_of, work, leadership_rx, cancel.clone()));
+        let working =
+            tokio::spawn(run_while_leading(client_of, work, leadership_rx, cancel.clone()));
         // If it worked as a follower, term 1 would be seen before term 2.
         tokio::task::yield_now().await;
-        leadership_tx.send_replace(now(2, true));
+        leadership_tx.send_replace(leadership(2, true));
         assert_eq!(seen_rx.recv().await, Some((2, "asked")));
-        leadership_tx.send_replace(now(3, false));
+        leadership_tx.send_replace(leadership(3, false));
         assert_eq!(seen_rx.recv().await, Some((2, "left")));
-        leadership_tx.send_replace(now(4, true));
+        leadership_tx.send_replace(leadership(4, true));
         assert_eq!(seen_rx.recv().await, Some((4, "asked")));
         // Leadership lost and regained before the task runs again.
-        leadership_tx.send_replace(now(6, true));
+        leadership_tx.send_replace(leadership(6, true));
         assert_eq!(seen_rx.recv().await, Some((4, "left")));
         assert_eq!(seen_rx.recv().await, Some((6, "asked")));
         cancel.cancel();

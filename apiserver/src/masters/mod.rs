@@ -35,46 +35,47 @@ pub const JOIN_PATH: &str = "/skiff/v1/join";
 pub(crate) const OWN_REPORT_PATH: &str = "/skiff/v1/masters/self";
 
 /// Prefix of the registrations on etcd: the key ends in the address, the value is the id.
-const REGISTERED: &str = "/~store/masters/";
+const REGISTRATION_PREFIX: &str = "/~store/masters/";
 
 /// Pause between health checks, and the time that one may take besides its read.
 const PAUSE: Duration = Duration::from_secs(2);
-const HANDSHAKE: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
 /// Least time-out of that read.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const MIN_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Difference between clocks that ServiceAccount tokens tolerate.
-const SKEW_SECONDS: i64 = 60;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
 /// Time of failed checks after which a registration is deleted.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Time without a leader after which a master disconnects its clients.
-const LEADERLESS: Duration = Duration::from_secs(10);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The masters, as one of them sees them.
 #[derive(Clone)]
 pub(crate) struct Masters {
     pub(crate) store: Store,
     pub(crate) pki: Arc<Pki>,
-    pub(crate) own: SocketAddr,
+    pub(crate) local_address: SocketAddr,
     pub(crate) own_node: crate::stored::OwnNode,
     /// A master whose store has replaced that of this group.
     pub(crate) successor_tx: watch::Sender<Option<SocketAddr>>,
 }
 
 /// Id, address and right to vote of each master.
-pub(crate) fn known(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
+pub(crate) fn known_masters(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
     if !store.is_etcd() {
-        let members = store.members().into_iter();
-        return members
-            .filter_map(|one| Some((one.id, one.contact.address.parse().ok()?, one.voter)))
-            .collect();
+        let masters = store.members().into_iter().filter_map(|member| {
+            let address = member.contact.address.parse().ok()?;
+            Some((member.id, address, member.voter))
+        });
+        return masters.collect();
     }
     let snapshot = store.snapshot();
-    let registered = snapshot.range(&KeyRange::prefix(REGISTERED)).filter_map(|entry| {
-        let address = entry.key.strip_prefix(REGISTERED)?.parse().ok()?;
+    let registered = snapshot.range(&KeyRange::prefix(REGISTRATION_PREFIX)).filter_map(|entry| {
+        let address = entry.key.strip_prefix(REGISTRATION_PREFIX)?.parse().ok()?;
         Some((serde_json::from_slice(&entry.value).ok()?, address, true))
     });
     registered.collect()
@@ -82,25 +83,25 @@ pub(crate) fn known(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
 
 /// Time-out of a health check's read, which waits for the disks of several masters.
 pub(crate) fn read_timeout(store: &Store) -> Duration {
-    READ_TIMEOUT.max(store.election_timeout())
+    MIN_READ_TIMEOUT.max(store.election_timeout())
 }
 
 /// Whether a quorum and this master's disk answer in time.
-pub(crate) async fn can_read(store: &Store) -> bool {
+pub(crate) async fn can_read_from_store(store: &Store) -> bool {
     matches!(timeout(read_timeout(store), store.snapshot_confirmed()).await, Ok(Ok(_)))
 }
 
 /// Address of the leading master.
-pub(crate) fn leader(store: &Store) -> Option<SocketAddr> {
+pub(crate) fn leader_address(store: &Store) -> Option<SocketAddr> {
     let leader = store.leadership().borrow().leader?;
-    known(store).into_iter().find_map(|(id, address, _)| (id == leader).then_some(address))
+    known_masters(store).into_iter().find_map(|(id, address, _)| (id == leader).then_some(address))
 }
 
 /// Waits until this master has been without a leader for much longer than an election takes.
-pub(crate) async fn quorum_lost(mut leadership: watch::Receiver<Leadership>) {
+pub(crate) async fn wait_for_quorum_loss(mut leadership: watch::Receiver<Leadership>) {
     while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
         let elected = async { leadership.wait_for(|now| now.leader.is_some()).await.is_ok() };
-        if timeout(LEADERLESS, elected).await != Ok(true) {
+        if timeout(LEADERLESS_TIMEOUT, elected).await != Ok(true) {
             return;
         }
     }
@@ -108,25 +109,26 @@ pub(crate) async fn quorum_lost(mut leadership: watch::Receiver<Leadership>) {
 
 impl Masters {
     /// Sorted addresses of the voters, healthy or not. Never empty.
-    pub(crate) fn all(&self) -> Vec<SocketAddr> {
-        let known = known(&self.store).into_iter();
-        let mut all = Vec::from_iter(known.filter_map(|(_, at, voter)| voter.then_some(at)));
-        if all.is_empty() || self.store.is_etcd() {
-            all.push(self.own);
+    pub(crate) fn voter_addresses(&self) -> Vec<SocketAddr> {
+        let known = known_masters(&self.store).into_iter();
+        let mut addresses =
+            Vec::from_iter(known.filter_map(|(_, address, voter)| voter.then_some(address)));
+        if addresses.is_empty() || self.store.is_etcd() {
+            addresses.push(self.local_address);
         }
-        all.sort();
-        all.dedup();
-        all
+        addresses.sort();
+        addresses.dedup();
+        addresses
     }
 
     /// Waits until [`Masters::all`] may have changed since this call.
-    pub(crate) fn changed(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn wait_for_change(&self) -> impl Future<Output = ()> + Send + use<> {
         let store = self.store.clone();
         let mut members = store.members_changed();
         let seen = store.revision();
         async move {
             let registered =
-                async { store.watch(KeyRange::prefix(REGISTERED), seen)?.next().await };
+                async { store.watch(KeyRange::prefix(REGISTRATION_PREFIX), seen)?.next().await };
             let has_failed = match store.is_etcd() {
                 true => registered.await.is_err(),
                 false => members.changed().await.is_err(),
@@ -138,60 +140,63 @@ impl Masters {
     }
 
     /// Checks the masters, and returns those that are ready.
-    pub(crate) async fn healthy(&self) -> Vec<SocketAddr> {
-        let all = self.all();
-        let clocks = self.check_all(&all).await;
-        plan_healthy(all, &clocks, !self.store.is_etcd())
+    pub(crate) async fn healthy_addresses(&self) -> Vec<SocketAddr> {
+        let addresses = self.voter_addresses();
+        let clock_offsets = self.check_masters(&addresses).await;
+        plan_healthy(addresses, &clock_offsets, !self.store.is_etcd())
     }
 
     /// The endpoints for these masters. None may be on the loopback, so one that has pods beside
     /// it there gives the offline address, which its node's proxy leads to it.
     pub(crate) fn as_endpoints(&self, masters: &[SocketAddr]) -> Vec<SocketAddr> {
-        let ip = self.own.ip();
-        let port = self.own.port();
-        match masters == [self.own] && ip.is_loopback() && self.own_node.get().is_some() {
-            true => vec![SocketAddr::new(skiff_ip::Family::of(ip).offline(), port)],
-            false => masters.to_vec(),
+        let ip = self.local_address.ip();
+        let port = self.local_address.port();
+        let is_only_master = masters == [self.local_address];
+        if is_only_master && ip.is_loopback() && self.own_node.get().is_some() {
+            vec![SocketAddr::new(skiff_ip::Family::of(ip).offline(), port)]
+        } else {
+            masters.to_vec()
         }
     }
 
-    async fn check_all(&self, all: &[SocketAddr]) -> Vec<Option<i64>> {
-        join_all(Vec::from_iter(all.iter().map(|at| self.check(*at)))).await
+    async fn check_masters(&self, addresses: &[SocketAddr]) -> Vec<Option<i64>> {
+        join_all(Vec::from_iter(addresses.iter().map(|address| self.check_master(*address)))).await
     }
 
     /// Seconds by which a master's clock is ahead of this one's; `None` if it is not ready.
-    async fn check(&self, master: SocketAddr) -> Option<i64> {
-        if master == self.own {
+    async fn check_master(&self, master: SocketAddr) -> Option<i64> {
+        if master == self.local_address {
             return Some(0);
         }
         let request = http::Request::get("/readyz").header(cluster_id::HEADER, cluster_id::ANY);
         let request = request.body(Body::empty()).ok()?;
         let client = self.pki.master_client(master).ok()?;
-        let limit = read_timeout(&self.store).saturating_add(HANDSHAKE);
-        let answer = timeout(limit, client.send(request)).await.ok()?.ok()?;
-        if let Some((other, own)) = Stamp::read(answer.headers()).zip(Stamp::of(&self.store))
-            && !other.shares_store_with(&own)
+        let limit = read_timeout(&self.store).saturating_add(HANDSHAKE_TIME);
+        let response = timeout(limit, client.send(request)).await.ok()?.ok()?;
+        if let Some((remote_stamp, local_stamp)) =
+            Stamp::read(response.headers()).zip(Stamp::of(&self.store))
+            && !remote_stamp.shares_store_with(&local_stamp)
         {
-            if other.replaces(&own) && !self.store.is_etcd() {
+            if remote_stamp.replaces(&local_stamp) && !self.store.is_etcd() {
                 self.successor_tx.send_replace(Some(master));
             }
             return None;
         }
-        let date = answer.headers().get(http::header::DATE)?;
+        let date = response.headers().get(http::header::DATE)?;
         let date = DateTimeParser::new().parse_timestamp(date.as_bytes()).ok()?;
-        answer.status().is_success().then(|| date.duration_since(skiff_clock::now()).as_secs())
+        response.status().is_success().then(|| date.duration_since(skiff_clock::now()).as_secs())
     }
 
     /// Hands the leadership over whenever this master's clock jumps away from all others. It
     /// could neither judge their health, nor sign certificates and keep schedules.
-    pub(crate) async fn resign_with_odd_clock(&self) {
+    pub(crate) async fn resign_if_clock_disagrees(&self) {
         let mut timer = WallTimer::start();
         while !self.store.is_etcd() {
             timer.jumped().await;
             timer = WallTimer::start();
             // All clocks may have jumped, and the certificates are being renewed.
             sleep(PAUSE).await;
-            if is_odd_one(&self.check_all(&self.all()).await) {
+            if is_local_clock_outlier(&self.check_masters(&self.voter_addresses()).await) {
                 tracing::warn!("no other master has this machine's time; check its clock");
                 let _ = self.store.hand_over().await;
             }
@@ -199,26 +204,30 @@ impl Masters {
     }
 
     /// Waits until other masters than `published` are healthy.
-    pub(crate) async fn health_changed(&self, published: &[SocketAddr]) {
+    pub(crate) async fn wait_for_health_change(&self, published: &[SocketAddr]) {
         let mut failing = HashMap::new();
         loop {
-            let changed = self.changed();
-            let all = self.all();
-            if all == [self.own] && all == published {
+            let changed = self.wait_for_change();
+            let addresses = self.voter_addresses();
+            if addresses == [self.local_address] && addresses == published {
                 changed.await;
             } else {
                 let _ = timeout(PAUSE, changed).await;
             }
-            let healthy = self.healthy().await;
+            let healthy = self.healthy_addresses().await;
             if healthy != published {
                 return tracing::info!(?healthy, "the healthy masters have changed");
             }
-            for master in all {
+            for master in addresses {
                 let since = *failing.entry(master).or_insert_with(Instant::now);
                 let is_gone = !healthy.contains(&master) && since.elapsed() > FORGET_AFTER;
                 if is_gone && self.store.is_etcd() {
                     failing.remove(&master);
-                    let _ = self.write(Write::Delete(format!("{REGISTERED}{master}").into())).await;
+                    let _ = self
+                        .write_registration(Write::Delete(
+                            format!("{REGISTRATION_PREFIX}{master}").into(),
+                        ))
+                        .await;
                 }
             }
         }
@@ -226,20 +235,21 @@ impl Masters {
 
     /// Keeps this master registered on etcd. Two masters with one address write once each.
     pub(crate) async fn stay_registered(&self) {
-        let key = format!("{REGISTERED}{}", self.own);
+        let key = format!("{REGISTRATION_PREFIX}{}", self.local_address);
         let mut is_written = false;
         while self.store.is_etcd() {
-            let changed = self.changed();
+            let changed = self.wait_for_change();
             if !is_written || self.store.snapshot().get(&key).is_none() {
                 let bytes = self.store.stats().member.to_string().into();
                 let draft = Draft { bytes, revision_at: None, encrypted: false };
-                is_written = self.write(Write::Put(key.as_str().into(), draft)).await.is_ok();
+                is_written =
+                    self.write_registration(Write::Put(key.as_str().into(), draft)).await.is_ok();
             }
             if is_written { changed.await } else { sleep(PAUSE).await }
         }
     }
 
-    async fn write(&self, write: Write) -> Result<(), StoreError> {
+    async fn write_registration(&self, write: Write) -> Result<(), StoreError> {
         let written = self.store.commit(Txn::default().write(write)).await.map(drop);
         written.inspect_err(|error| tracing::warn!(%error, "cannot update the list of masters"))
     }
@@ -248,21 +258,28 @@ impl Masters {
 /// The masters that are ready, and whose clock does not lag behind the median. A Raft leader
 /// that finds no other one still has their votes, so its own clock may be the wrong one, and it
 /// leaves none out.
-fn plan_healthy<T>(all: Vec<T>, clocks: &[Option<i64>], has_their_votes: bool) -> Vec<T> {
-    let mut ready = Vec::from_iter(clocks.iter().flatten());
-    if has_their_votes && ready.len() <= 1 {
-        return all;
+fn plan_healthy<T>(
+    masters: Vec<T>,
+    clock_offsets: &[Option<i64>],
+    has_their_votes: bool,
+) -> Vec<T> {
+    let mut ready_offsets = Vec::from_iter(clock_offsets.iter().flatten());
+    if has_their_votes && ready_offsets.len() <= 1 {
+        return masters;
     }
-    ready.sort();
-    let earliest = ready.get(ready.len() / 2).map_or(0, |median| **median) - SKEW_SECONDS;
-    let healthy = all.into_iter().zip(clocks).filter(|(_, clock)| **clock >= Some(earliest));
+    ready_offsets.sort();
+    let earliest = ready_offsets.get(ready_offsets.len() / 2).map_or(0, |median| **median)
+        - MAX_CLOCK_SKEW_SECONDS;
+    let healthy =
+        masters.into_iter().zip(clock_offsets).filter(|(_, clock)| **clock >= Some(earliest));
     healthy.map(|(master, _)| master).collect()
 }
 
 /// Whether the other masters are a majority, and none of them confirms this one's time.
-fn is_odd_one(clocks: &[Option<i64>]) -> bool {
-    let agreeing = clocks.iter().flatten().filter(|ahead| ahead.abs() <= SKEW_SECONDS);
-    clocks.len() > 2 && agreeing.count() <= 1
+fn is_local_clock_outlier(clock_offsets: &[Option<i64>]) -> bool {
+    let agreeing =
+        clock_offsets.iter().flatten().filter(|ahead| ahead.abs() <= MAX_CLOCK_SKEW_SECONDS);
+    clock_offsets.len() > 2 && agreeing.count() <= 1
 }
 
 #[cfg(test)]
@@ -281,15 +298,15 @@ mod tests {
         ];
         for (clocks, has_their_votes, healthy, is_odd) in cases {
             assert_eq!(plan_healthy(vec![1, 2, 3], &clocks, has_their_votes), healthy);
-            assert_eq!(is_odd_one(&clocks), is_odd, "{clocks:?}");
+            assert_eq!(is_local_clock_outlier(&clocks), is_odd, "{clocks:?}");
         }
-        assert!(!is_odd_one(&[Some(0)]));
+        assert!(!is_local_clock_outlier(&[Some(0)]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_election_is_no_lost_quorum() {
         let leadership_tx = watch::Sender::new(Leadership::default());
-        let lost = tokio::spawn(quorum_lost(leadership_tx.subscribe()));
+        let lost = tokio::spawn(wait_for_quorum_loss(leadership_tx.subscribe()));
         for (leader, seconds, expected) in
             [(None, 9, false), (Some(1), 60, false), (None, 11, true)]
         {

@@ -21,7 +21,7 @@ use crate::masters;
 use crate::registry::Registry;
 
 /// Time for which a successful read answers further checks.
-const READ_VALID: Duration = Duration::from_secs(1);
+const READ_CACHE_DURATION: Duration = Duration::from_secs(1);
 
 /// Time of failed reads at one revision after which the store counts as stalled. A store that
 /// is only slow still advances, and so do its watches.
@@ -29,23 +29,23 @@ const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// State of the server that the pages report, beyond the store's.
 #[derive(Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct HealthState {
     bootstrapped: AtomicBool,
-    reads: Mutex<Option<Reads>>,
+    reads: Mutex<Option<LastStoreRead>>,
     /// Notified by each check that finds the store stalled.
     pub(crate) stalled: Notify,
 }
 
 /// Outcome of the latest reads.
 #[derive(Debug, Clone, Copy)]
-enum Reads {
+enum LastStoreRead {
     SucceededAt(Instant),
     FailingSince(Instant, Revision),
 }
 
 /// Inputs of the checks.
 #[derive(Debug, Clone, Copy)]
-struct State {
+struct ReadinessInputs {
     has_leader: bool,
     can_read: bool,
     bootstrapped: bool,
@@ -54,11 +54,11 @@ struct State {
 
 /// The reason why a check fails.
 #[derive(Debug, thiserror::Error)]
-enum Unready {
+enum NotReadyReason {
     #[error("no leader")]
     NoLeader,
     #[error("no answer")]
-    NoAnswer,
+    NoResponse,
     #[error("not finished")]
     Bootstrapping,
     #[error("process is shutting down")]
@@ -66,16 +66,16 @@ enum Unready {
 }
 
 /// One named check with its outcome.
-type Check = (&'static str, Result<(), Unready>);
+type NamedCheckResult = (&'static str, Result<(), NotReadyReason>);
 
-impl Health {
+impl HealthState {
     /// Records that the objects every cluster starts with exist.
     pub(crate) fn set_bootstrapped(&self) {
         self.bootstrapped.store(true, Ordering::Release);
     }
 
     /// Answers a health path, `None` for any other.
-    pub(crate) async fn page(
+    pub(crate) async fn serve_health_endpoint(
         &self,
         path: &str,
         query: &str,
@@ -83,20 +83,20 @@ impl Health {
     ) -> Option<Response<Body>> {
         let mut parts = path.trim_start_matches('/').splitn(2, '/');
         let page = parts.next()?;
-        let ready = match page {
+        let checks_readiness = match page {
             "healthz" | "livez" => false,
             "readyz" => true,
             _ => return None,
         };
         let has_leader = registry.store.leadership().borrow().leader.is_some();
-        let read = masters::can_read(&registry.store);
+        let read = masters::can_read_from_store(&registry.store);
         // A master that is still starting says so at once, so that clients can try another one.
         let bootstrapped = self.bootstrapped.load(Ordering::Acquire);
-        let is_worth_a_read = ready && has_leader && bootstrapped;
-        let can_read = is_worth_a_read && self.can_read(registry.store.revision(), read).await;
+        let needs_read = checks_readiness && has_leader && bootstrapped;
+        let can_read = needs_read && self.can_read(registry.store.revision(), read).await;
         let closing = registry.closing.is_cancelled();
-        let state = State { has_leader, can_read, bootstrapped, closing };
-        let mut checks = checks(ready, state);
+        let state = ReadinessInputs { has_leader, can_read, bootstrapped, closing };
+        let mut checks = evaluate_health_checks(checks_readiness, state);
         let mut excluded: Vec<String> = Vec::new();
         let mut verbose = false;
         for (key, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -108,10 +108,10 @@ impl Health {
         }
         checks.retain(|(name, _)| !excluded.iter().any(|excluded| excluded == name));
         match parts.next() {
-            None => Some(report(page, &checks, verbose)),
-            Some(one) => {
-                let check = checks.iter().find(|(name, _)| *name == one)?;
-                Some(report(page, std::slice::from_ref(check), false))
+            None => Some(health_response(page, &checks, verbose)),
+            Some(check_name) => {
+                let check = checks.iter().find(|(name, _)| *name == check_name)?;
+                Some(health_response(page, std::slice::from_ref(check), false))
             }
         }
     }
@@ -119,43 +119,49 @@ impl Health {
     /// Whether `read` succeeds, or another has just done so.
     async fn can_read(&self, revision: Revision, read: impl Future<Output = bool>) -> bool {
         let reads = || self.reads.lock();
-        if matches!(*reads(), Some(Reads::SucceededAt(at)) if at.elapsed() < READ_VALID) {
+        if matches!(*reads(), Some(LastStoreRead::SucceededAt(read_time)) if read_time.elapsed() < READ_CACHE_DURATION)
+        {
             return true;
         }
         let succeeded = read.await;
         let mut last = reads();
         match *last {
-            _ if succeeded => *last = Some(Reads::SucceededAt(Instant::now())),
-            Some(Reads::FailingSince(since, at)) if at == revision => {
+            _ if succeeded => *last = Some(LastStoreRead::SucceededAt(Instant::now())),
+            Some(LastStoreRead::FailingSince(since, failing_revision))
+                if failing_revision == revision =>
+            {
                 if since.elapsed() >= STALLED_AFTER {
                     self.stalled.notify_waiters();
                 }
             }
-            _ => *last = Some(Reads::FailingSince(Instant::now(), revision)),
+            _ => *last = Some(LastStoreRead::FailingSince(Instant::now(), revision)),
         }
         succeeded
     }
 }
 
-/// The checks of a page: liveness, and with `ready` also readiness.
-fn checks(ready: bool, state: State) -> Vec<Check> {
+/// The checks of a page: liveness, and with `include_readiness` also readiness.
+fn evaluate_health_checks(
+    include_readiness: bool,
+    state: ReadinessInputs,
+) -> Vec<NamedCheckResult> {
     let ping = ("ping", Ok(()));
-    if !ready {
+    if !include_readiness {
         return vec![ping];
     }
-    let good = |good: bool, why: Unready| if good { Ok(()) } else { Err(why) };
+    let require =
+        |condition: bool, reason: NotReadyReason| if condition { Ok(()) } else { Err(reason) };
+    let has_leader = require(state.has_leader, NotReadyReason::NoLeader);
+    let can_read = require(state.can_read, NotReadyReason::NoResponse);
     vec![
         ping,
-        (
-            "store",
-            good(state.has_leader, Unready::NoLeader).and(good(state.can_read, Unready::NoAnswer)),
-        ),
-        ("bootstrap", good(state.bootstrapped, Unready::Bootstrapping)),
-        ("shutdown", good(!state.closing, Unready::Closing)),
+        ("store", has_leader.and(can_read)),
+        ("bootstrap", require(state.bootstrapped, NotReadyReason::Bootstrapping)),
+        ("shutdown", require(!state.closing, NotReadyReason::Closing)),
     ]
 }
 
-fn report(page: &str, checks: &[Check], verbose: bool) -> Response<Body> {
+fn health_response(page: &str, checks: &[NamedCheckResult], verbose: bool) -> Response<Body> {
     let failed = checks.iter().any(|(_, outcome)| outcome.is_err());
     let mut text = String::new();
     if verbose || failed {
@@ -190,22 +196,28 @@ mod tests {
 
     #[test]
     fn only_readiness_needs_a_quorum() {
-        let good = State { has_leader: true, can_read: true, bootstrapped: true, closing: false };
+        let good = ReadinessInputs {
+            has_leader: true,
+            can_read: true,
+            bootstrapped: true,
+            closing: false,
+        };
         let cases = [
             ("healthy", good, &[][..]),
-            ("no leader", State { has_leader: false, ..good }, &["store"]),
+            ("no leader", ReadinessInputs { has_leader: false, ..good }, &["store"]),
             (
                 "starting",
-                State { has_leader: false, bootstrapped: false, ..good },
+                ReadinessInputs { has_leader: false, bootstrapped: false, ..good },
                 &["store", "bootstrap"],
             ),
-            ("hung disk", State { can_read: false, ..good }, &["store"]),
-            ("shutting down", State { closing: true, ..good }, &["shutdown"]),
+            ("hung disk", ReadinessInputs { can_read: false, ..good }, &["store"]),
+            ("shutting down", ReadinessInputs { closing: true, ..good }, &["shutdown"]),
         ];
         for (name, state, unready) in cases {
             let failed = |ready| -> Vec<_> {
-                let failed =
-                    checks(ready, state).into_iter().filter(|(_, outcome)| outcome.is_err());
+                let failed = evaluate_health_checks(ready, state)
+                    .into_iter()
+                    .filter(|(_, outcome)| outcome.is_err());
                 failed.map(|(check, _)| check).collect()
             };
             assert_eq!(failed(true), unready, "{name}");
@@ -220,23 +232,24 @@ mod tests {
             let bytes = response.into_body().collect().await.unwrap().to_bytes();
             (code, String::from_utf8(bytes.to_vec()).unwrap())
         };
-        let good: [Check; 1] = [("ping", Ok(()))];
-        assert_eq!(text(report("livez", &good, false)).await, (200, "ok".to_owned()));
+        let good: [NamedCheckResult; 1] = [("ping", Ok(()))];
+        assert_eq!(text(health_response("livez", &good, false)).await, (200, "ok".to_owned()));
         assert_eq!(
-            text(report("livez", &good, true)).await,
+            text(health_response("livez", &good, true)).await,
             (200, "[+]ping ok\nlivez check passed\n".to_owned())
         );
-        let bad: [Check; 2] = [("ping", Ok(())), ("store", Err(Unready::NoLeader))];
+        let bad: [NamedCheckResult; 2] =
+            [("ping", Ok(())), ("store", Err(NotReadyReason::NoLeader))];
         let expected = "[+]ping ok\n[-]store failed: no leader\nreadyz check failed\n";
-        assert_eq!(text(report("readyz", &bad, false)).await, (500, expected.to_owned()));
+        assert_eq!(text(health_response("readyz", &bad, false)).await, (500, expected.to_owned()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_store_is_unready_and_only_one_without_progress_is_stalled() {
-        let health = Health::default();
+        let health = HealthState::default();
         let hangs = || async { false };
         assert!(health.can_read(Revision(1), async { true }).await);
-        for (pause, at, ready, stalled) in [
+        for (pause, revision, ready, stalled) in [
             (0, 1, true, false),
             (60, 1, false, false),
             (30, 2, false, false),
@@ -244,7 +257,7 @@ mod tests {
         ] {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let notified = health.stalled.notified();
-            assert_eq!(health.can_read(Revision(at), hangs()).await, ready, "{pause}");
+            assert_eq!(health.can_read(Revision(revision), hangs()).await, ready, "{pause}");
             assert_eq!(timeout(Duration::ZERO, notified).await.is_ok(), stalled, "{pause}");
         }
         assert!(health.can_read(Revision(1), async { true }).await);

@@ -14,7 +14,7 @@ use skiff_store::{Snapshot, Stats, Store};
 
 use crate::request::info::RequestInfo;
 
-const LATENCIES: &str = "apiserver_request_duration_seconds";
+const REQUEST_DURATION_METRIC: &str = "apiserver_request_duration_seconds";
 
 pub(crate) struct Metrics {
     registry: Registry,
@@ -27,19 +27,19 @@ pub(crate) struct Metrics {
 
 /// A request in progress. It is no longer counted once this is dropped, since a
 /// client may disconnect at any time.
-pub(crate) struct Running {
-    labels: Labels,
+pub(crate) struct RunningRequest {
+    labels: RequestLabels,
     gauge: IntGauge,
 }
 
-impl Drop for Running {
+impl Drop for RunningRequest {
     fn drop(&mut self) {
         self.gauge.dec();
     }
 }
 
 #[derive(Clone, Copy)]
-struct Labels {
+struct RequestLabels {
     verb: &'static str,
     group: &'static str,
     version: &'static str,
@@ -48,8 +48,8 @@ struct Labels {
     scope: &'static str,
 }
 
-impl Labels {
-    fn of(info: &RequestInfo) -> Self {
+impl RequestLabels {
+    fn from_request(info: &RequestInfo) -> Self {
         let verb = match info.verb {
             "get" => "GET",
             "list" => "LIST",
@@ -61,12 +61,12 @@ impl Labels {
             "deletecollection" => "DELETECOLLECTION",
             _ => "OTHER",
         };
-        let found = if info.is_resource_request {
+        let built_in_resource = if info.is_resource_request {
             catalogue::find(&info.api_group, &info.api_version, &info.resource)
         } else {
             None
         };
-        match found {
+        match built_in_resource {
             Some(resource) => Self {
                 verb,
                 group: resource.group,
@@ -93,7 +93,7 @@ impl Metrics {
         )?;
         let latencies = HistogramVec::new(
             HistogramOpts::new(
-                LATENCIES,
+                REQUEST_DURATION_METRIC,
                 "Time to answer a request; watches and streams are left out.",
             )
             .buckets(vec![
@@ -121,16 +121,16 @@ impl Metrics {
     }
 
     /// Counts a request that begins.
-    pub(crate) fn begin(&self, info: &RequestInfo) -> Running {
-        let labels = Labels::of(info);
+    pub(crate) fn begin_request(&self, info: &RequestInfo) -> RunningRequest {
+        let labels = RequestLabels::from_request(info);
         let gauge = self.running.with_label_values(&[labels.verb]);
         gauge.inc();
-        Running { labels, gauge }
+        RunningRequest { labels, gauge }
     }
 
     /// Records a finished request.
-    pub(crate) fn end(&self, running: Running, code: StatusCode, took: Duration) {
-        let Labels { verb, group, version, resource, subresource, scope } = running.labels;
+    pub(crate) fn finish_request(&self, running: RunningRequest, code: StatusCode, took: Duration) {
+        let RequestLabels { verb, group, version, resource, subresource, scope } = running.labels;
         self.requests
             .with_label_values(&[verb, group, version, resource, subresource, code.as_str()])
             .inc();
@@ -144,7 +144,7 @@ impl Metrics {
     }
 
     /// `/metrics`.
-    pub(crate) fn page(
+    pub(crate) fn metrics_response(
         &self,
         source: &Store,
         quota_bytes: u64,
@@ -152,15 +152,15 @@ impl Metrics {
         backups: [Family; 2],
     ) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
-        text += &service_level(&text);
+        text += &sli_duration_lines(&text);
         // The scheduler and the controllers run in this process.
         text += &skiff_metrics::registered(prometheus::default_registry());
         let quota = Family::gauge("skiff_store_quota_bytes", "Quota for live keys and values.");
         let computed = [
-            self.in_flight(),
+            self.in_flight_requests_metric(),
             aggregated,
             quota.with(&[], quota_bytes),
-            objects(&source.snapshot()),
+            object_count_metric(&source.snapshot()),
             skiff_panics::metric(),
             build_info(crate::discovery::KUBERNETES_VERSION),
             Family::counter("apiserver_request_terminations_total", "Requests refused under load.")
@@ -168,14 +168,15 @@ impl Metrics {
         ]
         .into_iter()
         .chain(backups);
-        text += &skiff_metrics::page(computed.chain(store(&source.stats())).chain(process()));
+        text +=
+            &skiff_metrics::page(computed.chain(store_metrics(&source.stats())).chain(process()));
         let mut response = Response::new(Body::from(text));
         let media = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
         response.headers_mut().insert(header::CONTENT_TYPE, media);
         response
     }
 
-    fn in_flight(&self) -> Family {
+    fn in_flight_requests_metric(&self) -> Family {
         let mut family =
             Family::gauge("apiserver_current_inflight_requests", "Requests being answered.");
         let writes = ["POST", "PUT", "PATCH", "DELETE", "DELETECOLLECTION"];
@@ -190,13 +191,15 @@ impl Metrics {
 
 /// The latencies of `page` under the name that availability rules read. Unlike upstream's,
 /// they include the time of webhooks.
-fn service_level(page: &str) -> String {
-    let lines = page.split_inclusive('\n').filter(|line| line.contains(LATENCIES));
-    lines.map(|line| line.replace(LATENCIES, "apiserver_request_sli_duration_seconds")).collect()
+fn sli_duration_lines(page: &str) -> String {
+    let lines = page.split_inclusive('\n').filter(|line| line.contains(REQUEST_DURATION_METRIC));
+    lines
+        .map(|line| line.replace(REQUEST_DURATION_METRIC, "apiserver_request_sli_duration_seconds"))
+        .collect()
 }
 
 /// The number of stored objects of each kind.
-fn objects(snapshot: &Snapshot) -> Family {
+fn object_count_metric(snapshot: &Snapshot) -> Family {
     let mut family = Family::gauge("apiserver_storage_objects", "Stored objects.");
     let mut counts = std::collections::BTreeMap::<_, u64>::new();
     for entry in snapshot.range(&skiff_store::KeyRange::all()) {
@@ -215,7 +218,7 @@ fn objects(snapshot: &Snapshot) -> Family {
 }
 
 /// The store's metrics, which the store counts itself.
-fn store(stats: &Stats) -> Vec<Family> {
+fn store_metrics(stats: &Stats) -> Vec<Family> {
     let gauges: [(&str, &str, u64); 15] = [
         ("skiff_store_revision", "Newest revision.", stats.revision.0),
         (
@@ -255,12 +258,14 @@ mod tests {
 
     #[test]
     fn labels_are_bounded() {
-        let of = |uri: &str| Labels::of(&RequestInfo::parse(&Method::GET, &uri.parse().unwrap()));
-        let pod = of("/api/v1/namespaces/a/pods/b/log");
+        let labels_for = |uri: &str| {
+            RequestLabels::from_request(&RequestInfo::parse(&Method::GET, &uri.parse().unwrap()))
+        };
+        let pod = labels_for("/api/v1/namespaces/a/pods/b/log");
         assert_eq!((pod.verb, pod.resource, pod.subresource), ("GET", "pods", "log"));
-        let odd = of("/apis/made/up/things/x");
+        let odd = labels_for("/apis/made/up/things/x");
         assert_eq!((odd.resource, odd.group), ("", ""));
-        let sub = of("/api/v1/namespaces/a/pods/b/whatever");
+        let sub = labels_for("/api/v1/namespaces/a/pods/b/whatever");
         assert_eq!(sub.subresource, "");
     }
 
@@ -268,11 +273,11 @@ mod tests {
     fn the_page_has_all_groups_of_metrics() {
         let metrics = Metrics::new().unwrap();
         let info = RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
-        let running = metrics.begin(&info);
-        metrics.end(running, StatusCode::OK, Duration::from_millis(3));
+        let running = metrics.begin_request(&info);
+        metrics.finish_request(running, StatusCode::OK, Duration::from_millis(3));
         let mut text = skiff_metrics::registered(&metrics.registry);
-        text += &skiff_metrics::page(store(&Stats::default()).into_iter().chain(process()));
-        text += &service_level(&text);
+        text += &skiff_metrics::page(store_metrics(&Stats::default()).into_iter().chain(process()));
+        text += &sli_duration_lines(&text);
         for part in [
             "apiserver_request_sli_duration_seconds_count{",
             "process_start_time_seconds ",

@@ -121,7 +121,7 @@ impl CertificateAuthority {
                 let mut ca = Self::from_pem(&certificate, &key).map_err(|why| {
                     PkiError::Damaged { path: certificate_path.clone(), why: why.to_string() }
                 })?;
-                if ca.is_due(now)
+                if ca.is_due_for_renewal(now)
                     && let Err(error) = ca.renew(&certificate_path, now)
                 {
                     tracing::warn!(%error, "cannot renew the CA's certificate");
@@ -135,10 +135,14 @@ impl CertificateAuthority {
             // The certificate is written last. A key without it is from an interrupted start,
             // and has signed nothing.
             (None, _) => {
-                let made = Self::generate(now)?;
-                files::write(&key_path, made.key_pem.as_bytes(), Access::Private)?;
-                files::write(&certificate_path, made.certificate_pem.as_bytes(), Access::Public)?;
-                Self::from_pem(&made.certificate_pem, &made.key_pem)
+                let generated = Self::generate(now)?;
+                files::write(&key_path, generated.key_pem.as_bytes(), Access::Private)?;
+                files::write(
+                    &certificate_path,
+                    generated.certificate_pem.as_bytes(),
+                    Access::Public,
+                )?;
+                Self::from_pem(&generated.certificate_pem, &generated.key_pem)
             }
             (Some(_), None) => {
                 Err(PkiError::Damaged { path: key_path, why: "the file is missing".to_owned() })
@@ -163,17 +167,22 @@ impl CertificateAuthority {
     pub fn generate(now: Timestamp) -> Result<Issued, PkiError> {
         let key = KeyPair::generate()?;
         let name = format!("{NAME_PREFIX}{}", now.as_second());
-        let certificate = authority_params(&name, now, now).self_signed(&key)?;
+        let certificate = ca_certificate_params(&name, now, now).self_signed(&key)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
     /// Whether the certificate needs a renewal. One that Skiff has not made never does.
-    pub(super) fn is_due(&self, now: Timestamp) -> bool {
-        now >= EARLIEST_PLAUSIBLE
-            && self.inspect(newest(&self.certificate_pem)).is_ok_and(|own| {
-                own.leaf.common_name.starts_with(NAME_PREFIX)
-                    && !(own.not_before..earlier(own.not_after, CA_VALIDITY / 3)).contains(&now)
-            })
+    pub(super) fn is_due_for_renewal(&self, now: Timestamp) -> bool {
+        // A clock that shows an implausibly early date is wrong, and must not cause a renewal.
+        if now < EARLIEST_PLAUSIBLE {
+            return false;
+        }
+        let Ok(latest) = self.verify_and_read_certificate(newest(&self.certificate_pem)) else {
+            return false;
+        };
+        let is_generated_by_skiff = latest.leaf.common_name.starts_with(NAME_PREFIX);
+        let renewal_time = earlier(latest.not_after, CA_VALIDITY / 3);
+        is_generated_by_skiff && !(latest.not_before..renewal_time).contains(&now)
     }
 
     /// Adds a certificate with the same key and name. It starts long ago, so that it is also
@@ -181,7 +190,7 @@ impl CertificateAuthority {
     fn renew(&mut self, path: &Path, now: Timestamp) -> Result<(), PkiError> {
         let name = subject(&parse(&self.certificate)?)?.common_name;
         let added =
-            authority_params(&name, EARLIEST_PLAUSIBLE, now).self_signed(self.issuer.key())?;
+            ca_certificate_params(&name, EARLIEST_PLAUSIBLE, now).self_signed(self.issuer.key())?;
         self.certificate_pem = format!("{}\n{}", self.certificate_pem.trim_end(), added.pem());
         tracing::info!("renewing the CA's certificate; copy admin.kubeconfig again");
         files::write(path, self.certificate_pem.as_bytes(), Access::Public)
@@ -205,7 +214,7 @@ impl CertificateAuthority {
     /// Generates a key and issues a certificate for it.
     pub fn issue(&self, leaf: &Leaf, now: Timestamp) -> Result<Issued, PkiError> {
         let key = KeyPair::generate()?;
-        let certificate = params(leaf, now)?.signed_by(&key, &self.issuer)?;
+        let certificate = leaf_certificate_params(leaf, now)?.signed_by(&key, &self.issuer)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
@@ -218,7 +227,7 @@ impl CertificateAuthority {
         now: Timestamp,
     ) -> Result<String, PkiError> {
         let request = rcgen::CertificateSigningRequestParams {
-            params: params(leaf, now)?,
+            params: leaf_certificate_params(leaf, now)?,
             public_key: request.public_key,
         };
         Ok(request.signed_by(&self.issuer)?.pem())
@@ -233,7 +242,7 @@ impl CertificateAuthority {
         desired: &Leaf,
         now: Timestamp,
     ) -> Option<String> {
-        let observed = match self.inspect(certificate_pem) {
+        let observed = match self.verify_and_read_certificate(certificate_pem) {
             Ok(observed) => observed,
             Err(why) => return Some(why.to_string()),
         };
@@ -249,14 +258,17 @@ impl CertificateAuthority {
         (left < lifetime / 3).then(|| "less than a third of its validity is left".to_owned())
     }
 
-    fn inspect(&self, certificate_pem: &str) -> Result<Observed, PkiError> {
+    fn verify_and_read_certificate(
+        &self,
+        certificate_pem: &str,
+    ) -> Result<ObservedCertificate, PkiError> {
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|error| PkiError::Certificate(error.to_string()))?;
         let certificate = parse(&der)?;
         certificate
             .verify_signature(Some(parse(&self.certificate)?.public_key()))
             .map_err(|_| PkiError::Certificate("another authority signed it".to_owned()))?;
-        observe(&certificate)
+        read_certificate_contents(&certificate)
     }
 }
 
@@ -265,7 +277,7 @@ impl CertificateAuthority {
 pub fn lifetime(pem: &str) -> Result<(Timestamp, Timestamp), PkiError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| PkiError::Certificate(error.to_string()))?;
-    let observed = observe(&parse(&der)?)?;
+    let observed = read_certificate_contents(&parse(&der)?)?;
     Ok((later(observed.not_before, BACKDATE), observed.not_after))
 }
 
@@ -275,13 +287,15 @@ pub fn newest(pem: &str) -> &str {
 }
 
 /// Contents of an existing certificate.
-struct Observed {
+struct ObservedCertificate {
     leaf: Leaf,
     not_before: Timestamp,
     not_after: Timestamp,
 }
 
-fn observe(certificate: &X509Certificate<'_>) -> Result<Observed, PkiError> {
+fn read_certificate_contents(
+    certificate: &X509Certificate<'_>,
+) -> Result<ObservedCertificate, PkiError> {
     let subject = subject(certificate)?;
     let unreadable =
         |error: x509_parser::error::X509Error| PkiError::Certificate(error.to_string());
@@ -291,32 +305,32 @@ fn observe(certificate: &X509Certificate<'_>) -> Result<Observed, PkiError> {
         for name in &names.value.general_names {
             match name {
                 GeneralName::DNSName(name) => dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => addresses.extend(address(bytes)),
+                GeneralName::IPAddress(bytes) => addresses.extend(ip_address_from_bytes(bytes)),
                 _ => {}
             }
         }
     }
     dns_names.sort();
     addresses.sort();
-    let server = certificate
+    let is_server = certificate
         .extended_key_usage()
         .map_err(unreadable)?
         .is_some_and(|usage| usage.value.server_auth);
-    let time = |at: x509_parser::time::ASN1Time| {
-        Timestamp::from_second(at.timestamp())
+    let to_timestamp = |asn1_time: x509_parser::time::ASN1Time| {
+        Timestamp::from_second(asn1_time.timestamp())
             .map_err(|error| PkiError::Certificate(error.to_string()))
     };
-    Ok(Observed {
+    Ok(ObservedCertificate {
         leaf: Leaf {
             common_name: subject.common_name,
             organizations: subject.organizations,
             dns_names,
             addresses,
-            usage: if server { Usage::Server } else { Usage::Client },
+            usage: if is_server { Usage::Server } else { Usage::Client },
             validity: Duration::ZERO,
         },
-        not_before: time(certificate.validity().not_before)?,
-        not_after: time(certificate.validity().not_after)?,
+        not_before: to_timestamp(certificate.validity().not_before)?,
+        not_after: to_timestamp(certificate.validity().not_after)?,
     })
 }
 
@@ -341,16 +355,16 @@ pub fn subject(certificate: &X509Certificate<'_>) -> Result<Subject, PkiError> {
 
 /// Reads a certificate.
 pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, PkiError> {
-    let (rest, certificate) =
+    let (trailing_bytes, certificate) =
         X509Certificate::from_der(der).map_err(|error| PkiError::Certificate(error.to_string()))?;
-    if rest.is_empty() {
+    if trailing_bytes.is_empty() {
         Ok(certificate)
     } else {
         Err(PkiError::Certificate("something follows it".to_owned()))
     }
 }
 
-fn authority_params(name: &str, from: Timestamp, now: Timestamp) -> CertificateParams {
+fn ca_certificate_params(name: &str, valid_from: Timestamp, now: Timestamp) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -360,26 +374,31 @@ fn authority_params(name: &str, from: Timestamp, now: Timestamp) -> CertificateP
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
-    params.not_before = backdated(from, BACKDATE).into();
+    params.not_before = backdated_start_time(valid_from, BACKDATE).into();
     // An authority that is made in 1970 must outlast the correction of the clock.
     params.not_after = SystemTime::from(later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY)).into();
-    params.serial_number = Some(serial());
+    params.serial_number = Some(random_serial_number());
     params
 }
 
 /// The start of a validity. TLS libraries reject dates before 1970.
-fn backdated(now: Timestamp, by: Duration) -> SystemTime {
+fn backdated_start_time(now: Timestamp, by: Duration) -> SystemTime {
     earlier(now, by).max(Timestamp::UNIX_EPOCH).into()
 }
 
-pub(super) fn params(leaf: &Leaf, now: Timestamp) -> Result<CertificateParams, PkiError> {
+pub(super) fn leaf_certificate_params(
+    leaf: &Leaf,
+    now: Timestamp,
+) -> Result<CertificateParams, PkiError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     // rcgen keeps only one value for each type of attribute, so the other groups would be
     // missing from the certificate.
     match leaf.organizations.as_slice() {
         [] => {}
-        [one] => params.distinguished_name.push(DnType::OrganizationName, one.as_str()),
+        [organization] => {
+            params.distinguished_name.push(DnType::OrganizationName, organization.as_str())
+        }
         _ => return Err(PkiError::Unsupported("more than one organization")),
     }
     params.distinguished_name.push(DnType::CommonName, leaf.common_name.as_str());
@@ -394,20 +413,20 @@ pub(super) fn params(leaf: &Leaf, now: Timestamp) -> Result<CertificateParams, P
     }];
     params.use_authority_key_identifier_extension = true;
     let backdate = if leaf.validity < SHORT_LIVED { SHORT_BACKDATE } else { BACKDATE };
-    params.not_before = backdated(now, backdate).into();
+    params.not_before = backdated_start_time(now, backdate).into();
     params.not_after = SystemTime::from(later(now, leaf.validity)).into();
-    params.serial_number = Some(serial());
+    params.serial_number = Some(random_serial_number());
     Ok(params)
 }
 
 /// A serial number of 127 random bits, unique without a stored counter.
-fn serial() -> SerialNumber {
+fn random_serial_number() -> SerialNumber {
     let mut bytes: [u8; 16] = rand::random();
     bytes[0] &= 0x7f;
     SerialNumber::from_slice(&bytes)
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_address_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         return Some(IpAddr::from(v4));
     }
@@ -422,12 +441,12 @@ mod tests {
         "2026-01-01T00:00:00Z".parse().unwrap()
     }
 
-    fn authority() -> CertificateAuthority {
+    fn generate_test_ca() -> CertificateAuthority {
         let made = CertificateAuthority::generate(now()).unwrap();
         CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap()
     }
 
-    fn server() -> Leaf {
+    fn server_leaf() -> Leaf {
         Leaf::server(
             "kube-apiserver",
             vec!["localhost".into(), "a.example".into()],
@@ -437,31 +456,31 @@ mod tests {
 
     #[test]
     fn certificates_are_renewed_for_a_reason() {
-        let ca = authority();
-        let issued = ca.issue(&server(), now()).unwrap();
-        let moved = Leaf { addresses: vec!["10.0.0.9".parse().unwrap()], ..server() };
+        let ca = generate_test_ca();
+        let issued = ca.issue(&server_leaf(), now()).unwrap();
+        let moved = Leaf { addresses: vec!["10.0.0.9".parse().unwrap()], ..server_leaf() };
         let old = now() + LEAF_VALIDITY / 2;
         let late = now() + LEAF_VALIDITY / 4 * 3;
         let cases = [
-            ("fresh", &ca, server(), now(), true),
-            ("half of its validity", &ca, server(), old, true),
-            ("last third", &ca, server(), late, false),
-            ("expired", &ca, server(), now() + LEAF_VALIDITY * 2, false),
-            ("issued while the clock was hours ahead", &ca, server(), now() - DAY / 2, true),
-            ("issued while the clock was days ahead", &ca, server(), now() - DAY * 2, false),
+            ("fresh", &ca, server_leaf(), now(), true),
+            ("half of its validity", &ca, server_leaf(), old, true),
+            ("last third", &ca, server_leaf(), late, false),
+            ("expired", &ca, server_leaf(), now() + LEAF_VALIDITY * 2, false),
+            ("issued while the clock was hours ahead", &ca, server_leaf(), now() - DAY / 2, true),
+            ("issued while the clock was days ahead", &ca, server_leaf(), now() - DAY * 2, false),
             ("address changed", &ca, moved, now(), false),
-            ("other usage", &ca, Leaf { usage: Usage::Client, ..server() }, now(), false),
-            ("another authority", &authority(), server(), now(), false),
+            ("other usage", &ca, Leaf { usage: Usage::Client, ..server_leaf() }, now(), false),
+            ("another authority", &generate_test_ca(), server_leaf(), now(), false),
         ];
-        for (name, ca, desired, now, fits) in cases {
+        for (name, ca, desired, now, is_kept) in cases {
             let reason = ca.renewal_reason(&issued.certificate_pem, &desired, now);
-            assert_eq!(reason.is_none(), fits, "{name}: {reason:?}");
+            assert_eq!(reason.is_none(), is_kept, "{name}: {reason:?}");
         }
     }
 
     #[test]
     fn the_subject_is_user_and_group() {
-        let ca = authority();
+        let ca = generate_test_ca();
         let issued = ca.issue(&Leaf::client("jane", &["dev"]), now()).unwrap();
         let der = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
         let subject = subject(&parse(&der).unwrap()).unwrap();
@@ -499,7 +518,8 @@ mod tests {
             (2099, 2027, true),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let open = |at| CertificateAuthority::open(dir.path(), year(at)).unwrap();
+            let open =
+                |current_year| CertificateAuthority::open(dir.path(), year(current_year)).unwrap();
             let old = open(made);
             let new = open(opened);
             assert_eq!(old.certificate_pem != new.certificate_pem, is_renewed, "{made} {opened}");

@@ -10,21 +10,21 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use super::{CertificateAuthority, PkiError};
 
 /// An Ed25519 key in PKCS #8 without its last part, the 32 secret bytes (RFC 8410).
-const ED25519: [u8; 16] = [
+const ED25519_PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
 /// The authority `name`, with the validity in `params`. Its key tells nothing about the others.
-pub(super) fn authority(
+pub(super) fn derive_authority(
     cluster: &CertificateAuthority,
     name: &str,
     mut params: CertificateParams,
 ) -> Result<CertificateAuthority, PkiError> {
-    let derived = |part: &str| {
+    let derive_bytes = |part: &str| {
         let key = hmac::Key::new(hmac::HMAC_SHA256, cluster.key_der());
         hmac::sign(&key, format!("skiff {name} {part}").as_bytes())
     };
-    let der = [&ED25519, derived("key").as_ref()].concat();
+    let der = [&ED25519_PKCS8_PREFIX, derive_bytes("key").as_ref()].concat();
     let der = PrivatePkcs8KeyDer::from(der);
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519)?;
     params.distinguished_name = DistinguishedName::new();
@@ -32,7 +32,7 @@ pub(super) fn authority(
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign];
     // A serial number is positive and has at most 20 bytes.
-    let mut serial = derived("serial").as_ref()[..16].to_vec();
+    let mut serial = derive_bytes("serial").as_ref()[..16].to_vec();
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from(serial));
     // Ed25519 signatures are deterministic.

@@ -24,64 +24,72 @@ pub fn encryption_key(data_dir: &Path) -> Result<[u8; 32], PkiError> {
         return Ok(key);
     }
     let key: [u8; 32] = rand::random();
-    write(&dir.join(FILE), &[key])?;
+    write_key_file(&dir.join(FILE), &[key])?;
     Ok(key)
 }
 
 /// Reads the encryption key from a directory of keys; `None` if it is missing.
 pub fn read_encryption_key(dir: &Path) -> Result<Option<[u8; 32]>, PkiError> {
     let path = dir.join(FILE);
-    files::read(&path)?.map(|text| parse(&path, &text)).transpose()
+    files::read(&path)?.map(|text| parse_stored_key(&path, &text)).transpose()
 }
 
 /// Reads the keys of all rotations from a directory of keys, oldest first.
 pub fn read_key_history(dir: &Path) -> Result<Vec<[u8; 32]>, PkiError> {
     let path = dir.join(HISTORY);
     let text = files::read(&path)?.unwrap_or_default();
-    text.split_whitespace().map(|line| parse(&path, line)).collect()
+    text.split_whitespace().map(|line| parse_stored_key(&path, line)).collect()
 }
 
 /// Adds a new key to the history, after the current one.
-pub(crate) fn add(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
+pub(crate) fn add_key_to_history(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
     let mut keys = read_key_history(dir)?;
     for key in read_encryption_key(dir)?.iter().chain([new]) {
         if !keys.contains(key) {
             keys.push(*key);
         }
     }
-    write(&dir.join(HISTORY), &keys)
+    write_key_file(&dir.join(HISTORY), &keys)
 }
 
 /// Makes the key with the fingerprint `id` the current one, and returns it. `None` if it is
 /// unknown, or older than the current one.
-pub(crate) fn switch(dir: &Path, id: &str) -> Result<Option<[u8; 32]>, PkiError> {
+pub(crate) fn switch_current_key(dir: &Path, id: &str) -> Result<Option<[u8; 32]>, PkiError> {
     let current = read_encryption_key(dir)?;
-    let newer =
-        read_key_history(dir)?.into_iter().skip_while(|key| current.is_some_and(|own| own != *key));
-    let key = newer.chain(current).find(|key| skiff_store::key_id(key) == id);
-    key.map(|key| write(&dir.join(FILE), &[key]).map(|()| key)).transpose()
+    let history = read_key_history(dir)?;
+    let keys_since_current = history
+        .into_iter()
+        .skip_while(|key| current.is_some_and(|current_key| current_key != *key));
+    let mut candidates = keys_since_current.chain(current);
+    let Some(key) = candidates.find(|key| skiff_store::key_id(key) == id) else {
+        return Ok(None);
+    };
+    write_key_file(&dir.join(FILE), &[key])?;
+    Ok(Some(key))
 }
 
 /// Whether the history shows that the current key has replaced the one with this fingerprint.
-pub(crate) fn is_former(dir: &Path, id: &str) -> Result<bool, PkiError> {
+pub(crate) fn is_replaced_key(dir: &Path, id: &str) -> Result<bool, PkiError> {
     let current = read_encryption_key(dir)?;
-    let since = read_key_history(dir)?.into_iter().skip_while(|key| skiff_store::key_id(key) != id);
-    Ok(since.skip(1).any(|key| Some(key) == current))
+    let keys_since_id =
+        read_key_history(dir)?.into_iter().skip_while(|key| skiff_store::key_id(key) != id);
+    Ok(keys_since_id.skip(1).any(|key| Some(key) == current))
 }
 
 /// Reads a key in Base64.
-pub(crate) fn decode(text: &str) -> Option<[u8; 32]> {
+pub(crate) fn decode_base64_key(text: &str) -> Option<[u8; 32]> {
     BASE64.decode(text.trim()).ok()?.try_into().ok()
 }
 
-fn write(path: &Path, keys: &[[u8; 32]]) -> Result<(), PkiError> {
+fn write_key_file(path: &Path, keys: &[[u8; 32]]) -> Result<(), PkiError> {
     let text = String::from_iter(keys.iter().flat_map(|key| [BASE64.encode(key), "\n".into()]));
     files::write(path, text.as_bytes(), Access::Private)
 }
 
-fn parse(path: &Path, text: &str) -> Result<[u8; 32], PkiError> {
+fn parse_stored_key(path: &Path, text: &str) -> Result<[u8; 32], PkiError> {
     let why = "it is not a 32-byte key";
-    decode(text).ok_or_else(|| PkiError::Damaged { path: path.into(), why: why.to_owned() })
+    decode_base64_key(text)
+        .ok_or_else(|| PkiError::Damaged { path: path.into(), why: why.to_owned() })
 }
 
 #[cfg(test)]
@@ -93,11 +101,14 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let first = encryption_key(data.path()).unwrap();
         let dir = crate::pki::dir(data.path());
-        add(&dir, &[2; 32]).unwrap();
+        add_key_to_history(&dir, &[2; 32]).unwrap();
         assert_eq!(read_encryption_key(&dir).unwrap(), Some(first));
         for (key, switches) in [([2; 32], true), ([2; 32], true), (first, false), ([3; 32], false)]
         {
-            assert_eq!(switch(&dir, &skiff_store::key_id(&key)).unwrap(), switches.then_some(key));
+            assert_eq!(
+                switch_current_key(&dir, &skiff_store::key_id(&key)).unwrap(),
+                switches.then_some(key)
+            );
             assert_eq!(read_encryption_key(&dir).unwrap(), Some([2; 32]));
         }
         assert_eq!(read_key_history(&dir).unwrap(), [first, [2; 32]]);

@@ -9,12 +9,12 @@ use super::PkiError;
 
 /// Creates `dir` with mode 0700 if it is missing.
 pub fn ensure_dir(dir: &Path) -> Result<(), PkiError> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at(dir))
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error_mapper(dir))
 }
 
 /// Replaces the content of `path`.
 pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), PkiError> {
-    skiff_files::replace(path, content, access).map_err(at(path))
+    skiff_files::replace(path, content, access).map_err(file_error_mapper(path))
 }
 
 /// Reads a file; `None` if it is missing.
@@ -22,10 +22,10 @@ pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(at(path)(error)),
+        Err(error) => Err(file_error_mapper(path)(error)),
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> PkiError + '_ {
+fn file_error_mapper(path: &Path) -> impl Fn(io::Error) -> PkiError + '_ {
     move |source| PkiError::File { path: path.to_owned(), source }
 }

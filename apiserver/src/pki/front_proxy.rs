@@ -13,18 +13,20 @@ use super::{CertificateAuthority, Leaf, PkiError, ca};
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 
 /// The front-proxy authority of a cluster.
-pub(super) fn authority(cluster: &CertificateAuthority) -> Result<CertificateAuthority, PkiError> {
+pub(super) fn derive_front_proxy_ca(
+    cluster: &CertificateAuthority,
+) -> Result<CertificateAuthority, PkiError> {
     let newest = CertificateDer::from_pem_slice(ca::newest(cluster.certificate_pem()).as_bytes())
         .map_err(|error| PkiError::Certificate(error.to_string()))?;
     let validity = ca::parse(&newest)?.validity().clone();
     let mut params = CertificateParams::default();
     params.not_before = validity.not_before.to_datetime();
     params.not_after = validity.not_after.to_datetime();
-    super::derived::authority(cluster, "front-proxy", params)
+    super::derived::derive_authority(cluster, "front-proxy", params)
 }
 
 /// The certificate by which the API server identifies itself.
-pub(super) fn leaf() -> Leaf {
+pub(super) fn client_certificate_spec() -> Leaf {
     Leaf::client(FRONT_PROXY_CLIENT, &[])
 }
 
@@ -42,13 +44,26 @@ mod tests {
         };
         let ours = cluster();
         let other = cluster();
-        let first = authority(&ours()).unwrap();
-        assert_eq!(first.certificate_pem(), authority(&ours()).unwrap().certificate_pem());
-        assert_ne!(first.certificate_pem(), authority(&other()).unwrap().certificate_pem());
+        let first = derive_front_proxy_ca(&ours()).unwrap();
+        assert_eq!(
+            first.certificate_pem(),
+            derive_front_proxy_ca(&ours()).unwrap().certificate_pem()
+        );
+        assert_ne!(
+            first.certificate_pem(),
+            derive_front_proxy_ca(&other()).unwrap().certificate_pem()
+        );
 
         let now = Timestamp::now();
-        let issued = first.issue(&leaf(), now).unwrap();
-        assert_eq!(first.renewal_reason(&issued.certificate_pem, &leaf(), now), None);
-        assert!(ours().renewal_reason(&issued.certificate_pem, &leaf(), now).is_some());
+        let issued = first.issue(&client_certificate_spec(), now).unwrap();
+        assert_eq!(
+            first.renewal_reason(&issued.certificate_pem, &client_certificate_spec(), now),
+            None
+        );
+        assert!(
+            ours()
+                .renewal_reason(&issued.certificate_pem, &client_certificate_spec(), now)
+                .is_some()
+        );
     }
 }

@@ -46,19 +46,21 @@ impl std::str::FromStr for Kubeconfig {
         let explain = |error| skiff_yaml::mistakes::in_text(text).unwrap_or(error);
         let file = skiff_yaml::read(text).map_err(explain).map_err(serde_yaml::Error::custom)?;
         let missing = KubeconfigError::Missing;
-        let chosen = |list: List| list.current(&file).unwrap_or(&file[list.name][0][list.kind]);
-        let own = CLUSTERS.get(&file, CLUSTER).zip(USERS.get(&file, ADMIN));
-        let (cluster, user) = own.unwrap_or_else(|| (chosen(CLUSTERS), chosen(USERS)));
-        let pem = |of: &Value, field: &'static str| {
-            let bytes = of[field].as_str().and_then(|text| BASE64.decode(text).ok());
+        let current_or_first =
+            |list: List| list.current(&file).unwrap_or(&file[list.name][0][list.kind]);
+        let skiff_entries = CLUSTERS.get(&file, CLUSTER).zip(USERS.get(&file, ADMIN));
+        let (cluster, user) =
+            skiff_entries.unwrap_or_else(|| (current_or_first(CLUSTERS), current_or_first(USERS)));
+        let decode_pem = |entry: &Value, field: &'static str| {
+            let bytes = entry[field].as_str().and_then(|text| BASE64.decode(text).ok());
             bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or(missing(field))
         };
         Ok(Self {
             server: cluster["server"].as_str().ok_or(missing("server"))?.to_owned(),
-            ca_pem: pem(cluster, "certificate-authority-data")?,
+            ca_pem: decode_pem(cluster, "certificate-authority-data")?,
             identity: Issued {
-                certificate_pem: pem(user, "client-certificate-data")?,
-                key_pem: pem(user, "client-key-data")?,
+                certificate_pem: decode_pem(user, "client-certificate-data")?,
+                key_pem: decode_pem(user, "client-key-data")?,
             },
         })
     }
@@ -77,7 +79,8 @@ pub fn read(path: &Path) -> io::Result<Value> {
     skiff_yaml::read_settings(&text)
         .map_err(|error| io::Error::other(skiff_yaml::mistakes::in_text(&text).unwrap_or(error)))?;
     let file = skiff_yaml::read(&text).map_err(io::Error::other)?;
-    if file.is_null() || file.is_object() && file.get("kind").is_none_or(|kind| kind == "Config") {
+    let is_kubeconfig = file.is_object() && file.get("kind").is_none_or(|kind| kind == "Config");
+    if file.is_null() || is_kubeconfig {
         return Ok(file);
     }
     Err(io::Error::other("it is not a kubeconfig"))
@@ -86,9 +89,11 @@ pub fn read(path: &Path) -> io::Result<Value> {
 /// Whether a cluster's entry has this authority. Each master appends its own renewals, so only
 /// the first certificate counts.
 pub fn trusts(cluster: &Value, ca_pem: &str) -> bool {
-    let known = cluster["certificate-authority-data"].as_str().and_then(skiff_json::base64);
-    let known = known.and_then(|pem| String::from_utf8(pem).ok()).unwrap_or_default();
-    known.split("-----END").next().is_some_and(|it| !it.is_empty() && ca_pem.starts_with(it))
+    let entry_ca = cluster["certificate-authority-data"].as_str().and_then(skiff_json::base64);
+    let entry_ca = entry_ca.and_then(|pem| String::from_utf8(pem).ok()).unwrap_or_default();
+    entry_ca.split("-----END").next().is_some_and(|first_certificate| {
+        !first_certificate.is_empty() && ca_pem.starts_with(first_certificate)
+    })
 }
 
 /// Renders a kubeconfig with one cluster, one user and one context.
@@ -110,7 +115,7 @@ pub fn render(
             "name": user,
             "user": {
                 "client-certificate-data": BASE64.encode(&identity.certificate_pem),
-                "client-key-data": BASE64.encode(sec1::from_pkcs8(&identity.key_pem)),
+                "client-key-data": BASE64.encode(sec1::pkcs8_to_sec1_pem(&identity.key_pem)),
             },
         }],
         "contexts": [{ "name": context, "context": { "cluster": "skiff", "user": user } }],
@@ -139,18 +144,24 @@ mod tests {
     fn parse_reverses_render() {
         let identity = Issued { certificate_pem: "cert".into(), key_pem: "key".into() };
         let text = render("https://127.0.0.1:6443", "ca", "kubernetes-admin", &identity).unwrap();
-        let read: Kubeconfig = text.parse().unwrap();
-        assert_eq!((read.server.as_str(), read.ca_pem.as_str()), ("https://127.0.0.1:6443", "ca"));
-        let Issued { certificate_pem, key_pem } = read.identity;
+        let parsed: Kubeconfig = text.parse().unwrap();
+        assert_eq!(
+            (parsed.server.as_str(), parsed.ca_pem.as_str()),
+            ("https://127.0.0.1:6443", "ca")
+        );
+        let Issued { certificate_pem, key_pem } = parsed.identity;
         assert_eq!((certificate_pem.as_str(), key_pem.as_str()), ("cert", "key"));
 
-        let field = |text: &str| match text.parse::<Kubeconfig>() {
+        let missing_field = |text: &str| match text.parse::<Kubeconfig>() {
             Err(KubeconfigError::Missing(field)) => field,
             other => panic!("{:?}", other.err()),
         };
-        assert_eq!(field("{}"), "server");
-        assert_eq!(field(&text.replace("Y2E=", "no")), "certificate-authority-data");
-        assert_eq!(field(&text.replace("client-key-data", "client-key")), "client-key-data");
+        assert_eq!(missing_field("{}"), "server");
+        assert_eq!(missing_field(&text.replace("Y2E=", "no")), "certificate-authority-data");
+        assert_eq!(
+            missing_field(&text.replace("client-key-data", "client-key")),
+            "client-key-data"
+        );
         assert!(matches!("a: b: c".parse::<Kubeconfig>(), Err(KubeconfigError::Yaml(_))));
     }
 }

@@ -44,7 +44,7 @@ pub enum Login<'a> {
     Named(&'a str, &'a Issued),
 }
 
-struct Names {
+struct EntryNames {
     cluster: String,
     user: String,
     context: String,
@@ -61,7 +61,7 @@ impl Entries<'_> {
         }
         let text = skiff_yaml::write_config(&desired).map_err(io::Error::other)?;
         if self.is_renewal() && path.exists() {
-            if USERS.get(&observed, &self.names(&observed).user).is_none() {
+            if USERS.get(&observed, &self.choose_entry_names(&observed).user).is_none() {
                 // The file's readers must not gain the administrator's key.
                 fs::set_permissions(&path, PermissionsExt::from_mode(0o600))?;
             }
@@ -74,16 +74,16 @@ impl Entries<'_> {
 
     /// The kubeconfig `observed`, which may be null, with these entries.
     pub fn merge(&self, observed: &Value) -> io::Result<Value> {
-        let Names { cluster, user, context } = self.names(observed);
+        let EntryNames { cluster, user, context } = self.choose_entry_names(observed);
         let mut file = observed.as_object().cloned().unwrap_or_default();
         file.entry("apiVersion").or_insert("v1".into());
         file.entry("kind").or_insert("Config".into());
         let mut file = Value::Object(file);
-        let data = |pem: &str| Value::from(STANDARD.encode(pem));
+        let to_base64 = |pem: &str| Value::from(STANDARD.encode(pem));
 
         let fields = ensure_entry(&mut file, CLUSTERS, &cluster)?;
-        fields.insert("certificate-authority-data".into(), data(self.ca_pem));
-        if !self.keeps_server(fields) {
+        fields.insert("certificate-authority-data".into(), to_base64(self.ca_pem));
+        if !self.must_keep_server_url(fields) {
             fields.insert("server".into(), self.server.into());
         }
         if let Some(name) = self.server_name {
@@ -96,15 +96,18 @@ impl Entries<'_> {
         match self.login {
             Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => fields
                 .extend([
-                    ("client-certificate-data".to_owned(), data(&identity.certificate_pem)),
-                    ("client-key-data".to_owned(), data(&sec1::from_pkcs8(&identity.key_pem))),
+                    ("client-certificate-data".to_owned(), to_base64(&identity.certificate_pem)),
+                    (
+                        "client-key-data".to_owned(),
+                        to_base64(&sec1::pkcs8_to_sec1_pem(&identity.key_pem)),
+                    ),
                 ]),
             Login::Account(_, token) => fields.extend([("token".to_owned(), token.into())]),
         }
 
-        let selects = !self.is_renewal() || self.lacks_working_context(observed);
+        let sets_current_context = !self.is_renewal() || self.lacks_working_context(observed);
         // A context that the user has renamed or deleted does not come back at each renewal.
-        if selects || USERS.get(observed, &user).is_none() {
+        if sets_current_context || USERS.get(observed, &user).is_none() {
             let fields = ensure_entry(&mut file, CONTEXTS, &context)?;
             fields.entry("cluster").or_insert(cluster.into());
             fields.entry("user").or_insert(user.into());
@@ -112,7 +115,7 @@ impl Entries<'_> {
                 fields.entry("namespace").or_insert(namespace.into());
             }
         }
-        if selects {
+        if sets_current_context {
             file.put(&["current-context"], context);
         }
         Ok(file)
@@ -124,27 +127,30 @@ impl Entries<'_> {
 
     /// Whether the user has put another address of the master in place of the loopback, or a
     /// name in place of any address.
-    fn keeps_server(&self, cluster: &Map<String, Value>) -> bool {
+    fn must_keep_server_url(&self, cluster: &Map<String, Value>) -> bool {
         let is_loopback = |url: &str| url.starts_with("https://127.0.0.1:");
-        let known = cluster.get("server").and_then(Value::as_str);
-        let is_name =
+        let existing_url = cluster.get("server").and_then(Value::as_str);
+        let has_host_name =
             |url: &str| url.trim_start_matches("https://").parse::<std::net::SocketAddr>().is_err();
-        let is_users = |url| !is_loopback(url) && (is_loopback(self.server) || is_name(url));
-        self.is_renewal() && known.is_some_and(is_users)
+        let is_edited_by_user =
+            |url| !is_loopback(url) && (is_loopback(self.server) || has_host_name(url));
+        self.is_renewal() && existing_url.is_some_and(is_edited_by_user)
     }
 
     /// Whether the file has no context, or its current one is for a former cluster at this URL.
     fn lacks_working_context(&self, file: &Value) -> bool {
-        CONTEXTS.entries(file).is_empty()
-            || CLUSTERS.current(file).is_some_and(|cluster| {
-                cluster["server"] == self.server
-                    && cluster["certificate-authority-data"].is_string()
-                    && !trusts(cluster, self.ca_pem)
-            })
+        if CONTEXTS.entries(file).is_empty() {
+            return true;
+        }
+        CLUSTERS.current(file).is_some_and(|cluster| {
+            cluster["server"] == self.server
+                && cluster["certificate-authority-data"].is_string()
+                && !trusts(cluster, self.ca_pem)
+        })
     }
 
     /// The first names that no other entries have.
-    fn names(&self, file: &Value) -> Names {
+    fn choose_entry_names(&self, file: &Value) -> EntryNames {
         let mut suffix = String::new();
         let mut number = 1;
         loop {
@@ -155,8 +161,8 @@ impl Entries<'_> {
                 Login::Named(name, _) => [(); 3].map(|()| format!("{name}{suffix}")),
                 Login::Account(user, _) => [(); 3].map(|()| format!("{name}-user-{user}")),
             };
-            let names = Names { cluster, user, context };
-            if self.may_use(file, &names) {
+            let names = EntryNames { cluster, user, context };
+            if self.are_names_available(file, &names) {
                 return names;
             }
             number += 1;
@@ -165,11 +171,15 @@ impl Entries<'_> {
     }
 
     /// Whether the entries of these names are missing, or are from an earlier merge.
-    fn may_use(&self, file: &Value, names: &Names) -> bool {
+    fn are_names_available(&self, file: &Value, names: &EntryNames) -> bool {
         let is_our_user = |user: &Value| match self.login {
             Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => {
-                let known = user["client-certificate-data"].as_str().and_then(skiff_json::base64);
-                known.is_some_and(|pem| holder(&pem) == holder(identity.certificate_pem.as_bytes()))
+                let existing_certificate =
+                    user["client-certificate-data"].as_str().and_then(skiff_json::base64);
+                existing_certificate.is_some_and(|pem| {
+                    subject_and_issuer(&pem)
+                        == subject_and_issuer(identity.certificate_pem.as_bytes())
+                })
             }
             Login::Account(..) => true,
         };
@@ -177,14 +187,14 @@ impl Entries<'_> {
             self.is_renewal()
                 || context["cluster"] == names.cluster && context["user"] == names.user
         };
-        CLUSTERS.get(file, &names.cluster).is_none_or(|it| trusts(it, self.ca_pem))
+        CLUSTERS.get(file, &names.cluster).is_none_or(|cluster| trusts(cluster, self.ca_pem))
             && USERS.get(file, &names.user).is_none_or(is_our_user)
             && CONTEXTS.get(file, &names.context).is_none_or(is_our_context)
     }
 }
 
 /// Subject and issuer of a certificate, which a renewal keeps.
-fn holder(pem: &[u8]) -> Option<[String; 2]> {
+fn subject_and_issuer(pem: &[u8]) -> Option<[String; 2]> {
     let der = CertificateDer::from_pem_slice(pem).ok()?;
     let certificate = ca::parse(&der).ok()?;
     Some([certificate.subject().to_string(), certificate.issuer().to_string()])
@@ -211,22 +221,23 @@ mod tests {
 
     const URL: &str = "https://127.0.0.1:6443";
 
-    fn identity(text: &str) -> Issued {
+    fn fake_identity(text: &str) -> Issued {
         Issued { certificate_pem: text.into(), key_pem: "key".into() }
     }
 
-    fn of<'a>(ca_pem: &'a str, login: Login<'a>) -> Entries<'a> {
+    fn entries_for<'a>(ca_pem: &'a str, login: Login<'a>) -> Entries<'a> {
         Entries { server: URL, server_name: None, ca_pem, login }
     }
 
-    fn original() -> String {
-        render(URL, "one", ADMIN, &identity("old")).unwrap()
+    fn original_kubeconfig() -> String {
+        render(URL, "one", ADMIN, &fake_identity("old")).unwrap()
     }
 
     #[test]
     fn only_this_clusters_entries_change() {
-        let merge =
-            |file: &Value, ca: &str| of(ca, Login::Admin(&identity(ca))).merge(file).unwrap();
+        let merge = |file: &Value, ca: &str| {
+            entries_for(ca, Login::Admin(&fake_identity(ca))).merge(file).unwrap()
+        };
         let mut first = merge(&json!({"users": null, "own": 1}), "one");
         first["contexts"][0]["context"]["namespace"] = "web".into();
         assert_eq!(merge(&first, "one"), first);
@@ -244,7 +255,9 @@ mod tests {
 
     #[test]
     fn named_entries_keep_clusters_apart() {
-        let merge = |file: &Value, name, ca| of(ca, Login::Named(name, &identity(ca))).merge(file);
+        let merge = |file: &Value, name, ca| {
+            entries_for(ca, Login::Named(name, &fake_identity(ca))).merge(file)
+        };
         let first = merge(&Value::Null, "home", "one").unwrap();
         assert_eq!(first["contexts"][0]["context"], json!({"cluster": "home", "user": "home"}));
         assert_eq!(merge(&first, "home", "one").unwrap(), first);
@@ -255,10 +268,10 @@ mod tests {
     #[test]
     fn a_renewal_converts_the_key_of_an_earlier_release() {
         let key_pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
-        let mut file = skiff_yaml::read(&original()).unwrap();
+        let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
         file["users"][0]["user"]["client-key-data"] = STANDARD.encode(&key_pem).into();
-        let same = Issued { key_pem, ..identity("old") };
-        let renewed = of("one", Login::Renewal(&same)).merge(&file).unwrap();
+        let same = Issued { key_pem, ..fake_identity("old") };
+        let renewed = entries_for("one", Login::Renewal(&same)).merge(&file).unwrap();
         let key = renewed["users"][0]["user"]["client-key-data"].as_str().unwrap();
         assert!(STANDARD.decode(key).unwrap().starts_with(b"-----BEGIN EC PRIVATE KEY"));
         assert!(render(URL, "one", ADMIN, &same).unwrap().contains(key));
@@ -272,28 +285,29 @@ mod tests {
             ("/current-context", ""),
             ("/clusters/0/cluster/server", "https://master.test:6443"),
         ] {
-            let mut file = skiff_yaml::read(&original()).unwrap();
+            let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
             *file.pointer_mut(place).unwrap() = edit.into();
-            let renewed = of("one", Login::Renewal(&identity("new"))).merge(&file).unwrap();
+            let renewed =
+                entries_for("one", Login::Renewal(&fake_identity("new"))).merge(&file).unwrap();
             file["users"][0]["user"]["client-certificate-data"] = STANDARD.encode("new").into();
             assert_eq!(renewed, file, "{place}");
         }
     }
 
     #[test]
-    fn namesakes_stay_and_a_new_cluster_at_the_same_url_becomes_current() {
-        let mut file = skiff_yaml::read(&original()).unwrap();
+    fn foreign_entries_are_kept_and_a_new_cluster_at_the_same_url_becomes_current() {
+        let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
         let foreign = ca::CertificateAuthority::generate(skiff_clock::now()).unwrap();
         file["users"][0]["user"]["client-certificate-data"] =
             STANDARD.encode(foreign.certificate_pem).into();
-        let new = identity("new");
+        let new = fake_identity("new");
         for (ca, current) in
             [("one", "kubernetes-admin@skiff"), ("two", "kubernetes-admin@skiff-2")]
         {
-            let merged = of(ca, Login::Renewal(&new)).merge(&file).unwrap();
+            let merged = entries_for(ca, Login::Renewal(&new)).merge(&file).unwrap();
             assert_eq!(merged["users"][0], file["users"][0]);
             assert_eq!(merged["current-context"], current);
-            assert_eq!(of(ca, Login::Renewal(&new)).merge(&merged).unwrap(), merged);
+            assert_eq!(entries_for(ca, Login::Renewal(&new)).merge(&merged).unwrap(), merged);
         }
     }
 
@@ -302,9 +316,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [real, link] = ["real", "link"].map(|name| dir.path().join(name));
         symlink(&real, &link).unwrap();
-        let renew = |text: &str| of("one", Login::Renewal(&identity(text))).merge_into(&link);
+        let renew =
+            |text: &str| entries_for("one", Login::Renewal(&fake_identity(text))).merge_into(&link);
         assert!(renew("old").is_err(), "the link leads nowhere");
-        let edited = format!("\u{feff}# Mine\n{}own: 1\n", original()).replace('\n', "\r\n");
+        let edited =
+            format!("\u{feff}# Mine\n{}own: 1\n", original_kubeconfig()).replace('\n', "\r\n");
         for text in [
             "a: b: c",
             "text",

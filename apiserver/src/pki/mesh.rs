@@ -18,12 +18,14 @@ use super::tls::CurrentCertificate;
 use super::{CertificateAuthority, Issued, Leaf, Pki, PkiError, ca};
 
 /// The mesh's authority of a cluster. Like the cluster's key, it has no practical expiry.
-pub(crate) fn authority(cluster: &CertificateAuthority) -> Result<CertificateAuthority, PkiError> {
-    super::derived::authority(cluster, "mesh", CertificateParams::default())
+pub(crate) fn derive_mesh_ca(
+    cluster: &CertificateAuthority,
+) -> Result<CertificateAuthority, PkiError> {
+    super::derived::derive_authority(cluster, "mesh", CertificateParams::default())
 }
 
 /// Issues a certificate for both ends of a connection.
-pub(crate) fn sign(
+pub(crate) fn issue_spiffe_certificate(
     authority: &CertificateAuthority,
     key: &impl PublicKeyData,
     spiffe_id: &str,
@@ -31,7 +33,7 @@ pub(crate) fn sign(
     now: Timestamp,
 ) -> Result<String, PkiError> {
     // Backdated by a day like a long-lived certificate, for nodes whose clocks lag.
-    let mut params = ca::params(&Leaf::client("", &[]), now)?;
+    let mut params = ca::leaf_certificate_params(&Leaf::client("", &[]), now)?;
     params.not_after = SystemTime::from(skiff_clock::later(now, lifetime)).into();
     params.distinguished_name = DistinguishedName::new();
     params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
@@ -43,20 +45,29 @@ pub(crate) fn sign(
 impl Pki {
     /// TLS configuration for the admin ports of the mesh's processes. It is valid for a day.
     pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
-        let authority = authority(self.ca())?;
+        let authority = derive_mesh_ca(self.ca())?;
         let key = KeyPair::generate()?;
-        let certificate_pem =
-            sign(&authority, &key, skiff_api::mesh::MASTER, ca::DAY, skiff_clock::now())?;
-        let own =
+        let certificate_pem = issue_spiffe_certificate(
+            &authority,
+            &key,
+            skiff_api::mesh::MASTER,
+            ca::DAY,
+            skiff_clock::now(),
+        )?;
+        let client_certificate =
             CurrentCertificate::new(&Issued { certificate_pem, key_pem: key.serialize_pem() })?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.certificate().clone())?;
-        let trust = Trust::RootsAndNames(Arc::new(roots), Box::new(is_of_process));
-        Ok(Arc::new(skiff_http::client_config(trust, Some(Arc::new(own)), &[b"http/1.1"])))
+        let trust = Trust::RootsAndNames(Arc::new(roots), Box::new(is_mesh_proxy_certificate));
+        Ok(Arc::new(skiff_http::client_config(
+            trust,
+            Some(Arc::new(client_certificate)),
+            &[b"http/1.1"],
+        )))
     }
 }
 
-fn is_of_process(der: &[u8]) -> bool {
+fn is_mesh_proxy_certificate(der: &[u8]) -> bool {
     let id = mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME);
     x509_parser::parse_x509_certificate(der).is_ok_and(|(_, leaf)| {
         let names = leaf.subject_alternative_name().ok().flatten();

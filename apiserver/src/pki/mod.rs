@@ -129,21 +129,35 @@ pub struct Pki {
 impl Pki {
     /// Opens the key store, creates missing certificates and renews expiring ones.
     pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
-        Self::open_with(config, Vec::new())
+        Self::open_with_addresses(config, Vec::new())
     }
 
     /// Like [`Self::open`], with the machine's addresses for the server's certificate.
-    pub(crate) fn open_with(config: PkiConfig, addresses: Vec<IpAddr>) -> Result<Self, PkiError> {
+    pub(crate) fn open_with_addresses(
+        config: PkiConfig,
+        addresses: Vec<IpAddr>,
+    ) -> Result<Self, PkiError> {
         let now = skiff_clock::now();
         let dir = dir(&config.data_dir);
         files::ensure_dir(&dir)?;
         let ca = CertificateAuthority::open(&dir, now)?;
         let service_account = ServiceAccountKey::open(&dir.join("sa.key"))?;
-        let serving = ensure_serving(&ca, &dir, &serving_leaf(&config, &addresses), now)?;
-        let agent_client = ensure_leaf(&ca, &dir, "apiserver-agent", &agent_client_leaf(), now)?;
-        let front_proxy_ca = front_proxy::authority(&ca)?;
-        let front_proxy = ensure_front_proxy(&front_proxy_ca, &dir, now)?;
-        let peer = ensure_leaf(&ca, &dir, "peer", &peer_leaf(), now)?;
+        let serving = ensure_serving_certificate(
+            &ca,
+            &dir,
+            &serving_certificate_spec(&config, &addresses),
+            now,
+        )?;
+        let agent_client = ensure_leaf_certificate(
+            &ca,
+            &dir,
+            "apiserver-agent",
+            &agent_client_certificate_spec(),
+            now,
+        )?;
+        let front_proxy_ca = front_proxy::derive_front_proxy_ca(&ca)?;
+        let front_proxy = ensure_front_proxy_certificate(&front_proxy_ca, &dir, now)?;
+        let peer = ensure_leaf_certificate(&ca, &dir, "peer", &peer_certificate_spec(), now)?;
         let verifier = tls::ClientVerifier::new(&ca)?;
         Ok(Self {
             config,
@@ -218,22 +232,24 @@ impl Pki {
     /// `DATA/admin.kubeconfig`. A file that users have damaged stays, with a warning.
     pub fn ensure_admin_kubeconfig(&self, server: SocketAddr) -> Result<PathBuf, PkiError> {
         let dir = dir(&self.config.data_dir);
-        let admin = ensure_leaf(&self.ca, &dir, "admin", &admin_leaf(), skiff_clock::now())?;
+        let admin =
+            ensure_leaf_certificate(&self.ca, &dir, "admin", &admin_leaf(), skiff_clock::now())?;
         let host = match server.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             ip => ip,
         };
         let url = format!("https://{}", SocketAddr::new(host, server.port()));
-        let record = self.config.data_dir.join(URL_FILE);
-        if let Err(error) = skiff_files::ensure(&record, url.as_bytes(), Access::Public) {
+        let url_file = self.config.data_dir.join(URL_FILE);
+        if let Err(error) = skiff_files::ensure(&url_file, url.as_bytes(), Access::Public) {
             // A master must start on a full disk.
-            tracing::warn!(%error, "cannot write {}", record.display());
+            tracing::warn!(%error, "cannot write {}", url_file.display());
         }
         let path = self.config.data_dir.join(kubeconfig::FILE);
         let login = merge::Login::Renewal(&admin);
-        let own = merge::Entries { server: &url, server_name: None, ca_pem: self.ca_pem(), login };
-        if let Err(error) = own.merge_into(&path) {
+        let entries =
+            merge::Entries { server: &url, server_name: None, ca_pem: self.ca_pem(), login };
+        if let Err(error) = entries.merge_into(&path) {
             if path.symlink_metadata().is_err() {
                 return Err(PkiError::File { path, source: error });
             }
@@ -252,12 +268,27 @@ impl Pki {
     pub fn ensure_leaves(&self, now: Timestamp) -> Result<(), PkiError> {
         let dir = dir(&self.config.data_dir);
         let addresses = self.addresses.lock();
-        let serving = ensure_serving(&self.ca, &dir, &serving_leaf(&self.config, &addresses), now)?;
+        let serving = ensure_serving_certificate(
+            &self.ca,
+            &dir,
+            &serving_certificate_spec(&self.config, &addresses),
+            now,
+        )?;
         self.serving.replace(&serving)?;
-        let agent = ensure_leaf(&self.ca, &dir, "apiserver-agent", &agent_client_leaf(), now)?;
+        let agent = ensure_leaf_certificate(
+            &self.ca,
+            &dir,
+            "apiserver-agent",
+            &agent_client_certificate_spec(),
+            now,
+        )?;
         self.agent_client.replace(&agent)?;
-        self.front_proxy.replace(&ensure_front_proxy(&self.front_proxy_ca, &dir, now)?)?;
-        let peer = ensure_leaf(&self.ca, &dir, "peer", &peer_leaf(), now)?;
+        self.front_proxy.replace(&ensure_front_proxy_certificate(
+            &self.front_proxy_ca,
+            &dir,
+            now,
+        )?)?;
+        let peer = ensure_leaf_certificate(&self.ca, &dir, "peer", &peer_certificate_spec(), now)?;
         self.peer.replace(&peer)
     }
 
@@ -267,7 +298,7 @@ impl Pki {
         loop {
             let timer = skiff_clock::WallTimer::start();
             let now = skiff_clock::now();
-            if self.ca.is_due(now) {
+            if self.ca.is_due_for_renewal(now) {
                 tracing::warn!("the CA's certificate is due; restart Skiff, which renews it");
             }
             let renewed = self
@@ -301,26 +332,32 @@ pub fn pin(certificate: &[u8]) -> String {
 
 /// The server's certificate, followed by the authority's. A joining machine only has the
 /// authority's pin, and gets the certificate itself in the handshake.
-fn ensure_serving(
+fn ensure_serving_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
     desired: &Leaf,
     now: Timestamp,
 ) -> Result<Issued, PkiError> {
-    let mut serving = ensure_leaf(ca, dir, "apiserver", desired, now)?;
+    let mut serving = ensure_leaf_certificate(ca, dir, "apiserver", desired, now)?;
     serving.certificate_pem.push_str(ca.certificate_pem());
     Ok(serving)
 }
 
-fn ensure_front_proxy(
+fn ensure_front_proxy_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
     now: Timestamp,
 ) -> Result<Issued, PkiError> {
-    ensure_leaf(ca, dir, front_proxy::FRONT_PROXY_CLIENT, &front_proxy::leaf(), now)
+    ensure_leaf_certificate(
+        ca,
+        dir,
+        front_proxy::FRONT_PROXY_CLIENT,
+        &front_proxy::client_certificate_spec(),
+        now,
+    )
 }
 
-fn serving_leaf(config: &PkiConfig, of_machine: &[IpAddr]) -> Leaf {
+fn serving_certificate_spec(config: &PkiConfig, machine_addresses: &[IpAddr]) -> Leaf {
     let mut dns_names: Vec<String> =
         ["localhost", "kubernetes", "kubernetes.default"].into_iter().map(str::to_owned).collect();
     dns_names.push("kubernetes.default.svc".to_owned());
@@ -333,7 +370,7 @@ fn serving_leaf(config: &PkiConfig, of_machine: &[IpAddr]) -> Leaf {
         config.advertise,
         config.service_ip,
     ];
-    addresses.extend(of_machine);
+    addresses.extend(machine_addresses);
     for name in &config.names {
         match name.parse() {
             Ok(address) => addresses.push(address),
@@ -353,14 +390,17 @@ pub fn admin_leaf() -> Leaf {
 pub fn admin(ca: &CertificateAuthority, dir: &Path) -> Result<Issued, PkiError> {
     let leaf = admin_leaf();
     let now = skiff_clock::now();
-    stored_leaf(ca, dir, "admin", &leaf, now)?.map_or_else(|| ca.issue(&leaf, now), Ok)
+    match read_reusable_certificate(ca, dir, "admin", &leaf, now)? {
+        Some(stored) => Ok(stored),
+        None => ca.issue(&leaf, now),
+    }
 }
 
-fn agent_client_leaf() -> Leaf {
+fn agent_client_certificate_spec() -> Leaf {
     Leaf::client(AGENT_CLIENT_USER, &["system:masters"])
 }
 
-fn peer_leaf() -> Leaf {
+fn peer_certificate_spec() -> Leaf {
     Leaf::client(PEER_USER, &[])
 }
 
@@ -374,20 +414,20 @@ pub const AGENT_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 /// The machine's name, if it is valid in a certificate.
 fn host_name() -> Option<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_lowercase();
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
-    (!name.is_empty() && name.len() <= 253 && name.chars().all(fits)).then_some(name)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
+    (!name.is_empty() && name.len() <= 253 && name.chars().all(is_allowed)).then_some(name)
 }
 
 /// The stored leaf certificate `name`, or a new one if that does not match `desired`.
-fn ensure_leaf(
+fn ensure_leaf_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
     name: &str,
     desired: &Leaf,
     now: Timestamp,
 ) -> Result<Issued, PkiError> {
-    if let Some(kept) = stored_leaf(ca, dir, name, desired, now)? {
-        return Ok(kept);
+    if let Some(stored) = read_reusable_certificate(ca, dir, name, desired, now)? {
+        return Ok(stored);
     }
     let certificate_path = dir.join(format!("{name}.crt"));
     let key_path = dir.join(format!("{name}.key"));
@@ -404,22 +444,24 @@ fn ensure_leaf(
 }
 
 /// The stored leaf certificate `name`, unless it needs a renewal.
-fn stored_leaf(
+fn read_reusable_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
     name: &str,
     desired: &Leaf,
     now: Timestamp,
 ) -> Result<Option<Issued>, PkiError> {
-    let read = |ending: &str| files::read(&dir.join(format!("{name}.{ending}")));
-    let (Some(certificate_pem), Some(key_pem)) = (read("crt")?, read("key")?) else {
+    let read = |extension: &str| files::read(&dir.join(format!("{name}.{extension}")));
+    let certificate_pem = read("crt")?;
+    let key_pem = read("key")?;
+    let Some((certificate_pem, key_pem)) = certificate_pem.zip(key_pem) else {
         return Ok(None);
     };
-    let kept = Issued { certificate_pem, key_pem };
+    let stored = Issued { certificate_pem, key_pem };
     let reason = ca
-        .renewal_reason(&kept.certificate_pem, desired, now)
-        .or_else(|| CurrentCertificate::new(&kept).err().map(|error| error.to_string()));
-    let Some(why) = reason else { return Ok(Some(kept)) };
+        .renewal_reason(&stored.certificate_pem, desired, now)
+        .or_else(|| CurrentCertificate::new(&stored).err().map(|error| error.to_string()));
+    let Some(why) = reason else { return Ok(Some(stored)) };
     tracing::info!(certificate = name, why, "renewing certificate");
     Ok(None)
 }
@@ -428,7 +470,7 @@ fn stored_leaf(
 mod tests {
     use super::*;
 
-    pub(super) fn config(dir: &Path) -> PkiConfig {
+    pub(super) fn test_pki_config(dir: &Path) -> PkiConfig {
         PkiConfig {
             data_dir: dir.to_owned(),
             advertise: "192.0.2.10".parse().unwrap(),
@@ -442,13 +484,14 @@ mod tests {
     fn certificates_are_renewed_only_for_a_new_address() {
         let dir = tempfile::tempdir().unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join("pki").join(name)).unwrap();
-        drop(Pki::open(config(dir.path())).unwrap());
+        drop(Pki::open(test_pki_config(dir.path())).unwrap());
         let serving = read("apiserver.crt");
         let agent = read("apiserver-agent.crt");
-        drop(Pki::open(config(dir.path())).unwrap());
+        drop(Pki::open(test_pki_config(dir.path())).unwrap());
         assert_eq!(read("apiserver.crt"), serving);
 
-        let moved = PkiConfig { advertise: "192.0.2.11".parse().unwrap(), ..config(dir.path()) };
+        let moved =
+            PkiConfig { advertise: "192.0.2.11".parse().unwrap(), ..test_pki_config(dir.path()) };
         drop(Pki::open(moved).unwrap());
         assert_ne!(read("apiserver.crt"), serving);
         assert_eq!(read("apiserver-agent.crt"), agent);
@@ -459,23 +502,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let read = || std::fs::read_to_string(dir.path().join("pki/apiserver.crt")).unwrap();
         let late = vec!["198.51.100.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
-        let pki = Pki::open(config(dir.path())).unwrap();
+        let pki = Pki::open(test_pki_config(dir.path())).unwrap();
         let first = read();
         pki.set_addresses(late.clone()).unwrap();
         let second = read();
         assert_ne!(second, first);
-        drop(Pki::open_with(config(dir.path()), late).unwrap());
+        drop(Pki::open_with_addresses(test_pki_config(dir.path()), late).unwrap());
         assert_eq!(read(), second, "a restart keeps it");
     }
 
     #[test]
     fn mismatched_key_pairs_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Pki::open(config(dir.path())).unwrap());
+        drop(Pki::open(test_pki_config(dir.path())).unwrap());
         let key = dir.path().join("pki/apiserver.key");
         std::fs::copy(dir.path().join("pki/admin.key"), &key).unwrap_or_default();
         std::fs::write(&key, CertificateAuthority::generate(Timestamp::now()).unwrap().key_pem)
             .unwrap();
-        Pki::open(config(dir.path())).unwrap();
+        Pki::open(test_pki_config(dir.path())).unwrap();
     }
 }

@@ -7,39 +7,43 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls_pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use yasna::Tag;
 
-const EC_PUBLIC_KEY: [u64; 6] = [1, 2, 840, 10045, 2, 1];
+const EC_PUBLIC_KEY_OID: [u64; 6] = [1, 2, 840, 10045, 2, 1];
 /// Bytes in a line of 64 characters.
 const LINE_BYTES: usize = 48;
 
 /// Converts an elliptic-curve key from PKCS#8. Returns any other text unchanged.
-pub(super) fn from_pkcs8(pem: &str) -> String {
-    let Some(der) = convert(pem) else { return pem.to_owned() };
+pub(super) fn pkcs8_to_sec1_pem(pem: &str) -> String {
+    let Some(der) = pkcs8_to_sec1_der(pem) else { return pem.to_owned() };
     let lines: String = der.chunks(LINE_BYTES).map(|line| STANDARD.encode(line) + "\n").collect();
     format!("-----BEGIN EC PRIVATE KEY-----\n{lines}-----END EC PRIVATE KEY-----\n")
 }
 
-fn convert(pem: &str) -> Option<Vec<u8>> {
+fn pkcs8_to_sec1_der(pem: &str) -> Option<Vec<u8>> {
     let outer = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?;
-    let [_, algorithm, inner] = fields(outer.secret_pkcs8_der())?;
-    let [kind, curve] = fields(&algorithm)?;
-    if *yasna::parse_der(&kind, |it| it.read_oid()).ok()?.components() != EC_PUBLIC_KEY {
+    let [_, algorithm, inner] = split_der_sequence(outer.secret_pkcs8_der())?;
+    let [kind, curve] = split_der_sequence(&algorithm)?;
+    let key_type = yasna::parse_der(&kind, |reader| reader.read_oid()).ok()?;
+    if *key_type.components() != EC_PUBLIC_KEY_OID {
         return None;
     }
-    // The inner structure does not name its curve, which OpenSSL and Go require.
-    let [version, secret, public] = fields(&yasna::parse_der(&inner, |it| it.read_bytes()).ok()?)?;
+    // The SEC1 key inside the PKCS#8 structure does not specify its curve. OpenSSL and Go require
+    // the curve, so write the key again with this field added.
+    let inner_key = yasna::parse_der(&inner, |reader| reader.read_bytes()).ok()?;
+    let [version, secret, public] = split_der_sequence(&inner_key)?;
     Some(yasna::construct_der(|key| {
         key.write_sequence(|key| {
             key.next().write_der(&version);
             key.next().write_der(&secret);
-            key.next().write_tagged(Tag::context(0), |it| it.write_der(&curve));
+            key.next().write_tagged(Tag::context(0), |writer| writer.write_der(&curve));
             key.next().write_der(&public);
         });
     }))
 }
 
-fn fields<const N: usize>(sequence: &[u8]) -> Option<[Vec<u8>; N]> {
-    let all = yasna::parse_der(sequence, |all| all.collect_sequence_of(|field| field.read_der()));
-    all.ok()?.try_into().ok()
+fn split_der_sequence<const N: usize>(sequence: &[u8]) -> Option<[Vec<u8>; N]> {
+    let fields =
+        yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|field| field.read_der()));
+    fields.ok()?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -51,16 +55,16 @@ mod tests {
     #[test]
     fn the_key_keeps_its_value_and_names_its_curve() {
         let pair = rcgen::KeyPair::generate().unwrap();
-        let pem = from_pkcs8(&pair.serialize_pem());
+        let pem = pkcs8_to_sec1_pem(&pair.serialize_pem());
         let der = PrivateSec1KeyDer::from_pem_slice(pem.as_bytes()).unwrap();
-        let [_, _, curve, public] = fields(der.secret_sec1_der()).unwrap();
+        let [_, _, curve, public] = split_der_sequence(der.secret_sec1_der()).unwrap();
         assert_eq!(curve, b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07");
         assert!(public.ends_with(pair.public_key_raw()));
         rustls::crypto::ring::sign::any_ecdsa_type(&der.into()).unwrap();
 
         let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap().serialize_pem();
-        for kept in [&pem, &other, ""] {
-            assert_eq!(from_pkcs8(kept), kept);
+        for unchanged in [&pem, &other, ""] {
+            assert_eq!(pkcs8_to_sec1_pem(unchanged), unchanged);
         }
     }
 }

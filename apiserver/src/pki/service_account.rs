@@ -107,13 +107,13 @@ impl ServiceAccountKey {
 mod tests {
     use super::*;
 
-    fn key() -> ServiceAccountKey {
+    fn generate_key() -> ServiceAccountKey {
         ServiceAccountKey::from_pem(&KeyPair::generate().unwrap().serialize_pem()).unwrap()
     }
 
     #[test]
     fn only_unmodified_tokens_of_the_key_are_valid() {
-        let ours = key();
+        let ours = generate_key();
         let claims = json!({ "sub": "system:serviceaccount:a:b" });
         let token = ours.sign(&claims).unwrap();
         assert_eq!(ours.verify(&token), Some(claims.clone()));
@@ -122,7 +122,7 @@ mod tests {
         let forged = BASE64URL.encode(json!({ "sub": "system:admin" }).to_string());
         let none = BASE64URL.encode(json!({ "alg": "none", "kid": ours.key_id }).to_string());
         let cases = [
-            ("another key", key().sign(&claims).unwrap()),
+            ("another key", generate_key().sign(&claims).unwrap()),
             ("other claims", format!("{}.{forged}.{}", parts[0], parts[2])),
             ("alg none", format!("{none}.{}.", parts[1])),
             ("no signature", format!("{}.{}.", parts[0], parts[1])),
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn the_key_set_has_the_signing_key() {
-        let key = key();
+        let key = generate_key();
         let set = key.jwks();
         assert_eq!(set["keys"][0]["kid"], key.key_id.as_str());
         for part in ["x", "y"] {

@@ -33,12 +33,12 @@ impl std::panic::RefUnwindSafe for CurrentCertificate {}
 impl CurrentCertificate {
     /// Starts with `issued`.
     pub fn new(issued: &Issued) -> Result<Self, PkiError> {
-        Ok(Self(RwLock::new(Arc::new(certified(issued)?))))
+        Ok(Self(RwLock::new(Arc::new(parse_certified_key(issued)?))))
     }
 
     /// Uses `issued` for later handshakes.
     pub fn replace(&self, issued: &Issued) -> Result<(), PkiError> {
-        let key = Arc::new(certified(issued)?);
+        let key = Arc::new(parse_certified_key(issued)?);
         *self.0.write() = key;
         Ok(())
     }
@@ -71,7 +71,7 @@ pub struct ClientVerifier(KnownClient);
 impl ClientVerifier {
     /// Trusts only certificates of `ca`.
     pub fn new(ca: &CertificateAuthority) -> Result<Self, PkiError> {
-        KnownClient::new(Arc::new(roots(ca)?))
+        KnownClient::new(Arc::new(root_cert_store(ca)?))
             .map(Self)
             .map_err(|error| PkiError::Certificate(error.to_string()))
     }
@@ -118,22 +118,22 @@ pub(super) fn client_config(
     certificate: Arc<CurrentCertificate>,
     protocol: &[u8],
 ) -> Result<Arc<ClientConfig>, PkiError> {
-    let trust = Trust::Roots(Arc::new(roots(ca)?));
+    let trust = Trust::Roots(Arc::new(root_cert_store(ca)?));
     let mut config = skiff_http::client_config(trust, Some(certificate), &[protocol]);
     config.resumption = rustls::client::Resumption::disabled();
     Ok(Arc::new(config))
 }
 
-fn certified(issued: &Issued) -> Result<CertifiedKey, PkiError> {
-    let read =
+fn parse_certified_key(issued: &Issued) -> Result<CertifiedKey, PkiError> {
+    let identity =
         skiff_http::read_identity(issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
-    read.map_err(|error| match error {
+    identity.map_err(|error| match error {
         PemError::Unusable(error) => error.into(),
         PemError::Certificate(_) | PemError::Key(_) => PkiError::Certificate(error.to_string()),
     })
 }
 
-fn roots(ca: &CertificateAuthority) -> Result<RootCertStore, PkiError> {
+fn root_cert_store(ca: &CertificateAuthority) -> Result<RootCertStore, PkiError> {
     let mut roots = RootCertStore::empty();
     roots.add(ca.certificate().clone())?;
     Ok(roots)
@@ -167,10 +167,10 @@ mod tests {
             ("expired", &ours, &client, now + LEAF_VALIDITY + Duration::from_secs(1), false),
             ("a server's certificate", &ours, &server, now, false),
         ];
-        for (name, ca, leaf, at, good) in cases {
+        for (name, ca, leaf, verify_time, is_valid) in cases {
             let issued = ca.issue(leaf, now).unwrap();
             let der = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
-            assert_eq!(verifier.verify(&[der], at).is_ok(), good, "{name}");
+            assert_eq!(verifier.verify(&[der], verify_time).is_ok(), is_valid, "{name}");
         }
         assert!(verifier.verify(&[], now).is_err());
     }

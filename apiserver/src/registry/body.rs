@@ -12,37 +12,39 @@ use crate::error::ApiError;
 use crate::request::protobuf;
 
 /// Greatest length of a body in bytes, as upstream.
-pub(crate) const LIMIT: usize = 3 * 1024 * 1024;
+pub(crate) const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
 
 /// Supported media types.
-const ACCEPTED: &[&str] = &["application/json", "application/yaml", protobuf::MEDIA_TYPE];
+const ACCEPTED_MEDIA_TYPES: &[&str] =
+    &["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 
 /// Bytes that are read and discarded of a body over the limit. A client whose
 /// connection closes while it sends would not see the error.
-const DISCARDED: usize = 4 * LIMIT;
+const MAX_DISCARDED_BYTES: usize = 4 * MAX_BODY_BYTES;
 
 /// Reads a whole body up to the limit.
 pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
-    read_within(body, |_| Ok(())).await
+    read_with_reservation(body, |_| Ok(())).await
 }
 
 /// Reads a whole body up to the limit. Calls `reserve` with the size of each piece,
 /// which may refuse it.
-pub(crate) async fn read_within(
+pub(crate) async fn read_with_reservation(
     mut body: Body,
     mut reserve: impl FnMut(usize) -> Result<(), ApiError>,
 ) -> Result<Bytes, ApiError> {
     let mut size = 0;
-    let mut first = Bytes::new();
-    let mut rest = BytesMut::new();
+    let mut first_chunk = Bytes::new();
+    let mut joined_chunks = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame =
             frame.map_err(|_| ApiError::bad_request("the request body could not be read"))?;
         let Ok(data) = frame.into_data() else { continue };
         size += data.len();
-        if size > LIMIT {
-            (first, rest) = (Bytes::new(), BytesMut::new());
-            if size > DISCARDED {
+        if size > MAX_BODY_BYTES {
+            first_chunk = Bytes::new();
+            joined_chunks = BytesMut::new();
+            if size > MAX_DISCARDED_BYTES {
                 break;
             }
             continue;
@@ -50,18 +52,18 @@ pub(crate) async fn read_within(
         reserve(data.len())?;
         if size == data.len() {
             // Most bodies have one piece, which is not copied.
-            first = data;
+            first_chunk = data;
         } else {
-            if rest.is_empty() {
-                rest.extend_from_slice(&first);
+            if joined_chunks.is_empty() {
+                joined_chunks.extend_from_slice(&first_chunk);
             }
-            rest.extend_from_slice(&data);
+            joined_chunks.extend_from_slice(&data);
         }
     }
     match size {
-        _ if size > LIMIT => Err(ApiError::too_large(LIMIT)),
-        _ if rest.is_empty() => Ok(first),
-        _ => Ok(rest.freeze()),
+        _ if size > MAX_BODY_BYTES => Err(ApiError::too_large(MAX_BODY_BYTES)),
+        _ if joined_chunks.is_empty() => Ok(first_chunk),
+        _ => Ok(joined_chunks.freeze()),
     }
 }
 
@@ -72,27 +74,27 @@ pub(crate) fn media_type(headers: &HeaderMap) -> String {
 }
 
 /// Duplicate and unknown fields of a body, with upstream's wording and order.
-pub(crate) struct Problems {
-    pub(super) of_yaml: Vec<String>,
-    pub(super) of_fields: Vec<String>,
+pub(crate) struct FieldProblems {
+    pub(super) duplicate_yaml_keys: Vec<String>,
+    pub(super) field_messages: Vec<String>,
 }
 
 /// The problems for which strict validation refuses a body.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join(", "))]
-pub(super) struct StrictError(Vec<String>);
+pub(super) struct StrictValidationError(Vec<String>);
 
 /// Applies `fieldValidation` to problems of a body: ignores them, adds warnings, or
 /// returns them as an error.
-pub(super) fn check_problems(
+pub(super) fn apply_field_validation(
     validation: FieldValidation,
-    find: impl FnOnce() -> Problems,
+    find_problems: impl FnOnce() -> FieldProblems,
     warnings: &mut Vec<String>,
-) -> Result<(), StrictError> {
+) -> Result<(), StrictValidationError> {
     if validation == FieldValidation::Ignore {
         return Ok(());
     }
-    let Problems { of_yaml, of_fields: mut all } = find();
+    let FieldProblems { duplicate_yaml_keys: of_yaml, field_messages: mut all } = find_problems();
     if validation == FieldValidation::Warn {
         warnings.extend(of_yaml.into_iter().chain(all));
         return Ok(());
@@ -100,17 +102,17 @@ pub(super) fn check_problems(
     if !of_yaml.is_empty() {
         all.insert(0, format!("yaml: unmarshal errors:\n  {}", of_yaml.join("\n  ")));
     }
-    if all.is_empty() { Ok(()) } else { Err(StrictError(all)) }
+    if all.is_empty() { Ok(()) } else { Err(StrictValidationError(all)) }
 }
 
 /// A parsed body, and its source for problems with its fields.
-pub(crate) struct Parsed<'a> {
+pub(crate) struct ParsedBody<'a> {
     pub(crate) value: Value,
-    pub(crate) source: Source<'a>,
+    pub(crate) source: BodySource<'a>,
 }
 
 /// Source of a body's field problems.
-pub(crate) enum Source<'a> {
+pub(crate) enum BodySource<'a> {
     /// The text of the body.
     Json { text: &'a [u8], may_repeat_keys: bool },
     /// Messages about duplicate keys.
@@ -119,9 +121,9 @@ pub(crate) enum Source<'a> {
     Protobuf,
 }
 
-impl Source<'_> {
+impl BodySource<'_> {
     /// The duplicate fields, and the `unknown` ones.
-    pub(crate) fn problems(&self, unknown: &[String]) -> Problems {
+    pub(crate) fn find_field_problems(&self, unknown: &[String]) -> FieldProblems {
         let unknown_fields = unknown.iter().map(|path| unknown_field(path));
         let (of_yaml, of_fields) = match self {
             Self::Json { may_repeat_keys: false, .. } if unknown.is_empty() => Default::default(),
@@ -129,45 +131,45 @@ impl Source<'_> {
             Self::Yaml(duplicates) => (duplicates.clone(), unknown_fields.collect()),
             Self::Protobuf => (Vec::new(), unknown_fields.collect()),
         };
-        Problems { of_yaml, of_fields }
+        FieldProblems { duplicate_yaml_keys: of_yaml, field_messages: of_fields }
     }
 }
 
 /// One of the readers of [`skiff_json`].
-pub(super) type Reader = fn(&[u8]) -> serde_json::Result<Value>;
+pub(super) type JsonReader = fn(&[u8]) -> serde_json::Result<Value>;
 
 /// Parses a body of a built-in type.
-pub(crate) fn parse<'a>(headers: &HeaderMap, bytes: &'a [u8]) -> Result<Parsed<'a>, ApiError> {
-    parse_with(headers, bytes, skiff_json::read_typed)
+pub(crate) fn parse<'a>(headers: &HeaderMap, bytes: &'a [u8]) -> Result<ParsedBody<'a>, ApiError> {
+    parse_with_reader(headers, bytes, skiff_json::read_typed)
 }
 
 /// Parses a body by its content type. The default is JSON.
-pub(super) fn parse_with<'a>(
+pub(super) fn parse_with_reader<'a>(
     headers: &HeaderMap,
     bytes: &'a [u8],
-    reader: Reader,
-) -> Result<Parsed<'a>, ApiError> {
+    reader: JsonReader,
+) -> Result<ParsedBody<'a>, ApiError> {
     match media_type(headers).as_str() {
         "" | "application/json" | "*/*" => {
             let value = parse_json_with(bytes, reader)?;
-            let may_repeat_keys = most_keys(bytes) > count_keys(&value);
-            Ok(Parsed { value, source: Source::Json { text: bytes, may_repeat_keys } })
+            let may_repeat_keys = key_count_upper_bound(bytes) > count_keys(&value);
+            Ok(ParsedBody { value, source: BodySource::Json { text: bytes, may_repeat_keys } })
         }
         "application/yaml" | "application/x-yaml" | "text/yaml" => {
             let Document { value, duplicates } = parse_yaml(bytes)?;
-            Ok(Parsed { value, source: Source::Yaml(duplicates) })
+            Ok(ParsedBody { value, source: BodySource::Yaml(duplicates) })
         }
         protobuf::MEDIA_TYPE => match protobuf::decode(bytes) {
-            Ok(value) => Ok(Parsed { value, source: Source::Protobuf }),
+            Ok(value) => Ok(ParsedBody { value, source: BodySource::Protobuf }),
             Err(error) => Err(ApiError::bad_request(error.to_string())),
         },
-        _ => Err(ApiError::unsupported_media_type(ACCEPTED)),
+        _ => Err(ApiError::unsupported_media_type(ACCEPTED_MEDIA_TYPES)),
     }
 }
 
 /// An upper bound for the keys in a JSON text: each ends in a quote before a colon. If the parsed
 /// value has as many, none is repeated, and the text needs no second reading.
-fn most_keys(json: &[u8]) -> usize {
+fn key_count_upper_bound(json: &[u8]) -> usize {
     let follows_quote = |colon: &usize| json[..*colon].trim_ascii_end().last() == Some(&b'"');
     memchr::memchr_iter(b':', json).filter(follows_quote).count()
 }
@@ -181,7 +183,7 @@ fn count_keys(value: &Value) -> usize {
 }
 
 /// The object in a body of any type; `None` if it is empty or invalid.
-pub(crate) fn peek(headers: &HeaderMap, bytes: &[u8]) -> Option<Value> {
+pub(crate) fn try_parse_any_format(headers: &HeaderMap, bytes: &[u8]) -> Option<Value> {
     match media_type(headers) {
         _ if bytes.is_empty() => None,
         patch if patch.ends_with("+json") => parse_json(bytes).ok(),
@@ -195,7 +197,7 @@ pub(crate) fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
     parse_json_with(bytes, skiff_json::read)
 }
 
-pub(super) fn parse_json_with(bytes: &[u8], reader: Reader) -> Result<Value, ApiError> {
+pub(super) fn parse_json_with(bytes: &[u8], reader: JsonReader) -> Result<Value, ApiError> {
     reader(bytes).map_err(|err| {
         let why = if bytes.is_empty() {
             "unexpected end of JSON input".to_owned()
@@ -225,12 +227,16 @@ mod tests {
             (r#"[{"a\\": 1, "a\\": 2}]"#, 1),
         ] {
             let parsed = parse(&HeaderMap::new(), text.as_bytes()).unwrap();
-            assert_eq!(parsed.source.problems(&[]).of_fields.len(), repeated, "{text}");
+            assert_eq!(
+                parsed.source.find_field_problems(&[]).field_messages.len(),
+                repeated,
+                "{text}"
+            );
         }
     }
     use serde_json::json;
 
-    fn with_type(media: &str) -> HeaderMap {
+    fn headers_with_content_type(media: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, media.parse().unwrap());
         headers
@@ -239,17 +245,23 @@ mod tests {
     #[test]
     fn bodies_are_parsed_by_content_type() {
         let yaml = b"a: 1\nb: [x, true]\n3: z\n";
-        let parsed = parse(&with_type("application/yaml; charset=utf-8"), yaml).unwrap();
+        let parsed =
+            parse(&headers_with_content_type("application/yaml; charset=utf-8"), yaml).unwrap();
         assert_eq!(parsed.value, json!({"a": 1, "b": ["x", true], "3": "z"}));
-        let twice = parse(&with_type("application/json"), br#"{"a":1,"a":2}"#).unwrap();
-        assert_eq!(twice.source.problems(&[]).of_fields, [r#"duplicate field "a""#]);
-        let twice = parse(&with_type("application/yaml"), b"{a: 1, a: 2, x: 1}").unwrap();
-        let problems = || twice.source.problems(&["x".to_owned()]);
+        let twice =
+            parse(&headers_with_content_type("application/json"), br#"{"a":1,"a":2}"#).unwrap();
+        assert_eq!(
+            twice.source.find_field_problems(&[]).field_messages,
+            [r#"duplicate field "a""#]
+        );
+        let twice =
+            parse(&headers_with_content_type("application/yaml"), b"{a: 1, a: 2, x: 1}").unwrap();
+        let problems = || twice.source.find_field_problems(&["x".to_owned()]);
         let mut warnings = Vec::new();
-        check_problems(FieldValidation::Warn, problems, &mut warnings).unwrap();
+        apply_field_validation(FieldValidation::Warn, problems, &mut warnings).unwrap();
         assert_eq!(warnings, [r#"line 1: key "a" already set in map"#, r#"unknown field "x""#]);
         let refused =
-            check_problems(FieldValidation::Strict, problems, &mut Vec::new()).unwrap_err();
+            apply_field_validation(FieldValidation::Strict, problems, &mut Vec::new()).unwrap_err();
         let expected =
             "yaml: unmarshal errors:\n  line 1: key \"a\" already set in map, unknown field \"x\"";
         assert_eq!(refused.to_string(), expected);
@@ -258,7 +270,7 @@ mod tests {
             ("text/plain", 415),
             ("application/json", 400),
         ] {
-            let error = parse(&with_type(media), b"\x00k8s").err().unwrap();
+            let error = parse(&headers_with_content_type(media), b"\x00k8s").err().unwrap();
             assert_eq!(error.code.as_u16(), code);
         }
     }

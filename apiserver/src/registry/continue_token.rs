@@ -32,20 +32,20 @@ pub(crate) struct ContinueToken {
 /// Time for which a list can be continued, as upstream. Clients rely on the expiry
 /// too: the conformance test "should continue listing from the last key if the
 /// original version has been compacted away" waits for it for twice this time.
-const LIFETIME: Duration = Duration::from_secs(300);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
-const VERSION: &str = "meta.k8s.io/v1";
+const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 
 impl ContinueToken {
     /// The token for a page that starts at `start`, relative to the prefix, of a list
     /// that began at `since`.
-    pub(crate) fn at(start: &str, revision: i64, since: i64) -> Self {
-        Self { v: VERSION.to_owned(), rv: revision, start: start.to_owned(), since }
+    pub(crate) fn for_page(start: &str, revision: i64, since: i64) -> Self {
+        Self { v: TOKEN_VERSION.to_owned(), rv: revision, start: start.to_owned(), since }
     }
 
     /// Whether the list can no longer be continued at the same revision.
     pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
-        now.as_second().saturating_sub(self.since).unsigned_abs() > LIFETIME.as_secs()
+        now.as_second().saturating_sub(self.since).unsigned_abs() > TOKEN_LIFETIME.as_secs()
     }
 
     pub(crate) fn encode(&self) -> String {
@@ -56,21 +56,23 @@ impl ContinueToken {
     }
 
     pub(crate) fn decode(text: &str) -> Result<Self, ApiError> {
-        let refuse = |why: &str| ApiError::bad_request(format!("continue key is not valid: {why}"));
-        let json = URL_SAFE_NO_PAD.decode(text).map_err(|err| refuse(&err.to_string()))?;
-        let token: Self = serde_json::from_slice(&json).map_err(|err| refuse(&err.to_string()))?;
-        if token.v != VERSION {
-            return Err(refuse(&format!(
+        let invalid_token =
+            |why: &str| ApiError::bad_request(format!("continue key is not valid: {why}"));
+        let json = URL_SAFE_NO_PAD.decode(text).map_err(|err| invalid_token(&err.to_string()))?;
+        let token: Self =
+            serde_json::from_slice(&json).map_err(|err| invalid_token(&err.to_string()))?;
+        if token.v != TOKEN_VERSION {
+            return Err(invalid_token(&format!(
                 "server does not recognize this encoded version {:?}",
                 token.v
             )));
         }
         if token.rv == 0 || token.rv < -1 {
-            return Err(refuse("incorrect encoded start resourceVersion"));
+            return Err(invalid_token("incorrect encoded start resourceVersion"));
         }
-        let climbs = token.start.split('/').any(|part| part == "..");
-        if token.start.is_empty() || token.start.starts_with('/') || climbs {
-            return Err(refuse("encoded start key is empty or leaves the list"));
+        let has_parent_segment = token.start.split('/').any(|part| part == "..");
+        if token.start.is_empty() || token.start.starts_with('/') || has_parent_segment {
+            return Err(invalid_token("encoded start key is empty or leaves the list"));
         }
         Ok(token)
     }
@@ -82,16 +84,16 @@ mod tests {
 
     #[test]
     fn decode_reverses_encode() {
-        let token = ContinueToken::at("default/a..b", 42, 1_000);
+        let token = ContinueToken::for_page("default/a..b", 42, 1_000);
         assert_eq!(ContinueToken::decode(&token.encode()).unwrap(), token);
     }
 
     #[test]
     fn tokens_expire_after_five_minutes() {
-        let token = ContinueToken::at("default/a", 42, 1_000);
-        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        let token = ContinueToken::for_page("default/a", 42, 1_000);
+        let time_at = |seconds| Timestamp::from_second(seconds).unwrap();
         for (seconds, expired) in [(1_000, false), (1_300, false), (1_301, true), (600, true)] {
-            assert_eq!(token.is_expired(at(seconds)), expired, "{seconds}");
+            assert_eq!(token.is_expired(time_at(seconds)), expired, "{seconds}");
         }
     }
 

@@ -13,18 +13,18 @@ use crate::error::ApiError;
 
 /// Number of cached objects. Watches normally lag each other by at most a burst of
 /// changes; one that lags more parses objects itself.
-const OBJECTS: usize = 512;
+const MAX_CACHED_OBJECTS: usize = 512;
 
 /// Fields of an object that selectors use, with their values.
-type Fields = Vec<(String, Option<String>)>;
+type FieldValues = Vec<(String, Option<String>)>;
 
 /// The cache, shared by all watches.
 #[derive(Clone, Default)]
-pub(crate) struct FieldCache(Arc<Mutex<Recent>>);
+pub(crate) struct FieldCache(Arc<Mutex<RecentObjects>>);
 
 #[derive(Default)]
-struct Recent {
-    found: HashMap<(Key, Revision), Fields>,
+struct RecentObjects {
+    fields_by_version: HashMap<(Key, Revision), FieldValues>,
     /// Oldest first.
     order: VecDeque<(Key, Revision)>,
 }
@@ -35,41 +35,42 @@ impl FieldCache {
         &self,
         entry: &Entry,
         fields: &[&str],
-        read: impl FnOnce() -> Result<Fields, ApiError>,
-    ) -> Result<Fields, ApiError> {
-        let at = (entry.key.clone(), entry.modified);
-        if let Some(known) = self.known(&at, fields) {
-            return Ok(known);
+        read: impl FnOnce() -> Result<FieldValues, ApiError>,
+    ) -> Result<FieldValues, ApiError> {
+        let version = (entry.key.clone(), entry.modified);
+        if let Some(cached) = self.get_cached(&version, fields) {
+            return Ok(cached);
         }
         let values = read()?;
-        self.keep(at, &values);
+        self.add_to_cache(version, &values);
         Ok(values)
     }
 
-    fn known(&self, at: &(Key, Revision), fields: &[&str]) -> Option<Fields> {
+    fn get_cached(&self, version: &(Key, Revision), fields: &[&str]) -> Option<FieldValues> {
         let recent = self.0.lock();
-        let found = recent.found.get(at)?;
-        let known = |field: &&str| found.iter().find(|(name, _)| name == field).cloned();
-        fields.iter().map(known).collect()
+        let cached = recent.fields_by_version.get(version)?;
+        let find_cached = |field: &&str| cached.iter().find(|(name, _)| name == field).cloned();
+        fields.iter().map(find_cached).collect()
     }
 
-    fn keep(&self, at: (Key, Revision), values: &Fields) {
+    fn add_to_cache(&self, version: (Key, Revision), values: &FieldValues) {
         let mut recent = self.0.lock();
         let recent = &mut *recent;
-        if let Some(found) = recent.found.get_mut(&at) {
-            let new =
-                values.iter().filter(|(name, _)| !found.iter().any(|(known, _)| known == name));
-            let new: Fields = new.cloned().collect();
-            found.extend(new);
+        if let Some(cached) = recent.fields_by_version.get_mut(&version) {
+            let new = values
+                .iter()
+                .filter(|(name, _)| !cached.iter().any(|(cached_name, _)| cached_name == name));
+            let new: FieldValues = new.cloned().collect();
+            cached.extend(new);
             return;
         }
-        if recent.order.len() >= OBJECTS
+        if recent.order.len() >= MAX_CACHED_OBJECTS
             && let Some(oldest) = recent.order.pop_front()
         {
-            recent.found.remove(&oldest);
+            recent.fields_by_version.remove(&oldest);
         }
-        recent.order.push_back(at.clone());
-        recent.found.insert(at, values.clone());
+        recent.order.push_back(version.clone());
+        recent.fields_by_version.insert(version, values.clone());
     }
 }
 
@@ -79,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    fn entry(key: &str, revision: u64) -> Entry {
+    fn empty_entry(key: &str, revision: u64) -> Entry {
         Entry {
             key: key.into(),
             value: Bytes::new(),
@@ -89,29 +90,32 @@ mod tests {
         }
     }
 
-    fn value(name: &str, value: &str) -> Fields {
+    fn single_field(name: &str, value: &str) -> FieldValues {
         vec![(name.to_owned(), Some(value.to_owned()))]
     }
 
-    fn unexpected() -> Result<Fields, ApiError> {
+    fn unexpected_read() -> Result<FieldValues, ApiError> {
         panic!("it is cached")
     }
 
     #[test]
     fn each_field_is_read_once() {
         let cache = FieldCache::default();
-        let pod = entry("/pods/a/p", 7);
-        let node = || Ok(value("spec.nodeName", "n1"));
+        let pod = empty_entry("/pods/a/p", 7);
+        let node = || Ok(single_field("spec.nodeName", "n1"));
         assert_eq!(cache.get_or_read(&pod, &["spec.nodeName"], node).unwrap(), node().unwrap());
         assert_eq!(
-            cache.get_or_read(&pod, &["spec.nodeName"], unexpected).unwrap(),
+            cache.get_or_read(&pod, &["spec.nodeName"], unexpected_read).unwrap(),
             node().unwrap()
         );
-        let both = || Ok([value("spec.nodeName", "n1"), value("status.phase", "Running")].concat());
+        let both = || {
+            Ok([single_field("spec.nodeName", "n1"), single_field("status.phase", "Running")]
+                .concat())
+        };
         let fields = ["spec.nodeName", "status.phase"];
         assert_eq!(cache.get_or_read(&pod, &fields, both).unwrap(), both().unwrap());
-        assert_eq!(cache.get_or_read(&pod, &fields, unexpected).unwrap(), both().unwrap());
-        assert_eq!(cache.0.lock().found.len(), 1);
+        assert_eq!(cache.get_or_read(&pod, &fields, unexpected_read).unwrap(), both().unwrap());
+        assert_eq!(cache.0.lock().fields_by_version.len(), 1);
     }
 
     #[test]
@@ -119,9 +123,9 @@ mod tests {
         let cache = FieldCache::default();
         let fields = ["spec.nodeName"];
         for (key, revision, node) in [("p", 7, "n1"), ("q", 7, "n2"), ("p", 8, "n3")] {
-            let read = || Ok(value("spec.nodeName", node));
-            let found = cache.get_or_read(&entry(key, revision), &fields, read).unwrap();
-            assert_eq!(found, value("spec.nodeName", node), "{key} {revision}");
+            let read = || Ok(single_field("spec.nodeName", node));
+            let values = cache.get_or_read(&empty_entry(key, revision), &fields, read).unwrap();
+            assert_eq!(values, single_field("spec.nodeName", node), "{key} {revision}");
         }
     }
 
@@ -130,19 +134,21 @@ mod tests {
         let cache = FieldCache::default();
         let fields = ["f"];
         let broken =
-            cache.get_or_read(&entry("p", 1), &fields, || Err(ApiError::internal("damaged")));
+            cache.get_or_read(&empty_entry("p", 1), &fields, || Err(ApiError::internal("damaged")));
         assert!(broken.is_err());
-        for revision in 1..=OBJECTS as u64 + 1 {
-            cache.get_or_read(&entry("p", revision), &fields, || Ok(value("f", "v"))).unwrap();
+        for revision in 1..=MAX_CACHED_OBJECTS as u64 + 1 {
+            cache
+                .get_or_read(&empty_entry("p", revision), &fields, || Ok(single_field("f", "v")))
+                .unwrap();
         }
-        assert_eq!(cache.0.lock().found.len(), OBJECTS);
-        assert_eq!(cache.0.lock().order.len(), OBJECTS);
+        assert_eq!(cache.0.lock().fields_by_version.len(), MAX_CACHED_OBJECTS);
+        assert_eq!(cache.0.lock().order.len(), MAX_CACHED_OBJECTS);
         let mut read = false;
         let again = || {
             read = true;
-            Ok(value("f", "v"))
+            Ok(single_field("f", "v"))
         };
-        cache.get_or_read(&entry("p", 1), &fields, again).unwrap();
+        cache.get_or_read(&empty_entry("p", 1), &fields, again).unwrap();
         assert!(read);
     }
 }

@@ -12,32 +12,32 @@ use skiff_store::{Entry, Tag};
 use super::field_cache::FieldCache;
 use super::{Call, takeover};
 use crate::error::ApiError;
-use crate::stored::object::Wanted;
+use crate::stored::object::ParseExtent;
 use crate::stored::{labels, object};
 
-const NODE_FIELD: &str = "spec.nodeName";
+const NODE_NAME_FIELD: &str = "spec.nodeName";
 
 /// The fields by which nodes and the scheduler watch pods. The first watch reads both.
-const POD_FIELDS: &[&str] = &[NODE_FIELD, "status.phase"];
+const WATCHED_POD_FIELDS: &[&str] = &[NODE_NAME_FIELD, "status.phase"];
 
 /// The selectors of one request.
-pub(crate) struct Filter {
+pub(crate) struct SelectorFilter {
     stored: &'static Resource,
     labels: LabelSelector,
     fields: FieldSelector,
     /// A text without which no stored object matches.
     pub(super) tag: Option<Tag>,
     /// The old version whose own field names the selector uses.
-    view: Option<&'static Resource>,
+    legacy_version: Option<&'static Resource>,
     /// Cached field values, for watches.
     cache: Option<FieldCache>,
     hides_stand_ins: bool,
 }
 
-impl Filter {
+impl SelectorFilter {
     /// Reads the selectors of a call. Fails with a 400 for invalid syntax and unsupported
     /// fields.
-    pub(crate) fn of(call: &Call) -> Result<Self, ApiError> {
+    pub(crate) fn from_call(call: &Call) -> Result<Self, ApiError> {
         let options = &call.options;
         let labels = LabelSelector::parse(&options.label_selector)
             .map_err(|err| ApiError::bad_request(format!("unable to parse requirement: {err}")))?;
@@ -47,18 +47,18 @@ impl Filter {
                 options.field_selector
             ))
         })?;
-        let on_key = |field: &str| matches!(field, "metadata.name" | "metadata.namespace");
-        let has = |resource: &Resource, field: &str| {
+        let is_part_of_key = |field: &str| matches!(field, "metadata.name" | "metadata.namespace");
+        let is_selectable = |resource: &Resource, field: &str| {
             resource.behaviour.selectable(&serde_json::Value::Null, field).is_some()
         };
-        let mut view = None;
+        let mut legacy_version = None;
         for requirement in &fields.requirements {
             let field = requirement.field.as_str();
-            if on_key(field) || has(call.stored, field) {
+            if is_part_of_key(field) || is_selectable(call.stored, field) {
                 continue;
             }
-            if has(call.resource, field) {
-                view = Some(call.resource);
+            if is_selectable(call.resource, field) {
+                legacy_version = Some(call.resource);
             } else {
                 return Err(ApiError::bad_request(format!("field label not supported: {field}")));
             }
@@ -73,18 +73,31 @@ impl Filter {
             });
         }
         let is_pods = call.stored.group.is_empty() && call.stored.plural == "pods";
-        // A pod without a node lacks the field.
-        let node = (fields.requirements.iter())
-            .find(|one| is_pods && one.field == NODE_FIELD && one.equal && !one.value.is_empty());
-        let tag = node.and_then(|node| Tag::new("nodeName", &node.value));
-        let hides_stand_ins = takeover::hides_stand_ins(call);
-        Ok(Self { stored: call.stored, labels, fields, tag, view, cache: None, hides_stand_ins })
+        // A pod without a node has no `nodeName` field, so an empty node name cannot be a tag.
+        let node_requirement = fields.requirements.iter().find(|requirement| {
+            is_pods
+                && requirement.field == NODE_NAME_FIELD
+                && requirement.equal
+                && !requirement.value.is_empty()
+        });
+        let tag = node_requirement.and_then(|node| Tag::new("nodeName", &node.value));
+        let hides_stand_ins = takeover::must_hide_stand_ins(call);
+        Ok(Self {
+            stored: call.stored,
+            labels,
+            fields,
+            tag,
+            legacy_version,
+            cache: None,
+            hides_stand_ins,
+        })
     }
 
     /// Uses a cache of field values, for a watch.
     pub(super) fn with_cache(self, cache: &FieldCache) -> Self {
         // The cache holds the fields of one version.
-        let cache = (self.view.is_none() && !self.reads_custom_fields()).then(|| cache.clone());
+        let cache =
+            (self.legacy_version.is_none() && !self.reads_custom_fields()).then(|| cache.clone());
         Self { cache, ..self }
     }
 
@@ -92,95 +105,105 @@ impl Filter {
     /// a custom kind belong to the version of the request.
     pub(super) fn reads_custom_fields(&self) -> bool {
         let mut fields = self.fields.requirements.iter();
-        fields.any(|one| !one.field.starts_with("metadata."))
+        fields.any(|requirement| !requirement.field.starts_with("metadata."))
             && self.stored.behaviour.custom().is_some()
     }
 
     /// Whether all objects match.
-    pub(crate) fn is_everything(&self) -> bool {
+    pub(crate) fn matches_everything(&self) -> bool {
         self.labels.is_empty() && self.fields.is_empty() && !self.hides_stand_ins
     }
 
     /// Whether an object matches. An unreadable object does not, so that it cannot block
     /// access to all others.
     pub(crate) fn matches(&self, entry: &Entry) -> bool {
-        if self.is_everything() {
+        if self.matches_everything() {
             return true;
         }
         if self.tag.as_ref().is_some_and(|tag| !tag.is_in(&entry.value)) {
             return false;
         }
-        if self.hides_stand_ins && takeover::holds_stand_in(entry) {
+        if self.hides_stand_ins && takeover::entry_is_stand_in(entry) {
             return false;
         }
-        let (namespace, name) = names(self.stored, &entry.key);
-        let known = |field: &str| match field {
+        let (namespace, name) = namespace_and_name(self.stored, &entry.key);
+        let value_from_key = |field: &str| match field {
             "metadata.name" => Some(name),
             "metadata.namespace" => Some(namespace),
             _ => None,
         };
-        let mut open = false;
+        let mut needs_parsed_fields = false;
         for requirement in &self.fields.requirements {
-            match known(&requirement.field) {
+            match value_from_key(&requirement.field) {
                 Some(value) if (value == requirement.value) != requirement.equal => return false,
                 Some(_) => {}
-                None => open = true,
+                None => needs_parsed_fields = true,
             }
         }
-        if !labels::selects(&self.labels, entry) {
+        if !labels::selector_matches_entry(&self.labels, entry) {
             return false;
         }
-        !open || self.fields_match(entry)
+        !needs_parsed_fields || self.fields_match(entry)
     }
 
     /// Whether the object's fields match the field selector.
     fn fields_match(&self, entry: &Entry) -> bool {
-        let wanted: Vec<&str> = self.fields.requirements.iter().map(|one| &*one.field).collect();
-        let for_all = || {
+        let wanted: Vec<&str> =
+            self.fields.requirements.iter().map(|requirement| &*requirement.field).collect();
+        let read_for_all_watches = || {
             let is_pod = self.stored.group.is_empty() && self.stored.plural == "pods";
-            let others = POD_FIELDS.iter().filter(|field| is_pod && !wanted.contains(field));
-            self.values(entry, &Vec::from_iter(wanted.iter().chain(others).copied()))
+            let others =
+                WATCHED_POD_FIELDS.iter().filter(|field| is_pod && !wanted.contains(field));
+            self.read_field_values(entry, &Vec::from_iter(wanted.iter().chain(others).copied()))
         };
-        let found = match &self.cache {
-            Some(cache) => cache.get_or_read(entry, &wanted, for_all),
-            None => self.values(entry, &wanted),
+        let values = match &self.cache {
+            Some(cache) => cache.get_or_read(entry, &wanted, read_for_all_watches),
+            None => self.read_field_values(entry, &wanted),
         };
-        let Ok(found) = found else { return false };
-        let value = |field: &str| found.iter().find(|(name, _)| name == field)?.1.as_deref();
+        let Ok(values) = values else { return false };
+        let value = |field: &str| values.iter().find(|(name, _)| name == field)?.1.as_deref();
         self.fields.matches(|field| value(field).map(Cow::Borrowed))
     }
 
     /// The object's values of these fields.
-    fn values(
+    fn read_field_values(
         &self,
         entry: &Entry,
         fields: &[&str],
     ) -> Result<Vec<(String, Option<String>)>, ApiError> {
         // A field with a dot is a path. Others, and those of old versions, may stand anywhere.
-        let has =
+        let may_be_in_part =
             |part: &str, field: &str| field.split_once('.').is_none_or(|(first, _)| first == part);
-        let wanted = |part: &str| match self.view {
-            Some(_) => Wanted::Everything,
-            None if fields.iter().any(|field| has(part, field)) => Wanted::WithoutLists,
-            None => Wanted::Nothing,
+        let wanted = |part: &str| match self.legacy_version {
+            Some(_) => ParseExtent::Everything,
+            None if fields.iter().any(|field| may_be_in_part(part, field)) => {
+                ParseExtent::WithoutLists
+            }
+            None => ParseExtent::Nothing,
         };
         let object = object::decode_parts(&entry.value, &wanted)?;
-        let shown = self.view.map(|view| (view, object::view(view, object.clone())));
-        let in_view = |field: &str| {
-            let (view, shown) = shown.as_ref()?;
+        let legacy_view = self
+            .legacy_version
+            .map(|view| (view, object::convert_to_version(view, object.clone())));
+        let value_in_legacy_view = |field: &str| {
+            let (view, shown) = legacy_view.as_ref()?;
             view.behaviour.selectable(shown, field)
         };
         let value = |field: &str| match field {
             "metadata.name" => Some(object::meta(&object, "name").to_owned()),
             "metadata.namespace" => Some(object::meta(&object, "namespace").to_owned()),
-            _ => self.stored.behaviour.selectable(&object, field).or_else(|| in_view(field)),
+            _ => self
+                .stored
+                .behaviour
+                .selectable(&object, field)
+                .or_else(|| value_in_legacy_view(field)),
         };
         Ok(fields.iter().map(|field| ((*field).to_owned(), value(field))).collect())
     }
 }
 
 /// Namespace and name from a key.
-fn names<'a>(stored: &Resource, key: &'a str) -> (&'a str, &'a str) {
+fn namespace_and_name<'a>(stored: &Resource, key: &'a str) -> (&'a str, &'a str) {
     let mut parts = key.rsplitn(3, '/');
     let name = parts.next().unwrap_or_default();
     let namespace = if stored.namespaced { parts.next().unwrap_or_default() } else { "" };
@@ -195,7 +218,7 @@ mod tests {
     fn names_are_read_from_keys() {
         let pods = skiff_api::catalogue::find("", "v1", "pods").unwrap();
         let nodes = skiff_api::catalogue::find("", "v1", "nodes").unwrap();
-        assert_eq!(names(pods, "/core/pods/default/a"), ("default", "a"));
-        assert_eq!(names(nodes, "/core/nodes/n"), ("", "n"));
+        assert_eq!(namespace_and_name(pods, "/core/pods/default/a"), ("default", "a"));
+        assert_eq!(namespace_and_name(nodes, "/core/nodes/n"), ("", "n"));
     }
 }

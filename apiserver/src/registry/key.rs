@@ -7,25 +7,25 @@ use crate::stored::object_keys;
 
 /// The key prefix of a kind's objects in one namespace, or of all its objects if
 /// `namespace` is empty or the kind is cluster-scoped.
-pub(crate) fn collection(resource: &Resource, namespace: &str) -> String {
+pub(crate) fn collection_prefix(resource: &Resource, namespace: &str) -> String {
     let namespace = if resource.namespaced { namespace } else { "" };
     object_keys::prefix(resource.group, resource.plural, namespace)
 }
 
 /// The keys that a list or watch reads. `name` is empty unless it selects one.
-pub(crate) fn selected(resource: &Resource, namespace: &str, name: &str) -> KeyRange {
+pub(crate) fn selected_range(resource: &Resource, namespace: &str, name: &str) -> KeyRange {
     let spans_namespaces = resource.namespaced && namespace.is_empty();
     if name.is_empty() || spans_namespaces {
-        return KeyRange::prefix(&collection(resource, namespace));
+        return KeyRange::prefix(&collection_prefix(resource, namespace));
     }
-    KeyRange::one(&object(resource, namespace, name))
+    KeyRange::one(&object_key(resource, namespace, name))
 }
 
-pub(crate) fn object(resource: &Resource, namespace: &str, name: &str) -> String {
+pub(crate) fn object_key(resource: &Resource, namespace: &str, name: &str) -> String {
     let namespace = if resource.namespaced { namespace } else { "" };
     object_keys::object(resource.group, resource.plural, namespace, name)
 }
 
-pub(crate) fn namespace(name: &str) -> String {
+pub(crate) fn namespace_key(name: &str) -> String {
     object_keys::object("", "namespaces", "", name)
 }

@@ -14,8 +14,11 @@ use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object_keys;
 
-/// Checks all objects that a transaction writes. They are built in, or of the kind `own`.
-pub(crate) fn check(txn: &Txn, own: &'static Resource) -> Result<(), StoreError> {
+/// Checks all objects that a transaction writes. They are built in, or of the kind `request_resource`.
+pub(crate) fn check_written_kinds(
+    txn: &Txn,
+    request_resource: &'static Resource,
+) -> Result<(), StoreError> {
     for write in &txn.writes {
         let Write::Put(key, draft) = write else { continue };
         let (group, plural, ..) = object_keys::split(key).unwrap_or_default();
@@ -23,12 +26,12 @@ pub(crate) fn check(txn: &Txn, own: &'static Resource) -> Result<(), StoreError>
         if group.starts_with('~') {
             continue;
         }
-        let mut kinds = [own].into_iter().chain(catalogue::all());
+        let mut kinds = [request_resource].into_iter().chain(catalogue::all());
         let kind = kinds.find(|kind| kind.group == group && kind.plural == plural);
-        if !kind.is_some_and(|kind| is_of(kind, &draft.bytes)) {
-            let found = object::stored_type(&draft.bytes).unwrap_or_default().0;
+        if !kind.is_some_and(|kind| is_stored_as_kind(kind, &draft.bytes)) {
+            let actual_kind = object::stored_kind_and_version(&draft.bytes).unwrap_or_default().0;
             return Err(StoreError::Invalid(format!(
-                "{key} cannot hold an object of kind {found:?}"
+                "{key} cannot hold an object of kind {actual_kind:?}"
             )));
         }
     }
@@ -36,14 +39,15 @@ pub(crate) fn check(txn: &Txn, own: &'static Resource) -> Result<(), StoreError>
 }
 
 /// Stores built-in objects that have another kind than their key as the key's kind.
-pub(crate) async fn repair(store: &Store) -> Result<(), StoreError> {
+pub(crate) async fn repair_stored_kinds(store: &Store) -> Result<(), StoreError> {
     let snapshot = store.snapshot_latest().await?;
     for kind in catalogue::all().filter(|kind| kind.legacy.is_none()) {
         let range = object_keys::range(kind.group, kind.plural, "");
-        let wrong = snapshot.range(&range).filter(|entry| !is_of(kind, &entry.value));
-        for entry in Vec::from_iter(wrong) {
+        let mismatched =
+            snapshot.range(&range).filter(|entry| !is_stored_as_kind(kind, &entry.value));
+        for entry in Vec::from_iter(mismatched) {
             let key = &entry.key;
-            let Ok(draft) = redraft(kind, entry) else {
+            let Ok(draft) = reencode_as_kind(kind, entry) else {
                 tracing::warn!(%key, "cannot read a stored object as its kind; delete it");
                 continue;
             };
@@ -59,19 +63,19 @@ pub(crate) async fn repair(store: &Store) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn is_of(kind: &Resource, bytes: &[u8]) -> bool {
-    object::stored_type(bytes).is_some_and(|(name, api_version)| {
+fn is_stored_as_kind(kind: &Resource, bytes: &[u8]) -> bool {
+    object::stored_kind_and_version(bytes).is_some_and(|(name, api_version)| {
         name == kind.kind && split_api_version(api_version).0 == kind.group
     })
 }
 
 /// The object as `kind`, without the fields that only the other kind has.
-fn redraft(kind: &'static Resource, entry: &Entry) -> Result<Draft, ApiError> {
+fn reencode_as_kind(kind: &'static Resource, entry: &Entry) -> Result<Draft, ApiError> {
     let mut object = object::decode_entry(entry)?;
     object.put(&["kind"], kind.kind);
     object.put(&["apiVersion"], kind.api_version());
     kind.decode(&mut object).map_err(ApiError::internal)?;
-    object::draft(kind, &object)
+    object::encode_draft(kind, &object)
 }
 
 #[cfg(test)]
@@ -90,8 +94,12 @@ mod tests {
             ("nonsense", false),
         ];
         for (key, is_accepted) in cases {
-            let write = Write::Put(key.into(), object::draft(pods, &json!({})).unwrap());
-            assert_eq!(check(&Txn::default().write(write), pods).is_ok(), is_accepted, "{key}");
+            let write = Write::Put(key.into(), object::encode_draft(pods, &json!({})).unwrap());
+            assert_eq!(
+                check_written_kinds(&Txn::default().write(write), pods).is_ok(),
+                is_accepted,
+                "{key}"
+            );
         }
     }
 }

@@ -14,10 +14,10 @@ use skiff_api::managed::{Conflict, Managers, Writer, compare};
 use super::Call;
 use super::verbs::patch;
 use crate::error::{ApiError, Cause};
-use crate::request::options::MAX_MANAGER;
+use crate::request::options::MAX_FIELD_MANAGER_LENGTH;
 use crate::stored::object;
 
-const FIELD: &str = "managedFields";
+const MANAGED_FIELDS: &str = "managedFields";
 
 /// The owned form of a [`Writer`].
 pub(super) struct FieldWriter {
@@ -28,9 +28,9 @@ pub(super) struct FieldWriter {
 }
 
 impl FieldWriter {
-    pub(super) fn of(call: &Call) -> Self {
+    pub(super) fn from_call(call: &Call) -> Self {
         Self {
-            manager: manager(call),
+            manager: field_manager_name(call),
             subresource: call.info.subresource.clone(),
             api_version: call.resource.recorded_version(),
             now: object::timestamp(Timestamp::now()),
@@ -48,51 +48,65 @@ impl FieldWriter {
 }
 
 /// The call's `fieldManager`, or else the client's program name.
-fn manager(call: &Call) -> String {
+fn field_manager_name(call: &Call) -> String {
     if !call.options.field_manager.is_empty() {
         return call.options.field_manager.clone();
     }
     let agent = call.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
-    let program = agent.unwrap_or_default().split('/').next().unwrap_or_default();
+    let client_name = agent.unwrap_or_default().split('/').next().unwrap_or_default();
     // Header values are ASCII, so bytes are characters.
-    program.chars().take(MAX_MANAGER).collect()
+    client_name.chars().take(MAX_FIELD_MANAGER_LENGTH).collect()
 }
 
 /// Whether a call is a server-side apply.
-pub(super) fn is_apply(call: &Call) -> bool {
-    call.info.verb == "patch" && super::body::media_type(&call.headers) == patch::APPLY
+pub(super) fn is_server_side_apply(call: &Call) -> bool {
+    call.info.verb == "patch" && super::body::media_type(&call.headers) == patch::APPLY_PATCH
 }
 
 /// Removes the list from an object and returns it. A value of another type stays, and
 /// the decoder refuses it.
-pub(super) fn take(object: &mut Value) -> Option<Value> {
+pub(super) fn take_managed_fields(object: &mut Value) -> Option<Value> {
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
-    if !metadata.get(FIELD)?.as_array()?.iter().all(|entry| entry.is_object() || entry.is_null()) {
+    if !metadata
+        .get(MANAGED_FIELDS)?
+        .as_array()?
+        .iter()
+        .all(|entry| entry.is_object() || entry.is_null())
+    {
         return None;
     }
-    metadata.remove(FIELD)
+    metadata.remove(MANAGED_FIELDS)
 }
 
 /// Puts the list back into an object.
-pub(super) fn put(object: &mut Value, list: Option<Value>) {
+pub(super) fn put_managed_fields(object: &mut Value, list: Option<Value>) {
     if let Some(list) = list
         && let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut)
     {
-        metadata.insert(FIELD.into(), list);
+        metadata.insert(MANAGED_FIELDS.into(), list);
     }
 }
 
 /// The managers of a new object. `given` is the list in the request.
-pub(super) fn of_created(call: &Call, object: &Value, given: Option<Value>) -> Managers {
+pub(super) fn managers_of_new_object(
+    call: &Call,
+    object: &Value,
+    given: Option<Value>,
+) -> Managers {
     let mut managers = Managers::given_or_live(given.as_ref(), None);
     if let Some(types) = call.stored.behaviour.field_types() {
         let has_status = call.stored.subresource("status").is_some();
-        managers.create(object, types.object(), &FieldWriter::of(call).as_ref(), |own| {
-            // Clients cannot set the status of a new object.
-            if has_status {
-                own.remove_field("status");
-            }
-        });
+        managers.create(
+            object,
+            types.object(),
+            &FieldWriter::from_call(call).as_ref(),
+            |owned_fields| {
+                // Clients cannot set the status of a new object.
+                if has_status {
+                    owned_fields.remove_field("status");
+                }
+            },
+        );
     }
     managers
 }
@@ -100,15 +114,15 @@ pub(super) fn of_created(call: &Call, object: &Value, given: Option<Value>) -> M
 /// The managed fields of an object after an update.
 pub(super) enum ManagedFields {
     /// The list stays as it is.
-    Kept(Option<Value>),
+    Unchanged(Option<Value>),
     /// New managers replace the list `before`.
-    New { managers: Managers, before: Option<Value> },
+    Replaced { managers: Managers, before: Option<Value> },
 }
 
 impl ManagedFields {
     /// Updates the managers. `before` is the stored object's list, and `given` the one in
     /// the request.
-    pub(super) fn of_update(
+    pub(super) fn after_update(
         call: &Call,
         part: Part,
         old: &Value,
@@ -116,35 +130,37 @@ impl ManagedFields {
         before: Option<Value>,
         given: Option<Value>,
     ) -> Self {
-        let Some(types) = call.stored.behaviour.field_types() else { return Self::Kept(before) };
-        if is_apply(call) {
+        let Some(types) = call.stored.behaviour.field_types() else {
+            return Self::Unchanged(before);
+        };
+        if is_server_side_apply(call) {
             // The merge has computed the managers already.
             return match given.as_ref().and_then(Managers::parse) {
-                Some(managers) => Self::New { managers, before },
-                None => Self::Kept(before),
+                Some(managers) => Self::Replaced { managers, before },
+                None => Self::Unchanged(before),
             };
         }
         let given = match part {
             Part::Main => given,
             // A pod's node has no manager.
-            Part::Other("binding") => return Self::Kept(before),
+            Part::Other("binding") => return Self::Unchanged(before),
             // Subresources cannot change the list itself.
             _ => None,
         };
         let changes = compare(old, new, types.object());
         if changes.is_empty() && (given.is_none() || given == before) {
-            return Self::Kept(before);
+            return Self::Unchanged(before);
         }
         let mut managers = Managers::given_or_live(given.as_ref(), before.as_ref());
-        managers.update(changes, &FieldWriter::of(call).as_ref());
-        Self::New { managers, before }
+        managers.update(changes, &FieldWriter::from_call(call).as_ref());
+        Self::Replaced { managers, before }
     }
 
     /// Whether the managers are the same apart from their timestamps.
     pub(super) fn is_unchanged(&self) -> bool {
         match self {
-            Self::Kept(_) => true,
-            Self::New { managers, before } => {
+            Self::Unchanged(_) => true,
+            Self::Replaced { managers, before } => {
                 let before = before.as_ref().and_then(Managers::parse).unwrap_or_default();
                 managers.same_but_for_time(&before)
             }
@@ -152,37 +168,37 @@ impl ManagedFields {
     }
 
     /// Puts the list into the object to store.
-    pub(super) fn attach(self, object: &mut Value) -> Result<(), ApiError> {
+    pub(super) fn attach_to(self, object: &mut Value) -> Result<(), ApiError> {
         match self {
-            Self::Kept(list) => put(object, list),
-            Self::New { managers, .. } => attach(object, managers)?,
+            Self::Unchanged(list) => put_managed_fields(object, list),
+            Self::Replaced { managers, .. } => attach_managers(object, managers)?,
         }
         Ok(())
     }
 }
 
 /// Writes managers into an object.
-pub(super) fn attach(object: &mut Value, managers: Managers) -> Result<(), ApiError> {
+pub(super) fn attach_managers(object: &mut Value, managers: Managers) -> Result<(), ApiError> {
     if !managers.is_empty() {
         let list = serde_json::to_value(managers)
             .map_err(|_| ApiError::internal("managed fields could not be encoded"))?;
-        put(object, Some(list));
+        put_managed_fields(object, Some(list));
     }
     Ok(())
 }
 
 /// Greatest length of a message about conflicting fields.
-const MAX_TEXT: usize = 256 * 1024;
+const MAX_CONFLICT_PATH_BYTES: usize = 256 * 1024;
 
 /// A 409 error: other managers own fields that would change.
-pub(super) fn conflict(conflicts: &[Conflict]) -> ApiError {
+pub(super) fn apply_conflict_error(conflicts: &[Conflict]) -> ApiError {
     let count: usize = conflicts.iter().map(|conflict| conflict.fields.len()).sum();
-    let mut left = MAX_TEXT;
+    let mut bytes_left = MAX_CONFLICT_PATH_BYTES;
     let listed: Vec<(&str, Vec<String>)> = conflicts
         .iter()
         .map(|conflict| {
-            let paths = conflict.fields.paths(left);
-            left -= paths.iter().map(String::len).sum::<usize>();
+            let paths = conflict.fields.paths(bytes_left);
+            bytes_left -= paths.iter().map(String::len).sum::<usize>();
             (conflict.manager.as_str(), paths)
         })
         .collect();
@@ -222,7 +238,7 @@ mod tests {
     fn take_removes_only_lists() {
         for (list, taken) in [(json!([]), true), (json!(5), false), (json!(null), false)] {
             let mut object = json!({"metadata": {"managedFields": list}});
-            assert_eq!(take(&mut object).is_some(), taken, "{list}");
+            assert_eq!(take_managed_fields(&mut object).is_some(), taken, "{list}");
             assert_eq!(object["metadata"].get("managedFields").is_none(), taken);
         }
     }

@@ -16,17 +16,17 @@ use crate::request::id;
 use crate::stored::object_keys;
 
 /// Number of times that are kept, 24 bytes each.
-const KEPT_TIMES: usize = 8192;
+const MAX_TIMESTAMPS: usize = 8192;
 /// Number of requests that are kept, at most 200 bytes each.
-const KEPT_REQUESTS: usize = 256;
+const MAX_REQUESTS: usize = 256;
 /// Greatest number of characters in a program's name.
-const MAX_PROGRAM: usize = 40;
+const MAX_CLIENT_NAME_CHARS: usize = 40;
 
 #[derive(Default)]
-pub(crate) struct Marks(Mutex<Rings>);
+pub(crate) struct RevisionRecorder(Mutex<RecentRevisions>);
 
 #[derive(Default)]
-struct Rings {
+struct RecentRevisions {
     /// Each time holds for the revisions after the entry before it, up to its own. So
     /// the first entry is only a lower bound.
     times: VecDeque<(Revision, Timestamp)>,
@@ -34,13 +34,15 @@ struct Rings {
     requests: VecDeque<(Revision, (String, String))>,
 }
 
-impl Marks {
+impl RevisionRecorder {
     /// Notes the times of changes until the store closes.
-    pub(crate) async fn follow(&self, store: &Store) {
-        while let Err(StoreError::Compacted { .. }) = self.follow_from_now(store).await {}
+    pub(crate) async fn record_change_times(&self, store: &Store) {
+        while let Err(StoreError::Compacted { .. }) = self.record_change_times_from_now(store).await
+        {
+        }
     }
 
-    async fn follow_from_now(&self, store: &Store) -> Result<(), StoreError> {
+    async fn record_change_times_from_now(&self, store: &Store) -> Result<(), StoreError> {
         let mut watch = store.watch(KeyRange::all(), store.revision())?;
         self.0.lock().times = VecDeque::from([(watch.revision(), Timestamp::now())]);
         let is_traced = |key: &str| {
@@ -49,15 +51,15 @@ impl Marks {
         };
         loop {
             if let Some(last) = watch.next().await?.iter().rfind(|event| is_traced(event.key())) {
-                self.0.lock().reach(last.revision);
+                self.0.lock().record_time_if_newer(last.revision);
             }
         }
     }
 
     /// Notes the request of a write, if a trace can start with it.
-    pub(crate) fn note_request(&self, call: &Call, revision: Revision) {
+    pub(crate) fn record_request(&self, call: &Call, revision: Revision) {
         let starts_trace = match call.info.subresource.as_str() {
-            "" => call.user.term().is_none() && call.info.verb != "delete",
+            "" => call.user.leader_term().is_none() && call.info.verb != "delete",
             subresource => subresource == "scale",
         };
         if !starts_trace
@@ -66,33 +68,38 @@ impl Marks {
         {
             return;
         }
-        let text =
+        let header_text =
             |name| call.headers.get::<http::HeaderName>(name).and_then(|value| value.to_str().ok());
-        let agent = text(http::header::USER_AGENT).unwrap_or("a client");
-        let program = agent.chars().take_while(|one| *one != '/').take(MAX_PROGRAM).collect();
-        let id = text(id::HEADER).unwrap_or_default().to_owned();
+        let agent = header_text(http::header::USER_AGENT).unwrap_or("a client");
+        let client_name = agent
+            .chars()
+            .take_while(|character| *character != '/')
+            .take(MAX_CLIENT_NAME_CHARS)
+            .collect();
+        let id = header_text(id::REQUEST_ID_HEADER).unwrap_or_default().to_owned();
         let requests = &mut self.0.lock().requests;
-        if requests.len() == KEPT_REQUESTS {
+        if requests.len() == MAX_REQUESTS {
             requests.pop_front();
         }
-        requests.push_back((revision, (program, id)));
+        requests.push_back((revision, (client_name, id)));
     }
 
-    pub(crate) fn of(&self, revision: Revision) -> Mark {
-        let mut rings = self.0.lock();
+    pub(crate) fn look_up_revision(&self, revision: Revision) -> Mark {
+        let mut recent = self.0.lock();
         // A reader may be faster than `follow`.
-        rings.reach(revision);
-        let index = rings.times.partition_point(|(last, _)| *last < revision);
-        let time = rings.times.get(index).filter(|_| index > 0).map(|(_, time)| *time);
-        let request = rings.requests.iter().find(|(own, _)| *own == revision);
+        recent.record_time_if_newer(revision);
+        let index = recent.times.partition_point(|(last, _)| *last < revision);
+        let time = recent.times.get(index).filter(|_| index > 0).map(|(_, time)| *time);
+        let request =
+            recent.requests.iter().find(|(written_revision, _)| *written_revision == revision);
         Mark { revision: revision.0, time, request: request.map(|(_, request)| request.clone()) }
     }
 }
 
-impl Rings {
-    fn reach(&mut self, revision: Revision) {
+impl RecentRevisions {
+    fn record_time_if_newer(&mut self, revision: Revision) {
         if self.times.back().is_some_and(|(last, _)| *last < revision) {
-            if self.times.len() == KEPT_TIMES {
+            if self.times.len() == MAX_TIMESTAMPS {
                 self.times.pop_front();
             }
             self.times.push_back((revision, Timestamp::now()));

@@ -38,18 +38,20 @@ use crate::allocate::Allocator;
 use crate::authn::Authenticator;
 use crate::authz::Authorizer;
 use crate::error::ApiError;
-use crate::extensions::crds::{self, Kinds};
+use crate::extensions::crds::{self, KindRegistry};
 use crate::extensions::service_client::ServiceClient;
-use crate::limits::store_quota::{Change, StoreQuota};
+use crate::limits::store_quota::{ObjectChange, StoreQuota};
 use crate::limits::watches::WatchLimit;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::Output;
-use crate::request::options::Options;
+use crate::request::options::QueryOptions;
 use crate::request::user::UserInfo;
 use crate::stored::object;
 use crate::stream::Streams;
 
-pub(crate) use body::{peek as peek_body, read as read_body, read_within as read_body_within};
+pub(crate) use body::{
+    read as read_body, read_with_reservation as read_body_within, try_parse_any_format as peek_body,
+};
 pub(crate) use convert::Converter;
 
 /// Functions for `crate::fuzzing`.
@@ -58,7 +60,7 @@ pub(crate) mod fuzzing {
     pub(crate) use super::continue_token::ContinueToken;
 
     /// Applies a patch to a pod.
-    pub(crate) fn patch(
+    pub(crate) fn apply_patch_to_pod(
         headers: &http::HeaderMap,
         bytes: &[u8],
         target: serde_json::Value,
@@ -69,12 +71,12 @@ pub(crate) mod fuzzing {
     }
 
     /// The value of a body.
-    pub(crate) fn parse(
+    pub(crate) fn parse_request_body(
         headers: &http::HeaderMap,
         bytes: &[u8],
     ) -> Result<serde_json::Value, crate::error::ApiError> {
         let parsed = super::body::parse(headers, bytes)?;
-        parsed.source.problems(&[]);
+        parsed.source.find_field_problems(&[]);
         Ok(parsed.value)
     }
 }
@@ -89,16 +91,16 @@ pub(crate) struct Registry {
     pub(crate) admission: Chain,
     pub(crate) streams: Streams,
     /// The way to webhooks.
-    pub(crate) services: Arc<ServiceClient>,
+    pub(crate) service_client: Arc<ServiceClient>,
     /// Built-in and custom kinds.
-    pub(crate) kinds: Arc<Kinds>,
+    pub(crate) kinds: Arc<KindRegistry>,
     pub(crate) allocator: Allocator,
     /// Cached field values, for the selectors of watches.
     pub(crate) field_cache: field_cache::FieldCache,
     /// Times and requests of recent revisions, for traces.
-    pub(crate) marks: marks::Marks,
+    pub(crate) marks: marks::RevisionRecorder,
     /// Parsed references of routes, for the gateway's reads.
-    pub(crate) gateway_routes: gateway::Routes,
+    pub(crate) gateway_routes: gateway::RouteReferences,
     /// Ends watches at shutdown.
     pub(crate) closing: CancellationToken,
 }
@@ -113,7 +115,7 @@ pub(crate) struct Call {
     /// The catalogue's entry for the stored version of the kind.
     pub(crate) stored: &'static Resource,
     pub(crate) converter: Converter,
-    pub(crate) options: Options,
+    pub(crate) options: QueryOptions,
     pub(crate) output: Output,
     pub(crate) headers: HeaderMap,
     /// Whether this is a step of a request that webhooks have already reviewed.
@@ -123,7 +125,7 @@ pub(crate) struct Call {
 }
 
 /// Result of a write, before its conversion for the client.
-pub(crate) struct Reply {
+pub(crate) struct WriteReply {
     pub(crate) code: StatusCode,
     /// The stored bytes of the object.
     pub(crate) bytes: Bytes,
@@ -132,48 +134,57 @@ pub(crate) struct Reply {
 }
 
 /// Checks that a path fits the kind that it names, or fails with a 404.
-fn check_path(
+fn check_path_fits_resource(
     info: &RequestInfo,
     resource: &'static Resource,
 ) -> Result<&'static Resource, ApiError> {
-    // With an encoded slash a name could be the key of another object.
+    // A URL-encoded slash could turn a name into the store key of a different object.
     if info.name.contains('/') || info.namespace.contains('/') {
         return Err(ApiError::bad_request("a name or namespace in the path may not contain '/'"));
     }
-    // Only the path of a proxy continues after the subresource.
+
+    // Only the subresource `proxy` may be followed by more path segments.
     if !info.rest.is_empty() && info.subresource != "proxy" {
         return Err(ApiError::no_such_resource());
     }
-    // `namespaces/x` is the one cluster-scoped path that names a namespace.
-    let is_itself = verbs::update::is_namespace(resource) && info.name == info.namespace;
-    let names_namespace = !info.namespace.is_empty() && !is_itself;
-    if names_namespace && !resource.namespaced {
+
+    // The path of a cluster-scoped resource must not specify a namespace. The only exception is
+    // `namespaces/NAME`, which refers to the Namespace object itself.
+    let is_namespace_itself = verbs::update::is_namespace(resource) && info.name == info.namespace;
+    let has_namespace = !info.namespace.is_empty() && !is_namespace_itself;
+    if has_namespace && !resource.namespaced {
         return Err(ApiError::no_such_resource());
     }
-    if !resource.namespaced || names_namespace || info.name.is_empty() {
-        return Ok(resource);
+
+    // A namespaced object cannot be identified by its name alone. Lists and watches are exempt,
+    // because they can select a name in all namespaces with a field selector.
+    let has_name_without_namespace = resource.namespaced && !has_namespace && !info.name.is_empty();
+    if has_name_without_namespace && !matches!(info.verb, "list" | "watch") {
+        return Err(ApiError::no_such_resource());
     }
-    // The name may come from a field selector, in a request on a collection.
-    if matches!(info.verb, "list" | "watch") {
-        Ok(resource)
-    } else {
-        Err(ApiError::no_such_resource())
-    }
+    Ok(resource)
 }
 
 impl Registry {
     /// The catalogue's entry for a path, or a 404.
-    pub(crate) async fn resolve(&self, info: &RequestInfo) -> Result<&'static Resource, ApiError> {
-        let find = || self.kinds.find(&info.api_group, &info.api_version, &info.resource);
-        let mut found = find();
-        // Another master may have the definition already.
-        if found.is_none()
-            && let Ok(newest) = self.latest().await
+    pub(crate) async fn resolve_resource(
+        &self,
+        info: &RequestInfo,
+    ) -> Result<&'static Resource, ApiError> {
+        let find_resource = || self.kinds.find(&info.api_group, &info.api_version, &info.resource);
+        let mut resource = find_resource();
+
+        // Another master may just have created the CRD of an unknown resource. So catch up with
+        // the store, and search again.
+        if resource.is_none()
+            && let Ok(newest) = self.latest_snapshot().await
         {
             self.kinds.refresh(&newest);
-            found = find();
+            resource = find_resource();
         }
-        check_path(info, found.ok_or_else(ApiError::no_such_resource)?)
+
+        let resource = resource.ok_or_else(ApiError::no_such_resource)?;
+        check_path_fits_resource(info, resource)
     }
 
     /// Commits a write, unless an object is not of its key's kind. Writes that are bound
@@ -183,16 +194,25 @@ impl Registry {
         call: &Call,
         mut txn: skiff_store::Txn,
     ) -> Result<skiff_store::Committed, skiff_store::StoreError> {
-        kind_check::check(&txn, call.stored)?;
-        if let Some(term) = call.user.term() {
+        // Reads return the stored bytes unchecked, so each object must have the kind that its
+        // key specifies.
+        kind_check::check_written_kinds(&txn, call.stored)?;
+
+        // The controllers and the scheduler run on the leader, and act for one Raft term. This
+        // condition rejects their writes as soon as another master has become the leader.
+        if let Some(term) = call.user.leader_term() {
             txn = txn.when(skiff_store::Compare::Term(term));
         }
+
         let committed = self.store.commit(txn).await?;
+
+        // Remember which request caused the new revision, for `skiffctl trace`.
         if !committed.entries.is_empty() {
-            self.marks.note_request(call, committed.revision);
+            self.marks.record_request(call, committed.revision);
         }
-        if crds::is_definition(call.stored) {
-            // A client may use the kind as soon as it has the answer.
+
+        // A client that writes a CRD may use the CRD's kind as soon as it has the response.
+        if crds::is_crd_resource(call.stored) {
             self.kinds.refresh(&self.store.snapshot());
         }
         Ok(committed)
@@ -205,26 +225,45 @@ impl Registry {
         parts: http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
+        // Subresources, such as `pods/status`, have their own rules.
         if !call.info.subresource.is_empty() {
             return Box::pin(self.serve_subresource(call, parts, body)).await;
         }
-        let on_one = matches!(call.info.verb, "get" | "update" | "patch" | "delete");
-        if !call.resource.verbs.contains(&call.info.verb) || (on_one && call.info.name.is_empty()) {
+
+        // Check that the resource supports the verb, and that the request fits the verb.
+        let is_supported = call.resource.verbs.contains(&call.info.verb);
+        let needs_name = matches!(call.info.verb, "get" | "update" | "patch" | "delete");
+        if !is_supported || (needs_name && call.info.name.is_empty()) {
             return Err(ApiError::method_not_allowed());
         }
-        verbs::patch::check_type(&call)?;
-        call.options.check(call.info.verb, managed::is_apply(&call))?;
+        verbs::patch::check_patch_media_type(&call)?;
+        call.options.validate_for_write(call.info.verb, managed::is_server_side_apply(&call))?;
+
+        // Some kinds, such as TokenReview, are never stored. Their responses are computed.
         if !call.resource.is_stored() {
-            return Box::pin(self.review(&call, body)).await;
+            return Box::pin(self.serve_unstored_kind(&call, body)).await;
         }
-        self.hide_stand_in(&call).await?;
+
+        // Helm does not install over an existing object, so it must not see the CRDs and the
+        // APIService that Skiff provides in place of add-ons.
+        self.hide_stand_in_from_helm(&call).await?;
+
         match call.info.verb {
             "get" => self.get(&call).await,
             "list" => Box::pin(self.list(&call)).await,
             "watch" => Box::pin(self.watch(&call)).await,
-            "create" => view::reply(&call, Box::pin(self.create(&call, body)).await?).await,
-            "update" => view::reply(&call, Box::pin(self.update(&call, body)).await?).await,
-            "patch" => view::reply(&call, Box::pin(self.patch(&call, body)).await?).await,
+            "create" => {
+                let created = Box::pin(self.create(&call, body)).await?;
+                view::response_to_write(&call, created).await
+            }
+            "update" => {
+                let updated = Box::pin(self.update(&call, body)).await?;
+                view::response_to_write(&call, updated).await
+            }
+            "patch" => {
+                let patched = Box::pin(self.patch(&call, body)).await?;
+                view::response_to_write(&call, patched).await
+            }
             "delete" => Box::pin(self.delete(&call, body)).await,
             "deletecollection" => Box::pin(self.delete_collection(&call, body)).await,
             _ => Err(ApiError::method_not_allowed()),
@@ -232,12 +271,12 @@ impl Registry {
     }
 
     /// The newest state, with all writes that any member has acknowledged.
-    async fn latest(&self) -> Result<Snapshot, ApiError> {
+    async fn latest_snapshot(&self) -> Result<Snapshot, ApiError> {
         Ok(self.store.snapshot_latest().await?)
     }
 
     /// The request info for admission, with the stored version and the final name.
-    fn admission_info(call: &Call, name: &str) -> RequestInfo {
+    fn request_info_for_admission(call: &Call, name: &str) -> RequestInfo {
         let mut info = call.info.clone();
         call.stored.group.clone_into(&mut info.api_group);
         call.stored.version.clone_into(&mut info.api_version);
@@ -246,7 +285,7 @@ impl Registry {
         info
     }
 
-    fn attributes<'a>(
+    fn admission_attributes<'a>(
         &'a self,
         call: &'a Call,
         info: &'a RequestInfo,
@@ -263,7 +302,7 @@ impl Registry {
             options: &call.options,
             delete_options: None,
             generated_name: false,
-            reviewed: call.reviewed,
+            already_reviewed: call.reviewed,
             recorder: &call.recorder,
             objects: &self.admission.objects,
             kinds: &self.kinds,
@@ -281,18 +320,29 @@ impl Call {
     }
 
     /// The same call for an object of another built-in kind.
-    fn with_object(&self, resource: &'static Resource, name: &str) -> Self {
+    fn with_resource_and_name(&self, resource: &'static Resource, name: &str) -> Self {
         let stored = resource.stored();
-        Self { resource, stored, converter: self.converter.of(stored), ..self.with_name(name) }
+        Self {
+            resource,
+            stored,
+            converter: self.converter.for_resource(stored),
+            ..self.with_name(name)
+        }
     }
 
-    fn warn(&self, warnings: Vec<String>) {
-        warnings.into_iter().for_each(|warning| self.recorder.warn(warning));
+    fn record_warnings(&self, warnings: Vec<String>) {
+        for warning in warnings {
+            self.recorder.warn(warning);
+        }
     }
 
     /// The write of this call, for the store's quota.
-    fn change<'a>(&'a self, old: Option<&'a Value>, new: &'a Value) -> Change<'a> {
-        Change {
+    fn change_for_store_quota<'a>(
+        &'a self,
+        old: Option<&'a Value>,
+        new: &'a Value,
+    ) -> ObjectChange<'a> {
+        ObjectChange {
             user: &self.user,
             resource: self.stored,
             subresource: &self.info.subresource,
@@ -301,12 +351,12 @@ impl Call {
         }
     }
 
-    fn key(&self, name: &str) -> String {
-        key::object(self.stored, &self.info.namespace, name)
+    fn store_key(&self, name: &str) -> String {
+        key::object_key(self.stored, &self.info.namespace, name)
     }
 
     /// Fails with a 422 if validation has found `errors` in `object`.
-    fn refuse_invalid(&self, object: &Value, errors: Vec<FieldError>) -> Result<(), ApiError> {
+    fn reject_if_invalid(&self, object: &Value, errors: Vec<FieldError>) -> Result<(), ApiError> {
         if errors.is_empty() {
             return Ok(());
         }
@@ -318,7 +368,7 @@ impl Call {
         ApiError::not_found(self.resource.group, self.resource.plural, name)
     }
 
-    fn modified(&self, name: &str) -> ApiError {
+    fn object_modified_error(&self, name: &str) -> ApiError {
         ApiError::modified(self.resource.group, self.resource.plural, name)
     }
 
@@ -328,7 +378,7 @@ impl Call {
 }
 
 /// The stored bytes of a transaction's first write.
-fn written(committed: &skiff_store::Committed) -> Result<Bytes, ApiError> {
+fn first_written_value(committed: &skiff_store::Committed) -> Result<Bytes, ApiError> {
     let entry = committed.entries.first();
     Ok(entry.ok_or_else(|| ApiError::internal("the write left no entry"))?.value.clone())
 }

@@ -5,7 +5,7 @@ use http::{Response, StatusCode};
 use serde_json::Value;
 
 use super::decode::BodyType;
-use super::view::{ListMeta, View};
+use super::view::{ListMeta, ResponseView};
 use super::{Call, Registry, body, components, view};
 use crate::authn::token_review;
 use crate::error::ApiError;
@@ -13,47 +13,53 @@ use crate::request::negotiate::{Form, OFFERED};
 
 impl Registry {
     /// Answers a request on a kind that is not stored.
-    pub(super) async fn review(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
+    pub(super) async fn serve_unstored_kind(
+        &self,
+        call: &Call,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
         match (call.info.resource.as_str(), call.info.verb) {
             // Kinds that are not stored have no columns. Partial metadata is served.
             (_, "create") if matches!(call.output.form, Form::Table(_)) => {
                 return Err(ApiError::not_acceptable(OFFERED));
             }
-            ("bindings", "create") => return self.bind(call, body).await,
+            ("bindings", "create") => return self.bind_pod(call, body).await,
             (_, "create") => {}
             (_, "list") => {
-                call.recorder.warn(components::WARNING);
+                call.recorder.warn(components::DEPRECATION_WARNING);
                 let meta = ListMeta { revision: self.store.revision().0, ..ListMeta::default() };
-                let items = components::all(call.resource, self.has_leader())?;
-                return View::of(call).list(items, &meta);
+                let items = components::list_statuses(call.resource, self.has_leader())?;
+                return ResponseView::from_call(call).list_response(items, &meta);
             }
             (_, "get") => {
-                call.recorder.warn(components::WARNING);
-                let found = components::one(call.resource, self.has_leader(), &call.info.name);
-                let found = found.ok_or_else(|| call.not_found(&call.info.name))?;
-                return View::of(call).respond(StatusCode::OK, &found);
+                call.recorder.warn(components::DEPRECATION_WARNING);
+                let status =
+                    components::get_status(call.resource, self.has_leader(), &call.info.name);
+                let status = status.ok_or_else(|| call.not_found(&call.info.name))?;
+                return ResponseView::from_call(call).object_response(StatusCode::OK, &status);
             }
             _ => return Err(ApiError::method_not_allowed()),
         }
-        let review = BodyType::Of(call.resource).parse(call, &body::read(body).await?)?;
+        let review =
+            BodyType::Resource(call.resource).parse_request_body(call, &body::read(body).await?)?;
         if call.stored.kind.ends_with("AccessReview") {
-            call.refuse_invalid(&review, call.stored.behaviour.validate_create(&review))?;
+            call.reject_if_invalid(&review, call.stored.behaviour.validate_create(&review))?;
         }
-        let review = self.review_sent(call, review).await?;
-        let mut answer: Value = match call.info.resource.as_str() {
+        let review = self.review_unstored_object(call, review).await?;
+        let mut response: Value = match call.info.resource.as_str() {
             "tokenreviews" if review["spec"]["token"].is_null() => {
                 return Err(ApiError::bad_request(
                     "token is required for TokenReview in authentication",
                 ));
             }
             "tokenreviews" => {
-                let answer = self.authenticator.review_token(review);
-                let refused = answer["spec"]["token"]
+                let reviewed = self.authenticator.review_token(review);
+                let refused_token = reviewed["spec"]["token"]
                     .as_str()
-                    .filter(|_| answer["status"]["authenticated"] != true);
-                match self.authenticator.catch_up_for(refused).await? {
-                    true => self.authenticator.review_token(answer),
-                    false => answer,
+                    .filter(|_| reviewed["status"]["authenticated"] != true);
+                match self.authenticator.catch_up_if_token_is_signed(refused_token).await? {
+                    true => self.authenticator.review_token(reviewed),
+                    false => reviewed,
                 }
             }
             "selfsubjectreviews" => token_review::review_self(&call.user, review),
@@ -65,8 +71,8 @@ impl Registry {
             }
             _ => return Err(ApiError::method_not_allowed()),
         };
-        call.resource.encode(&mut answer);
-        view::value(call, StatusCode::CREATED, &answer)
+        call.resource.encode(&mut response);
+        view::value_response(call, StatusCode::CREATED, &response)
     }
 
     fn has_leader(&self) -> bool {

@@ -18,24 +18,24 @@ use skiff_store::{Entry, Snapshot};
 use super::{Call, Registry};
 use crate::authz::Attributes;
 use crate::error::ApiError;
-use crate::extensions::crds::is_definition;
+use crate::extensions::crds::is_crd_resource;
 use crate::stored::decode;
 use crate::stored::object_keys;
 
 /// Annotation `GENERATION/HASH` of a bundled object as it was installed.
-pub(crate) const INSTALLED: &str = "skiff.dev/bundled";
+pub(crate) const INSTALLED_ANNOTATION: &str = "skiff.dev/bundled";
 /// The hash in [`INSTALLED`] of a definition that Helm has returned, until it is restored.
-pub(crate) const RETURNED: &str = "returned-by-helm";
+pub(crate) const RETURNED_BY_HELM: &str = "returned-by-helm";
 /// Annotation of a definition that took over objects from its stand-in.
-const INHERITED: &str = "skiff.dev/inherited-objects";
+const INHERITED_ANNOTATION: &str = "skiff.dev/inherited-objects";
 /// Annotation of the objects of a Helm release.
-const RELEASE: &str = "meta.helm.sh/release-name";
+const HELM_RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
 /// Label of bundled objects.
-pub(crate) const BOOTSTRAPPING: &str = "kubernetes.io/bootstrapping";
+pub(crate) const BOOTSTRAPPING_LABEL: &str = "kubernetes.io/bootstrapping";
 /// Label of the APIServices that the server manages.
-pub(crate) const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+pub(crate) const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// Name of the APIService that metrics-server brings.
-pub(crate) const METRICS: &str = "v1beta1.metrics.k8s.io";
+pub(crate) const METRICS_API_SERVICE: &str = "v1beta1.metrics.k8s.io";
 
 impl Registry {
     /// Answers a creation that was `refused`. If a stand-in has the name, replaces that.
@@ -45,24 +45,24 @@ impl Registry {
         body: &[u8],
         mut refused: ApiError,
     ) -> Result<Bytes, ApiError> {
-        if refused.reason != "AlreadyExists" || !has_stand_ins(call) {
+        if refused.reason != "AlreadyExists" || !resource_has_stand_ins(call) {
             return Err(refused);
         }
         let mut new = self.decode_body(call, body, &mut Vec::new())?;
         super::verbs::create::set_namespace(call, &mut new)?;
-        remove(&mut new, "/metadata", "uid");
+        remove_map_key(&mut new, "/metadata", "uid");
         let call = call.with_name(meta::name(&new));
         let update = Attributes { verb: "update", ..Attributes::new(&call.user, &call.info) };
-        let make = |old: &Value, _: &Entry| match is_stand_in(old) {
+        let make_replacement = |old: &Value, _: &Entry| match is_stand_in(old) {
             true => Ok(new.clone()),
-            false => Err(call.modified(&call.info.name)),
+            false => Err(call.object_modified_error(&call.info.name)),
         };
-        if !self.has_stand_in(&call).await? {
+        if !self.target_is_stand_in(&call).await? {
             return Err(refused);
         }
         let replaced = async {
             self.authorizer.require(&update).await?;
-            self.replace(&call, &call.info.name, Part::Main, make).await
+            self.replace(&call, &call.info.name, Part::Main, make_replacement).await
         };
         match replaced.await {
             // Helm 3 then skips a file in `crds/`, and goes on with the built-in definition.
@@ -77,114 +77,123 @@ impl Registry {
     }
 
     /// Fails with a 404 if Helm reads or deletes a stand-in.
-    pub(super) async fn hide_stand_in(&self, call: &Call) -> Result<(), ApiError> {
+    pub(super) async fn hide_stand_in_from_helm(&self, call: &Call) -> Result<(), ApiError> {
         if matches!(call.info.verb, "get" | "delete")
-            && hides_stand_ins(call)
-            && self.has_stand_in(call).await?
+            && must_hide_stand_ins(call)
+            && self.target_is_stand_in(call).await?
         {
             return Err(call.not_found(&call.info.name));
         }
         Ok(())
     }
 
-    async fn has_stand_in(&self, call: &Call) -> Result<bool, ApiError> {
-        let entry = self.latest().await?.get(&call.key(&call.info.name));
-        Ok(entry.is_some_and(|entry| holds_stand_in(&entry)))
+    async fn target_is_stand_in(&self, call: &Call) -> Result<bool, ApiError> {
+        let entry = self.latest_snapshot().await?.get(&call.store_key(&call.info.name));
+        Ok(entry.is_some_and(|entry| entry_is_stand_in(&entry)))
     }
 }
 
 /// Whether the client is Helm. It installs nothing over an object that lacks the name of its
 /// release, and no request tells that name beforehand. Only an absent object passes.
-pub(super) fn hides_stand_ins(call: &Call) -> bool {
-    let program = || call.headers.get(USER_AGENT)?.as_bytes().get(..5);
-    has_stand_ins(call) && program().is_some_and(|name| name.eq_ignore_ascii_case(b"helm/"))
+pub(super) fn must_hide_stand_ins(call: &Call) -> bool {
+    let user_agent_prefix = || call.headers.get(USER_AGENT)?.as_bytes().get(..5);
+    resource_has_stand_ins(call)
+        && user_agent_prefix().is_some_and(|name| name.eq_ignore_ascii_case(b"helm/"))
 }
 
-pub(super) fn holds_stand_in(entry: &Entry) -> bool {
-    let is_marked = |mark: &str| memchr::memmem::find(&entry.value, mark.as_bytes()).is_some();
-    (is_marked(INSTALLED) || is_marked(METRICS)) && decode(entry).is_some_and(|it| is_stand_in(&it))
+pub(super) fn entry_is_stand_in(entry: &Entry) -> bool {
+    let contains = |needle: &str| memchr::memmem::find(&entry.value, needle.as_bytes()).is_some();
+    // Search the raw bytes first, so that most entries need not be decoded.
+    let may_be_stand_in = contains(INSTALLED_ANNOTATION) || contains(METRICS_API_SERVICE);
+    may_be_stand_in && decode(entry).is_some_and(|object| is_stand_in(&object))
 }
 
 /// The hash of a bundled object whose spec is unchanged since its installation.
 pub(crate) fn installed_hash(object: &Value) -> Option<&str> {
-    let (generation, hash) = meta::annotation(object, INSTALLED)?.split_once('/')?;
+    let (generation, hash) = meta::annotation(object, INSTALLED_ANNOTATION)?.split_once('/')?;
     let is_unchanged = object["metadata"]["generation"] == generation.parse::<i64>().ok()?;
     (is_unchanged && !meta::is_deleting(object)).then_some(hash)
 }
 
 /// Gives up the server's claim to the spec of a stand-in, so that an apply meets no conflict.
-pub(super) fn release_fields(call: &Call, old: &mut Value) {
-    if has_stand_ins(call)
+pub(super) fn release_stand_in_fields(call: &Call, old: &mut Value) {
+    if resource_has_stand_ins(call)
         && is_stand_in(old)
         && let Some(Value::Array(managers)) = old.pointer_mut("/metadata/managedFields")
     {
-        for own in managers.iter_mut().filter(|entry| entry["manager"] == "kube-apiserver") {
-            remove(own, "/fieldsV1", "f:spec");
+        for server_entry in managers.iter_mut().filter(|entry| entry["manager"] == "kube-apiserver")
+        {
+            remove_map_key(server_entry, "/fieldsV1", "f:spec");
         }
     }
 }
 
 /// The object into which `applied` is merged. An original does not inherit the approval of
 /// its stand-in: Kubernetes would refuse it without one of its own.
-pub(super) fn base_of_apply<'a>(call: &Call, old: &'a Value, applied: &Value) -> Cow<'a, Value> {
+pub(super) fn merge_base_for_apply<'a>(
+    call: &Call,
+    old: &'a Value,
+    applied: &Value,
+) -> Cow<'a, Value> {
     let mut base = Cow::Borrowed(old);
-    if is_definition(call.stored) && is_stand_in(old) && applied["spec"]["versions"].is_array() {
-        remove(base.to_mut(), "/metadata/annotations", "api-approved.kubernetes.io");
+    if is_crd_resource(call.stored) && is_stand_in(old) && applied["spec"]["versions"].is_array() {
+        remove_map_key(base.to_mut(), "/metadata/annotations", "api-approved.kubernetes.io");
     }
     base
 }
 
 /// Completes an update that turns a stand-in into the user's own object.
-pub(super) fn complete(
+pub(super) fn complete_takeover(
     call: &Call,
     state: &Snapshot,
     new: &mut Value,
     old: &Value,
 ) -> Result<(), ApiError> {
-    if is_definition(call.stored) && meta::annotation(old, INHERITED).is_some() {
-        new.put(&["metadata", "annotations", INHERITED], "true");
+    if is_crd_resource(call.stored) && meta::annotation(old, INHERITED_ANNOTATION).is_some() {
+        new.put(&["metadata", "annotations", INHERITED_ANNOTATION], "true");
     }
-    if !has_stand_ins(call)
+    if !resource_has_stand_ins(call)
         || !is_stand_in(old)
-        || new["spec"] == old["spec"] && !hides_stand_ins(call)
+        || new["spec"] == old["spec"] && !must_hide_stand_ins(call)
     {
         return Ok(());
     }
-    remove(new, "/metadata/annotations", INSTALLED);
-    remove(new, "/metadata/labels", BOOTSTRAPPING);
-    remove(new, "/metadata/labels", AUTOMANAGED);
-    if is_definition(call.stored) {
-        return hand_over_objects(call, state, new, old);
+    remove_map_key(new, "/metadata/annotations", INSTALLED_ANNOTATION);
+    remove_map_key(new, "/metadata/labels", BOOTSTRAPPING_LABEL);
+    remove_map_key(new, "/metadata/labels", AUTOMANAGED_LABEL);
+    if is_crd_resource(call.stored) {
+        return hand_over_custom_resources(call, state, new, old);
     }
     // The new server is not available before its first check.
-    remove(new, "/status", "conditions");
+    remove_map_key(new, "/status", "conditions");
     Ok(())
 }
 
 /// The stand-in to store if Helm deletes a definition with inherited objects. Helm believes
 /// that it created the definition, so it cannot know that they are older than its release.
-pub(super) fn hand_back(call: &Call, old: &Value) -> Option<Value> {
-    if !is_definition(call.stored) || !hides_stand_ins(call) || meta::is_deleting(old) {
+pub(super) fn stand_in_after_helm_delete(call: &Call, old: &Value) -> Option<Value> {
+    if !is_crd_resource(call.stored) || !must_hide_stand_ins(call) || meta::is_deleting(old) {
         return None;
     }
-    // A concurrent deletion may have made it a stand-in already.
-    (meta::annotation(old, INHERITED).is_some() || is_stand_in(old)).then(|| {
-        let mut new = old.clone();
-        let installed = format!("{}/{RETURNED}", old["metadata"]["generation"]);
-        new.put(&["metadata", "annotations", INSTALLED], installed);
-        remove(&mut new, "/metadata/annotations", RELEASE);
-        new
-    })
+    // A concurrent deletion may already have turned the CRD into a stand-in.
+    if meta::annotation(old, INHERITED_ANNOTATION).is_none() && !is_stand_in(old) {
+        return None;
+    }
+    let mut new = old.clone();
+    let installed = format!("{}/{RETURNED_BY_HELM}", old["metadata"]["generation"]);
+    new.put(&["metadata", "annotations", INSTALLED_ANNOTATION], installed);
+    remove_map_key(&mut new, "/metadata/annotations", HELM_RELEASE_ANNOTATION);
+    Some(new)
 }
 
 /// Whether the entry is a result of [`hand_back`].
-pub(crate) fn is_returned(entry: &Entry) -> bool {
-    memchr::memmem::find(&entry.value, RETURNED.as_bytes()).is_some()
-        && decode(entry).is_some_and(|it| installed_hash(&it) == Some(RETURNED))
+pub(crate) fn is_returned_by_helm(entry: &Entry) -> bool {
+    memchr::memmem::find(&entry.value, RETURNED_BY_HELM.as_bytes()).is_some()
+        && decode(entry).is_some_and(|crd| installed_hash(&crd) == Some(RETURNED_BY_HELM))
 }
 
 /// Checks that a new definition keeps all objects whole, and forgets needless stored versions.
-fn hand_over_objects(
+fn hand_over_custom_resources(
     call: &Call,
     state: &Snapshot,
     new: &mut Value,
@@ -193,32 +202,35 @@ fn hand_over_objects(
     let name = meta::name(old);
     let names = &old["spec"]["names"];
     let range = object_keys::range(text(&old["spec"]["group"]), text(&names["plural"]), "");
-    let [before, after] = [old, &*new].map(|of| &storage(of)["schema"]["openAPIV3Schema"]);
-    let mut is_used = false;
+    let [old_schema, new_schema] =
+        [old, &*new].map(|crd| &storage_version_of(crd)["schema"]["openAPIV3Schema"]);
+    let mut has_user_objects = false;
     for mut object in state.range(&range).filter_map(|entry| decode(entry)) {
         if installed_hash(&object).is_some() {
             continue;
         }
-        is_used = true;
-        let shown = format!("{}/{}", meta::namespace(&object), meta::name(&object));
-        object.as_object_mut().into_iter().for_each(|all| all.retain(|key, _| key == "spec"));
-        if let Some(field) = lost_field(&object, before, after) {
+        has_user_objects = true;
+        let object_name = format!("{}/{}", meta::namespace(&object), meta::name(&object));
+        if let Some(fields) = object.as_object_mut() {
+            fields.retain(|key, _| key == "spec");
+        }
+        if let Some(field) = first_pruned_field(&object, old_schema, new_schema) {
             let kind = text(&names["kind"]);
-            let shown = shown.trim_start_matches('/');
+            let object_name = object_name.trim_start_matches('/');
             let why = format!(
-                "{kind} {shown} would lose {field}; remove that field, or install a release that has it"
+                "{kind} {object_name} would lose {field}; remove that field, or install a release that has it"
             );
             return Err(ApiError::forbidden(call.stored.group, call.stored.plural, name, &why));
         }
     }
     // Bundled objects count: a Gateway stops while its class is gone.
     if state.range(&range).next().is_some() {
-        new.put(&["metadata", "annotations", INHERITED], "true");
+        new.put(&["metadata", "annotations", INHERITED_ANNOTATION], "true");
     }
     // Without a webhook an object can be read whatever version it is stored in.
     if new["spec"]["conversion"]["strategy"] != "Webhook" {
-        let kept =
-            items(&new["spec"]["versions"]).iter().filter(|one| is_used || one["storage"] == true);
+        let versions = items(&new["spec"]["versions"]).iter();
+        let kept = versions.filter(|version| has_user_objects || version["storage"] == true);
         let kept = Vec::from_iter(kept.map(|version| version["name"].clone()));
         if let Some(Value::Array(stored)) = new.pointer_mut("/status/storedVersions") {
             stored.retain(|version| kept.contains(version));
@@ -227,44 +239,47 @@ fn hand_over_objects(
     Ok(())
 }
 
-/// The path of a field that the schema `after` prunes, unless it has the default of `before`.
-fn lost_field(value: &Value, before: &Value, after: &Value) -> Option<String> {
+/// The path of a field that the schema `new_schema` prunes, unless it has the default of `old_schema`.
+fn first_pruned_field(value: &Value, old_schema: &Value, new_schema: &Value) -> Option<String> {
     let Value::Object(fields) = value else {
-        return items(value).iter().enumerate().find_map(|(at, item)| {
-            let after = after.get("items")?;
-            Some(format!("[{at}]{}", lost_field(item, &before["items"], after)?))
+        return items(value).iter().enumerate().find_map(|(index, item)| {
+            let item_schema = new_schema.get("items")?;
+            Some(format!(
+                "[{index}]{}",
+                first_pruned_field(item, &old_schema["items"], item_schema)?
+            ))
         });
     };
     fields.iter().find_map(|(key, value)| {
-        let [old, new] = [before, after]
-            .map(|of| of["properties"].get(key).unwrap_or(&of["additionalProperties"]));
+        let [old, new] = [old_schema, new_schema]
+            .map(|schema| schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]));
         if !new.is_null() {
-            return Some(format!(".{key}{}", lost_field(value, old, new)?));
+            return Some(format!(".{key}{}", first_pruned_field(value, old, new)?));
         }
-        let is_kept = after["x-kubernetes-preserve-unknown-fields"] == true;
+        let is_kept = new_schema["x-kubernetes-preserve-unknown-fields"] == true;
         (!is_kept && old["default"] != *value).then(|| format!(".{key}"))
     })
 }
 
-fn storage(definition: &Value) -> &Value {
+fn storage_version_of(definition: &Value) -> &Value {
     let mut versions = items(&definition["spec"]["versions"]).iter();
     versions.find(|version| version["storage"] == true).unwrap_or(&Value::Null)
 }
 
-fn has_stand_ins(call: &Call) -> bool {
-    is_definition(call.stored)
+fn resource_has_stand_ins(call: &Call) -> bool {
+    is_crd_resource(call.stored)
         || (call.stored.group, call.stored.plural) == ("apiregistration.k8s.io", "apiservices")
 }
 
 fn is_stand_in(object: &Value) -> bool {
-    let is_own_metrics =
-        meta::name(object) == METRICS && meta::label(object, AUTOMANAGED).is_some();
-    (is_own_metrics || installed_hash(object).is_some())
+    let is_built_in_metrics = meta::name(object) == METRICS_API_SERVICE
+        && meta::label(object, AUTOMANAGED_LABEL).is_some();
+    (is_built_in_metrics || installed_hash(object).is_some())
         && object["spec"]["service"].is_null()
-        && meta::annotation(object, RELEASE).is_none()
+        && meta::annotation(object, HELM_RELEASE_ANNOTATION).is_none()
 }
 
-fn remove(object: &mut Value, pointer: &str, key: &str) {
+fn remove_map_key(object: &mut Value, pointer: &str, key: &str) {
     if let Some(Value::Object(map)) = object.pointer_mut(pointer) {
         map.remove(key);
     }

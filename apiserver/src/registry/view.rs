@@ -13,17 +13,17 @@ use skiff_api::catalogue::{Column, Resource};
 use skiff_api::table::SCALE;
 use skiff_api::untyped::Place as _;
 
-use super::{Call, Reply};
+use super::{Call, WriteReply};
 use crate::error::{self, ApiError};
 use crate::request::negotiate::{Encoding, Form};
 use crate::request::options::IncludeObject;
 use crate::request::pod_identity;
-use crate::request::response::{json_response, warn};
+use crate::request::response::{add_warning_headers, json_response};
 use crate::stored::object;
 
 /// Version and format of the objects in one response.
 #[derive(Clone, Copy)]
-pub(crate) struct View {
+pub(crate) struct ResponseView {
     pub(crate) resource: &'static Resource,
     pub(crate) stored: &'static Resource,
     pub(crate) form: Form,
@@ -52,8 +52,8 @@ impl ListMeta {
     }
 }
 
-impl View {
-    pub(crate) fn of(call: &Call) -> Self {
+impl ResponseView {
+    pub(crate) fn from_call(call: &Call) -> Self {
         Self {
             resource: call.resource,
             stored: call.stored,
@@ -65,7 +65,7 @@ impl View {
     }
 
     /// Whether the stored bytes can be sent as they are.
-    pub(crate) fn is_stored_form(&self) -> bool {
+    pub(crate) fn can_send_stored_bytes(&self) -> bool {
         self.resource.legacy.is_none() && self.form == Form::Object
     }
 
@@ -74,8 +74,8 @@ impl View {
     }
 
     /// One object in this view, as JSON bytes.
-    pub(crate) fn object(&self, bytes: &Bytes) -> Result<Bytes, ApiError> {
-        if self.is_stored_form() {
+    pub(crate) fn object_json(&self, bytes: &Bytes) -> Result<Bytes, ApiError> {
+        if self.can_send_stored_bytes() {
             return Ok(bytes.clone());
         }
         // The garbage collector watches the metadata of all objects, so every write comes here.
@@ -91,108 +91,120 @@ impl View {
         Ok(Bytes::from(value.to_string()))
     }
 
-    /// One object in this view, as a value. With `headed` a Table includes its column
+    /// One object in this view, as a value. With `with_columns` a Table includes its column
     /// definitions.
-    pub(crate) fn object_value(&self, stored: Value, headed: bool) -> Value {
+    pub(crate) fn object_value(&self, stored: Value, with_columns: bool) -> Value {
         match self.form {
-            Form::Object | Form::Discovery(_) => object::view(self.resource, stored),
-            Form::PodIdentity => pod_identity::of(&stored),
-            Form::Partial(version) => partial(&stored, version),
+            Form::Object | Form::Discovery(_) => object::convert_to_version(self.resource, stored),
+            Form::PodIdentity => pod_identity::identity_of_pod(&stored),
+            Form::Partial(version) => partial_object_metadata(&stored, version),
             Form::Table(version) => {
                 let revision = object::meta(&stored, "resourceVersion").to_owned();
-                let rows = vec![self.row(stored, version)];
-                self.table(version, json!({"resourceVersion": revision}), rows, headed)
+                let rows = vec![self.table_row(stored, version)];
+                self.table_of_rows(
+                    version,
+                    json!({"resourceVersion": revision}),
+                    rows,
+                    with_columns,
+                )
             }
         }
     }
 
-    fn row(&self, stored: Value, version: &str) -> Value {
+    fn table_row(&self, stored: Value, version: &str) -> Value {
         let cells = self.stored.behaviour.row(&stored, Timestamp::now());
         match self.include_object {
             IncludeObject::None => json!({"cells": cells, "object": null}),
-            IncludeObject::Metadata => json!({"cells": cells, "object": partial(&stored, version)}),
+            IncludeObject::Metadata => {
+                json!({"cells": cells, "object": partial_object_metadata(&stored, version)})
+            }
             IncludeObject::Object => {
-                json!({"cells": cells, "object": object::view(self.resource, stored)})
+                json!({"cells": cells, "object": object::convert_to_version(self.resource, stored)})
             }
         }
     }
 
     /// A Table with these rows.
-    pub(crate) fn table(
+    pub(crate) fn table_of_rows(
         &self,
         version: &str,
         metadata: Value,
         rows: Vec<Value>,
-        headed: bool,
+        with_columns: bool,
     ) -> Value {
-        let columns = if headed { self.stored.behaviour.columns() } else { Vec::new() };
-        table(&columns, version, metadata, rows)
+        let columns = if with_columns { self.stored.behaviour.columns() } else { Vec::new() };
+        build_table(&columns, version, metadata, rows)
     }
 
     /// A list of stored objects as a response.
-    pub(crate) fn list(
+    pub(crate) fn list_response(
         &self,
         items: Vec<Bytes>,
         meta: &ListMeta,
     ) -> Result<Response<Body>, ApiError> {
-        if self.is_stored_form() && self.is_compact_json() {
+        if self.can_send_stored_bytes() && self.is_compact_json() {
             let kind = self.resource.list_kind();
             let api_version = self.resource.api_version();
-            return Ok(concatenate(&kind, &api_version, items, meta));
+            return Ok(join_into_list_response(&kind, &api_version, items, meta));
         }
         // An unreadable object is omitted, so that it cannot block access to all others.
         if let Form::Partial(version) = self.form
             && self.is_compact_json()
         {
-            let items = items.iter().filter_map(|bytes| self.object(bytes).ok()).collect();
+            let items = items.iter().filter_map(|bytes| self.object_json(bytes).ok()).collect();
             let api_version = format!("meta.k8s.io/{version}");
-            return Ok(concatenate("PartialObjectMetadataList", &api_version, items, meta));
+            return Ok(join_into_list_response(
+                "PartialObjectMetadataList",
+                &api_version,
+                items,
+                meta,
+            ));
         }
         let values: Vec<Value> =
             items.iter().filter_map(|bytes| object::decode(bytes).ok()).collect();
         let metadata = meta.to_value();
         let value = match self.form {
             Form::Table(version) => {
-                let rows = values.into_iter().map(|value| self.row(value, version)).collect();
-                self.table(version, metadata, rows, true)
+                let rows = values.into_iter().map(|value| self.table_row(value, version)).collect();
+                self.table_of_rows(version, metadata, rows, true)
             }
             Form::PodIdentity => json!({
                 "kind": "PodIdentityList",
                 "apiVersion": pod_identity::API_VERSION,
                 "metadata": metadata,
-                "items": values.iter().map(pod_identity::of).collect::<Vec<_>>(),
+                "items": values.iter().map(pod_identity::identity_of_pod).collect::<Vec<_>>(),
             }),
             Form::Partial(version) => json!({
                 "kind": "PartialObjectMetadataList",
                 "apiVersion": format!("meta.k8s.io/{version}"),
                 "metadata": metadata,
-                "items": values.iter().map(|value| partial(value, version)).collect::<Vec<_>>(),
+                "items": values.iter().map(|value| partial_object_metadata(value, version)).collect::<Vec<_>>(),
             }),
             Form::Object | Form::Discovery(_) => json!({
                 "kind": self.resource.list_kind(),
                 "apiVersion": self.resource.api_version(),
                 "metadata": metadata,
-                "items": values.into_iter().map(|value| object::view(self.resource, value)).collect::<Vec<_>>(),
+                "items": values.into_iter().map(|value| object::convert_to_version(self.resource, value)).collect::<Vec<_>>(),
             }),
         };
-        render(StatusCode::OK, &value, self.encoding, self.pretty)
+        encode_response(StatusCode::OK, &value, self.encoding, self.pretty)
     }
 
     /// One stored object as a response.
-    pub(crate) fn respond(
+    pub(crate) fn object_response(
         &self,
         code: StatusCode,
         bytes: &Bytes,
     ) -> Result<Response<Body>, ApiError> {
         if self.is_compact_json() {
-            return Ok(json_response(code, Body::from(self.object(bytes)?)));
+            return Ok(json_response(code, Body::from(self.object_json(bytes)?)));
         }
         let value = self.object_value(object::decode(bytes)?, true);
-        render(code, &value, self.encoding, self.pretty)
+        encode_response(code, &value, self.encoding, self.pretty)
     }
 }
 
-fn table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Value>) -> Value {
+fn build_table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Value>) -> Value {
     let columns: Vec<Value> = columns
         .iter()
         .map(|column| {
@@ -215,44 +227,47 @@ fn table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Value>) -
 }
 
 /// A Scale as a response.
-pub(crate) fn scale(call: &Call, scale: Value) -> Result<Response<Body>, ApiError> {
+pub(crate) fn scale_response(call: &Call, scale: Value) -> Result<Response<Body>, ApiError> {
     let shown = match call.output.form {
         Form::Object | Form::PodIdentity | Form::Discovery(_) => scale,
-        Form::Partial(version) => partial(&scale, version),
+        Form::Partial(version) => partial_object_metadata(&scale, version),
         Form::Table(version) => {
             let cells = (SCALE.row)(&scale, Timestamp::now());
             let metadata = json!({"resourceVersion": object::meta(&scale, "resourceVersion")});
             let object = match call.options.include_object {
                 IncludeObject::None => Value::Null,
-                IncludeObject::Metadata => partial(&scale, version),
+                IncludeObject::Metadata => partial_object_metadata(&scale, version),
                 IncludeObject::Object => scale,
             };
             let row = json!({"cells": cells, "object": object});
-            table(SCALE.columns, version, metadata, vec![row])
+            build_table(SCALE.columns, version, metadata, vec![row])
         }
     };
-    value(call, StatusCode::OK, &shown)
+    value_response(call, StatusCode::OK, &shown)
 }
 
 /// The response to a write.
-pub(crate) async fn reply(call: &Call, reply: Reply) -> Result<Response<Body>, ApiError> {
-    let bytes = call.converter.read(reply.bytes).await?;
-    let mut response = View::of(call).respond(reply.code, &bytes)?;
-    warn(response.headers_mut(), &reply.warnings);
+pub(crate) async fn response_to_write(
+    call: &Call,
+    reply: WriteReply,
+) -> Result<Response<Body>, ApiError> {
+    let bytes = call.converter.convert_bytes(reply.bytes).await?;
+    let mut response = ResponseView::from_call(call).object_response(reply.code, &bytes)?;
+    add_warning_headers(response.headers_mut(), &reply.warnings);
     Ok(response)
 }
 
 /// Any value as a response.
-pub(crate) fn value(
+pub(crate) fn value_response(
     call: &Call,
     code: StatusCode,
     value: &Value,
 ) -> Result<Response<Body>, ApiError> {
-    render(code, value, call.output.encoding, call.options.pretty)
+    encode_response(code, value, call.output.encoding, call.options.pretty)
 }
 
 /// `PartialObjectMetadata` of an object.
-fn partial(stored: &Value, version: &str) -> Value {
+fn partial_object_metadata(stored: &Value, version: &str) -> Value {
     let metadata = stored.get("metadata").cloned().unwrap_or_else(|| Value::Object(Map::new()));
     json!({
         "kind": "PartialObjectMetadata",
@@ -262,7 +277,7 @@ fn partial(stored: &Value, version: &str) -> Value {
 }
 
 /// Encodes a value.
-pub(crate) fn render(
+pub(crate) fn encode_response(
     code: StatusCode,
     value: &Value,
     encoding: Encoding,
@@ -277,7 +292,7 @@ pub(crate) fn render(
             Ok(json_response(code, Body::from(text)))
         }
         Encoding::Json if value["kind"] == "Status" => {
-            Ok(json_response(code, Body::from(error::text(value))))
+            Ok(json_response(code, Body::from(error::serialize_status(value))))
         }
         Encoding::Json => Ok(json_response(code, Body::from(value.to_string()))),
         Encoding::Yaml => {
@@ -291,11 +306,11 @@ pub(crate) fn render(
 }
 
 /// Approximate size of the chunks of a list's body.
-const CHUNK: usize = 64 * 1024;
+const LIST_CHUNK_BYTES: usize = 64 * 1024;
 
 /// A list of encoded objects. It is sent in chunks, so that a long list is not in memory
 /// twice.
-fn concatenate(
+fn join_into_list_response(
     kind: &str,
     api_version: &str,
     items: Vec<Bytes>,
@@ -305,13 +320,14 @@ fn concatenate(
         r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{},"items":["#,
         meta.to_value(),
     );
-    let total = head.len()
-        + items.iter().map(|b| b.len() + 1).sum::<usize>()
-        + if items.is_empty() { 2 } else { 1 };
-    if total <= CHUNK {
+    // Each item is followed by a comma, or by `]` if it is the last item.
+    let items_length = items.iter().map(|item| item.len() + 1).sum::<usize>();
+    let closing_length = if items.is_empty() { "]}".len() } else { "}".len() };
+    let total = head.len() + items_length + closing_length;
+    if total <= LIST_CHUNK_BYTES {
         let mut out = BytesMut::with_capacity(total);
         out.extend_from_slice(head.as_bytes());
-        append(&mut out, &items, true);
+        append_list_items(&mut out, &items, true);
         out.extend_from_slice(b"]}");
         return json_response(StatusCode::OK, Body::from(out.freeze()));
     }
@@ -322,18 +338,18 @@ fn concatenate(
         if next > count {
             return None;
         }
-        let mut out = BytesMut::with_capacity(CHUNK + CHUNK / 4);
-        let first = head.is_some();
+        let mut out = BytesMut::with_capacity(LIST_CHUNK_BYTES + LIST_CHUNK_BYTES / 4);
+        let is_first_chunk = head.is_some();
         if let Some(head) = head.take() {
             out.extend_from_slice(head.as_bytes());
         }
         let start = next;
         let mut size = 0;
-        while next < count && (size < CHUNK || next == start) {
+        while next < count && (size < LIST_CHUNK_BYTES || next == start) {
             size += items[next].len();
             next += 1;
         }
-        append(&mut out, &items[start..next], first);
+        append_list_items(&mut out, &items[start..next], is_first_chunk);
         if next == count {
             out.extend_from_slice(b"]}");
             next += 1;
@@ -346,9 +362,9 @@ fn concatenate(
     response
 }
 
-fn append(out: &mut BytesMut, items: &[Bytes], first: bool) {
-    for (at, item) in items.iter().enumerate() {
-        if at > 0 || !first {
+fn append_list_items(out: &mut BytesMut, items: &[Bytes], is_first_chunk: bool) {
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 || !is_first_chunk {
             out.extend_from_slice(b",");
         }
         out.extend_from_slice(item);
@@ -366,8 +382,12 @@ mod tests {
         let item = Bytes::from(format!(r#"{{"a":"{}"}}"#, "x".repeat(1000)));
         for count in [0, 1, 2, 60, 65, 66, 500] {
             let meta = ListMeta { revision: 9, continue_token: "t".into(), remaining: Some(3) };
-            let response =
-                concatenate(&pods.list_kind(), pods.version, vec![item.clone(); count], &meta);
+            let response = join_into_list_response(
+                &pods.list_kind(),
+                pods.version,
+                vec![item.clone(); count],
+                &meta,
+            );
             let length = response
                 .headers()
                 .get(header::CONTENT_LENGTH)

@@ -10,15 +10,15 @@ use http::{HeaderValue, Response, header};
 use http_body::Body as _;
 
 /// Least size in bytes of a response that is compressed, as upstream.
-const THRESHOLD: u64 = 128 * 1024;
+const MIN_COMPRESSED_BYTES: u64 = 128 * 1024;
 
 /// Compresses a response whose size is known and large. Watches and streams have
 /// no known size and stay as they are.
-pub(crate) fn maybe(response: Response<Body>) -> Response<Body> {
+pub(crate) fn gzip_if_large(response: Response<Body>) -> Response<Body> {
     let length = response.headers().get(header::CONTENT_LENGTH);
-    let stated = length.and_then(|v| v.to_str().ok()).and_then(|v| v.parse::<u64>().ok());
-    let size = stated.or_else(|| response.body().size_hint().exact()).unwrap_or(0);
-    if size < THRESHOLD || response.headers().contains_key(header::CONTENT_ENCODING) {
+    let declared_length = length.and_then(|v| v.to_str().ok()).and_then(|v| v.parse::<u64>().ok());
+    let size = declared_length.or_else(|| response.body().size_hint().exact()).unwrap_or(0);
+    if size < MIN_COMPRESSED_BYTES || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
     }
     let (mut parts, body) = response.into_parts();
@@ -59,15 +59,15 @@ mod tests {
 
     #[tokio::test]
     async fn only_large_responses_are_compressed() {
-        let small = maybe(Response::new(Body::from("x".repeat(1000))));
+        let small = gzip_if_large(Response::new(Body::from("x".repeat(1000))));
         assert!(small.headers().get(header::CONTENT_ENCODING).is_none());
         let text = "abcdefgh".repeat(40_000);
-        let large = maybe(Response::new(Body::from(text.clone())));
+        let large = gzip_if_large(Response::new(Body::from(text.clone())));
         assert_eq!(large.headers()[header::CONTENT_ENCODING], "gzip");
         let bytes = large.into_body().collect().await.unwrap().to_bytes();
         assert!(bytes.len() < text.len() / 10);
-        let mut back = String::new();
-        flate2::read::GzDecoder::new(&bytes[..]).read_to_string(&mut back).unwrap();
-        assert_eq!(back, text);
+        let mut decompressed = String::new();
+        flate2::read::GzDecoder::new(&bytes[..]).read_to_string(&mut decompressed).unwrap();
+        assert_eq!(decompressed, text);
     }
 }

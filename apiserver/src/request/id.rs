@@ -3,10 +3,10 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-pub(crate) const HEADER: HeaderName = HeaderName::from_static("audit-id");
+pub(crate) const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("audit-id");
 
 /// Greatest length of a client's id.
-const MAX_LENGTH: usize = 64;
+const MAX_ID_LENGTH: usize = 64;
 
 tokio::task_local! {
     /// The id of the request that this task serves.
@@ -14,9 +14,10 @@ tokio::task_local! {
 }
 
 /// Returns the client's id, or adds a new one to the headers.
-pub(crate) fn ensure(headers: &mut HeaderMap) -> HeaderValue {
-    let is_usable = |id: &&HeaderValue| (1..=MAX_LENGTH).contains(&id.len()) && id.to_str().is_ok();
-    if let Some(given) = headers.get(HEADER).filter(is_usable) {
+pub(crate) fn ensure_request_id(headers: &mut HeaderMap) -> HeaderValue {
+    let is_usable =
+        |id: &&HeaderValue| (1..=MAX_ID_LENGTH).contains(&id.len()) && id.to_str().is_ok();
+    if let Some(given) = headers.get(REQUEST_ID_HEADER).filter(is_usable) {
         return given.clone();
     }
     // `Uuid::new_v4` would make a system call.
@@ -25,12 +26,12 @@ pub(crate) fn ensure(headers: &mut HeaderMap) -> HeaderValue {
         HeaderValue::from_str(uuid.hyphenated().encode_lower(&mut uuid::Uuid::encode_buffer()))
             .unwrap_or(HeaderValue::from_static("unknown"));
     // A full map stays as it is.
-    let _ = headers.try_insert(HEADER, id.clone());
+    let _ = headers.try_insert(REQUEST_ID_HEADER, id.clone());
     id
 }
 
 /// Adds the current request's id to a request that it causes.
-pub(crate) fn pass_on(headers: &mut HeaderMap) {
+pub(crate) fn propagate_request_id(headers: &mut HeaderMap) {
     // Background tasks have no id.
-    let _ = CURRENT.try_with(|id| headers.try_insert(HEADER, id.clone()));
+    let _ = CURRENT.try_with(|id| headers.try_insert(REQUEST_ID_HEADER, id.clone()));
 }

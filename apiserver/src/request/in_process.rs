@@ -14,30 +14,30 @@ use crate::request::user::UserInfo;
 /// Extension of a request about which webhooks and admission policies are not asked. It is
 /// for the objects that the cluster itself needs: a webhook's pod may not start without them.
 #[derive(Clone, Copy)]
-pub(crate) struct Reviewed;
+pub(crate) struct SkipWebhooks;
 
 /// A client of `service` that acts as `user`.
-pub(crate) fn new<S>(service: S, user: UserInfo, reviewed: Option<Reviewed>) -> Client
+pub(crate) fn new<S>(service: S, user: UserInfo, skip_webhooks: Option<SkipWebhooks>) -> Client
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>,
     S: Clone + Send + 'static,
 {
-    let program = program_of(&user);
+    let user_agent = user_agent_for(&user);
     let service = service_fn(move |request: Request<kube::client::Body>| {
         let mut service = service.clone();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(user.clone());
-        if let Some(reviewed) = reviewed {
-            request.extensions_mut().insert(reviewed);
+        if let Some(skip_webhooks) = skip_webhooks {
+            request.extensions_mut().insert(skip_webhooks);
         }
-        request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| program.clone());
+        request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| user_agent.clone());
         async move { service.ready().await?.call(request).await }
     });
     Client::new(service, "default")
 }
 
 /// Sends a request with an object, and returns the answer.
-pub(crate) async fn send(
+pub(crate) async fn send_json_request(
     client: &Client,
     method: Method,
     path: &str,
@@ -56,7 +56,7 @@ pub(crate) async fn send(
 
 /// The program name of a user in managed fields. These are upstream's names, by
 /// which tools tell controllers from people.
-fn program_of(user: &UserInfo) -> HeaderValue {
+fn user_agent_for(user: &UserInfo) -> HeaderValue {
     let name = match user.name.strip_prefix("system:") {
         Some("apiserver") => "kube-apiserver",
         Some(node) if node.starts_with("node:") => "kubelet",
@@ -67,7 +67,7 @@ fn program_of(user: &UserInfo) -> HeaderValue {
 }
 
 /// Counts a write as done if another writer has deleted, created or changed the object.
-pub(crate) fn settled(written: Result<Value, kube::Error>) -> Result<(), kube::Error> {
+pub(crate) fn ignore_lost_race(written: Result<Value, kube::Error>) -> Result<(), kube::Error> {
     match written {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         written => written.map(drop),
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn components_have_upstreams_program_names() {
+    fn components_have_the_user_agents_of_kubernetes() {
         let cases = [
             ("system:apiserver", "kube-apiserver"),
             ("system:kube-controller-manager", "kube-controller-manager"),
@@ -87,8 +87,8 @@ mod tests {
             ("admin", "admin"),
             ("\u{1}", "skiff"),
         ];
-        for (user, program) in cases {
-            assert_eq!(program_of(&UserInfo::new(user, [])), program);
+        for (user, user_agent) in cases {
+            assert_eq!(user_agent_for(&UserInfo::new(user, [])), user_agent);
         }
     }
 }

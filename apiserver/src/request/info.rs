@@ -42,7 +42,8 @@ impl RequestInfo {
     /// Reads method and URI. Never fails: a path that names no resource is a
     /// non-resource request.
     pub fn parse(method: &Method, uri: &Uri) -> Self {
-        let mut info = Self { verb: lower(method), path: uri.path().to_owned(), ..Self::default() };
+        let mut info =
+            Self { verb: lowercase_method(method), path: uri.path().to_owned(), ..Self::default() };
         let mut parts = uri.path().split('/').filter(|part| !part.is_empty());
         let group = match parts.next() {
             Some("api") => "",
@@ -52,20 +53,22 @@ impl RequestInfo {
             },
             _ => return info,
         };
-        let (Some(version), Some(mut first)) = (parts.next(), parts.next()) else { return info };
+        let Some(version) = parts.next() else { return info };
+        let Some(mut first) = parts.next() else { return info };
         // The old spelling `/api/v1/watch/pods` of `?watch=true`.
-        let mut watch_path = false;
+        let mut is_watch_path = false;
         if first == "watch"
             && matches!(*method, Method::GET | Method::HEAD)
             && let Some(resource) = parts.next()
         {
-            (watch_path, first) = (true, resource);
+            is_watch_path = true;
+            first = resource;
         }
         info.is_resource_request = true;
         group.clone_into(&mut info.api_group);
         version.clone_into(&mut info.api_version);
         let mut parts = parts.peekable();
-        info.read_object(first, &mut parts);
+        info.parse_object_path(first, &mut parts);
         info.rest = parts.collect::<Vec<_>>().join("/");
         if !info.rest.is_empty() && info.path.ends_with('/') {
             info.rest.push('/');
@@ -76,30 +79,33 @@ impl RequestInfo {
             Method::PATCH => "patch",
             Method::DELETE if info.name.is_empty() => "deletecollection",
             Method::DELETE => "delete",
-            Method::GET | Method::HEAD if watch_path => "watch",
+            Method::GET | Method::HEAD if is_watch_path => "watch",
             Method::GET | Method::HEAD if info.name.is_empty() => {
-                info.read_collection_query(uri.query().unwrap_or_default())
+                info.parse_collection_query(uri.query().unwrap_or_default())
             }
             Method::GET | Method::HEAD => "get",
-            _ => lower(method),
+            _ => lowercase_method(method),
         };
         info
     }
 
     /// Reads the path from the resource, or its namespace, to the subresource.
-    fn read_object<'a>(
+    fn parse_object_path<'a>(
         &mut self,
         first: &str,
         parts: &mut Peekable<impl Iterator<Item = &'a str>>,
     ) {
-        self.resource = decode(first);
+        self.resource = decode_path_segment(first);
         if self.resource == "namespaces"
-            && let Some(namespace) = parts.next().map(decode)
+            && let Some(namespace) = parts.next().map(decode_path_segment)
         {
             // Namespaces are not namespaced. In `/namespaces/a/namespaces/b` the object is a,
             // and the rest of the path leads nowhere.
             let is_core = self.api_group.is_empty();
-            match parts.next_if(|part| !is_core || decode(part) != "namespaces").map(decode) {
+            match parts
+                .next_if(|part| !is_core || decode_path_segment(part) != "namespaces")
+                .map(decode_path_segment)
+            {
                 Some(resource) if resource != "status" && resource != "finalize" => {
                     self.resource = resource;
                     self.namespace = namespace;
@@ -116,17 +122,17 @@ impl RequestInfo {
                 }
             }
         }
-        self.name = parts.next().map(decode).unwrap_or_default();
-        self.subresource = parts.next().map(decode).unwrap_or_default();
+        self.name = parts.next().map(decode_path_segment).unwrap_or_default();
+        self.subresource = parts.next().map(decode_path_segment).unwrap_or_default();
     }
 
     /// Reads the query of a list or watch, and returns which of them it is.
-    fn read_collection_query(&mut self, query: &str) -> &'static str {
+    fn parse_collection_query(&mut self, query: &str) -> &'static str {
         // A selector for one name makes this a request for that name: RBAC rules may
         // allow just that.
         if let Some(selector) = param(query, "fieldSelector") {
-            self.name = selected(&selector, "metadata.name").unwrap_or_default();
-            self.node = selected(&selector, "spec.nodeName").unwrap_or_default();
+            self.name = required_field_value(&selector, "metadata.name").unwrap_or_default();
+            self.node = required_field_value(&selector, "spec.nodeName").unwrap_or_default();
         }
         let watch = param(query, "watch").is_some_and(|value| truthy(&value));
         if watch { "watch" } else { "list" }
@@ -148,17 +154,17 @@ pub fn param(query: &str, key: &str) -> Option<String> {
 }
 
 /// The one value that a field selector allows `field` to have.
-pub(crate) fn selected(selector: &str, field: &str) -> Option<String> {
+pub(crate) fn required_field_value(selector: &str, field: &str) -> Option<String> {
     let selector = FieldSelector::parse(selector).ok()?;
     // A slash is invalid in names, and would change the meaning of a path.
     selector.exact(field).filter(|value| !value.is_empty() && !value.contains('/')).map(Into::into)
 }
 
-fn decode(part: &str) -> String {
+fn decode_path_segment(part: &str) -> String {
     percent_encoding::percent_decode_str(part).decode_utf8_lossy().into_owned()
 }
 
-fn lower(method: &Method) -> &'static str {
+fn lowercase_method(method: &Method) -> &'static str {
     match *method {
         Method::GET => "get",
         Method::HEAD => "head",

@@ -52,11 +52,14 @@ impl Output {
         if accept.trim().is_empty() {
             return Ok(Self::JSON);
         }
-        accept.split(',').find_map(entry).ok_or_else(|| ApiError::not_acceptable(OFFERED))
+        accept
+            .split(',')
+            .find_map(parse_accept_entry)
+            .ok_or_else(|| ApiError::not_acceptable(OFFERED))
     }
 }
 
-fn entry(text: &str) -> Option<Output> {
+fn parse_accept_entry(text: &str) -> Option<Output> {
     let mut parts = text.split(';').map(str::trim);
     let encoding = match parts.next()? {
         "application/json" | "application/*" | "*/*" => Encoding::Json,
@@ -76,16 +79,16 @@ fn entry(text: &str) -> Option<Output> {
             _ => {}
         }
     }
-    let meta = match version {
+    let meta_version = match version {
         "v1" => Some("v1"),
         "v1beta1" => Some("v1beta1"),
         _ => None,
     };
     let form = match (r#as, group) {
         ("", _) => Form::Object,
-        ("Table", "meta.k8s.io") => Form::Table(meta?),
+        ("Table", "meta.k8s.io") => Form::Table(meta_version?),
         ("PartialObjectMetadata" | "PartialObjectMetadataList", "meta.k8s.io") => {
-            Form::Partial(meta?)
+            Form::Partial(meta_version?)
         }
         ("APIGroupDiscoveryList", "apidiscovery.k8s.io") => Form::Discovery(match version {
             "v2" => "v2",
@@ -113,7 +116,7 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    fn accept(text: &str) -> Option<Output> {
+    fn negotiate_for_accept(text: &str) -> Option<Output> {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, text.parse().unwrap());
         Output::negotiate(&headers).ok()
@@ -139,7 +142,7 @@ mod tests {
             ("text/html", None),
         ];
         for (text, expected) in cases {
-            assert_eq!(accept(text), expected, "{text}");
+            assert_eq!(negotiate_for_accept(text), expected, "{text}");
         }
         assert_eq!(Output::negotiate(&HeaderMap::new()), Ok(Output::JSON));
     }

@@ -11,11 +11,11 @@ use skiff_api::untyped::truthy;
 use crate::error::{ApiError, invalid_field};
 
 /// Greatest length of a field manager's name.
-pub(crate) const MAX_MANAGER: usize = 128;
+pub(crate) const MAX_FIELD_MANAGER_LENGTH: usize = 128;
 
 /// Options in the query of a request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Options {
+pub(crate) struct QueryOptions {
     pub(crate) label_selector: String,
     pub(crate) field_selector: String,
     /// `limit`; 0 means no limit.
@@ -24,7 +24,7 @@ pub(crate) struct Options {
     pub(crate) continue_token: String,
     /// `resourceVersion`, `None` when absent or empty.
     pub(crate) resource_version: Option<u64>,
-    pub(crate) version_match: Option<VersionMatch>,
+    pub(crate) version_match: Option<ResourceVersionMatch>,
     /// `timeoutSeconds`
     pub(crate) timeout: Option<Duration>,
     /// `allowWatchBookmarks`
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     /// `dryRun=All`
     pub(crate) dry_run: bool,
     /// `fieldValidation`; upstream's default is `Warn`.
-    pub(crate) field_validation: Validation,
+    pub(crate) field_validation: FieldValidationOption,
     /// The values of `dryRun` and `fieldValidation` as sent. Only writes refuse unknown ones.
     dry_run_modes: Vec<String>,
     validation_mode: String,
@@ -52,7 +52,7 @@ pub(crate) struct Options {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeleteOptions {
     pub(crate) grace_period_seconds: Option<i64>,
-    pub(crate) policy: Option<Policy>,
+    pub(crate) policy: Option<PropagationPolicy>,
     pub(crate) uid: Option<String>,
     pub(crate) resource_version: Option<String>,
     pub(crate) dry_run: bool,
@@ -62,7 +62,7 @@ pub(crate) struct DeleteOptions {
 
 /// Propagation policy for an object's dependents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Policy {
+pub(crate) enum PropagationPolicy {
     /// Dependents stay, without their owner reference.
     Orphan,
     /// Dependents are deleted after the object.
@@ -72,7 +72,7 @@ pub(crate) enum Policy {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum VersionMatch {
+pub(crate) enum ResourceVersionMatch {
     /// The state at exactly this revision.
     Exact,
     /// Any state of at least this revision.
@@ -81,9 +81,9 @@ pub(crate) enum VersionMatch {
 
 /// [`FieldValidation`] with upstream's default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Validation(pub(crate) FieldValidation);
+pub(crate) struct FieldValidationOption(pub(crate) FieldValidation);
 
-impl Default for Validation {
+impl Default for FieldValidationOption {
     fn default() -> Self {
         Self(FieldValidation::Warn)
     }
@@ -98,7 +98,7 @@ pub(crate) enum IncludeObject {
     Object,
 }
 
-impl Options {
+impl QueryOptions {
     /// Parses a query string. Unknown parameters are ignored; invalid values of known ones
     /// are errors, here or in [`Self::check`].
     pub(crate) fn parse(query: &str) -> Result<Self, ApiError> {
@@ -114,7 +114,10 @@ impl Options {
                 "fieldSelector" => options.field_selector = text(),
                 "limit" if value.is_empty() => {}
                 // A negative value means no limit.
-                "limit" => options.limit = usize::try_from(number(&key, &value)?).unwrap_or(0),
+                "limit" => {
+                    options.limit =
+                        usize::try_from(parse_integer_parameter(&key, &value)?).unwrap_or(0)
+                }
                 "continue" => options.continue_token = text(),
                 "resourceVersion" if value.is_empty() => {}
                 "resourceVersion" => {
@@ -128,10 +131,10 @@ impl Options {
                 "resourceVersionMatch" => {
                     options.version_match = match &*value {
                         "" => None,
-                        "Exact" => Some(VersionMatch::Exact),
-                        "NotOlderThan" => Some(VersionMatch::NotOlderThan),
+                        "Exact" => Some(ResourceVersionMatch::Exact),
+                        "NotOlderThan" => Some(ResourceVersionMatch::NotOlderThan),
                         _ => {
-                            return Err(list_options_invalid(
+                            return Err(invalid_list_options_error(
                                 "resourceVersionMatch",
                                 &value,
                                 "supported values: \"Exact\", \"NotOlderThan\"",
@@ -141,7 +144,8 @@ impl Options {
                 }
                 "timeoutSeconds" if value.is_empty() => {}
                 "timeoutSeconds" => {
-                    let seconds = u64::try_from(number(&key, &value)?).unwrap_or(0);
+                    let seconds =
+                        u64::try_from(parse_integer_parameter(&key, &value)?).unwrap_or(0);
                     options.timeout = Some(Duration::from_secs(seconds));
                 }
                 "allowWatchBookmarks" => options.bookmarks = flag(),
@@ -152,15 +156,17 @@ impl Options {
                 }
                 "fieldValidation" => {
                     options.field_validation = match &*value {
-                        "Ignore" => Validation(FieldValidation::Ignore),
-                        "Strict" => Validation(FieldValidation::Strict),
-                        _ => Validation::default(),
+                        "Ignore" => FieldValidationOption(FieldValidation::Ignore),
+                        "Strict" => FieldValidationOption(FieldValidation::Strict),
+                        _ => FieldValidationOption::default(),
                     };
                     options.validation_mode = text();
                 }
                 // `?pretty` without a value counts as true.
                 "pretty" => options.pretty = flag(),
-                "gracePeriodSeconds" => options.grace_period_seconds = Some(number(&key, &value)?),
+                "gracePeriodSeconds" => {
+                    options.grace_period_seconds = Some(parse_integer_parameter(&key, &value)?)
+                }
                 "propagationPolicy" => options.propagation_policy = Some(text()),
                 "orphanDependents" => options.orphan_dependents = Some(flag()),
                 "force" => options.force = Some(flag()),
@@ -184,7 +190,7 @@ impl Options {
     }
 
     /// Validates the options of a create, update or patch.
-    pub(crate) fn check(&self, verb: &str, is_apply: bool) -> Result<(), ApiError> {
+    pub(crate) fn validate_for_write(&self, verb: &str, is_apply: bool) -> Result<(), ApiError> {
         let kind = match verb {
             "create" => "CreateOptions",
             "update" => "UpdateOptions",
@@ -200,8 +206,8 @@ impl Options {
         if verb == "patch" && !is_apply && self.force.is_some() {
             errors.forbidden(&Path::root("force"), "may not be specified for non-apply patch");
         }
-        if manager.len() > MAX_MANAGER {
-            errors.too_long(&path, MAX_MANAGER);
+        if manager.len() > MAX_FIELD_MANAGER_LENGTH {
+            errors.too_long(&path, MAX_FIELD_MANAGER_LENGTH);
         }
         if manager.chars().any(char::is_control) {
             errors.invalid(&path, manager, "should only contain printable characters");
@@ -209,13 +215,16 @@ impl Options {
         check_dry_run(&mut errors, &self.dry_run_modes);
         let modes = ["", "Ignore", "Strict", "Warn"];
         errors.one_of(&Path::root("fieldValidation"), Some(&self.validation_mode), &modes);
-        refuse(kind, errors)
+        reject_invalid_options(kind, errors)
     }
 }
 
 impl DeleteOptions {
     /// Reads the options of a query and those `sent` in a body, which have precedence.
-    pub(crate) fn read(query: &Options, sent: &Value) -> Result<Self, ApiError> {
+    pub(crate) fn from_query_and_body(
+        query: &QueryOptions,
+        sent: &Value,
+    ) -> Result<Self, ApiError> {
         let sent: meta::DeleteOptions = match sent {
             Value::Null => meta::DeleteOptions::default(),
             _ => skiff_codec::decode(sent).map_err(|why| {
@@ -231,9 +240,9 @@ impl DeleteOptions {
         let path = Path::root("propagationPolicy");
         let policy = sent.propagation_policy.as_deref().or(query.propagation_policy.as_deref());
         let policy = match (policy, sent.orphan_dependents.or(query.orphan_dependents)) {
-            (Some("Orphan"), None) | (None, Some(true)) => Some(Policy::Orphan),
-            (Some("Background"), None) | (None, Some(false)) => Some(Policy::Background),
-            (Some("Foreground"), None) => Some(Policy::Foreground),
+            (Some("Orphan"), None) | (None, Some(true)) => Some(PropagationPolicy::Orphan),
+            (Some("Background"), None) | (None, Some(false)) => Some(PropagationPolicy::Background),
+            (Some("Foreground"), None) => Some(PropagationPolicy::Foreground),
             (None, None) => None,
             (Some(other), None) => {
                 errors.not_supported(&path, other, &["Foreground", "Background", "Orphan", "nil"]);
@@ -247,7 +256,7 @@ impl DeleteOptions {
         };
         let modes = [query.dry_run_modes.clone(), sent.dry_run.unwrap_or_default()].concat();
         check_dry_run(&mut errors, &modes);
-        refuse("DeleteOptions", errors)?;
+        reject_invalid_options("DeleteOptions", errors)?;
         let preconditions = sent.preconditions.unwrap_or_default();
         Ok(Self {
             grace_period_seconds: sent.grace_period_seconds.or(query.grace_period_seconds),
@@ -266,14 +275,14 @@ fn check_dry_run(errors: &mut Errors, modes: &[String]) {
     }
 }
 
-fn refuse(kind: &str, errors: Errors) -> Result<(), ApiError> {
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(ApiError::invalid("meta.k8s.io", kind, "", errors.into_vec())),
+fn reject_invalid_options(kind: &str, errors: Errors) -> Result<(), ApiError> {
+    if errors.is_empty() {
+        return Ok(());
     }
+    Err(ApiError::invalid("meta.k8s.io", kind, "", errors.into_vec()))
 }
 
-fn number(key: &str, value: &str) -> Result<i64, ApiError> {
+fn parse_integer_parameter(key: &str, value: &str) -> Result<i64, ApiError> {
     value.parse().map_err(|_| {
         ApiError::bad_request(format!(
             "strconv.ParseInt: parsing {value:?}: invalid syntax ({key})"
@@ -282,7 +291,7 @@ fn number(key: &str, value: &str) -> Result<i64, ApiError> {
 }
 
 /// A 422 error for contradicting list options.
-pub(crate) fn list_options_invalid(field: &str, value: &str, detail: &str) -> ApiError {
+pub(crate) fn invalid_list_options_error(field: &str, value: &str, detail: &str) -> ApiError {
     let error = invalid_field(field, value.into(), detail);
     ApiError::invalid("meta.k8s.io", "ListOptions", "", vec![error])
 }
@@ -293,14 +302,14 @@ mod tests {
 
     #[test]
     fn options_are_parsed() {
-        let options = Options::parse(
+        let options = QueryOptions::parse(
             "labelSelector=a%3Db&limit=5&resourceVersion=7&resourceVersionMatch=Exact&timeoutSeconds=3\
              &allowWatchBookmarks=true&dryRun=All&fieldValidation=Strict&pretty&unknown=1",
         )
         .unwrap();
         assert_eq!((options.label_selector.as_str(), options.limit), ("a=b", 5));
         assert_eq!(options.resource_version, Some(7));
-        assert_eq!(options.version_match, Some(VersionMatch::Exact));
+        assert_eq!(options.version_match, Some(ResourceVersionMatch::Exact));
         assert_eq!(options.timeout, Some(Duration::from_secs(3)));
         assert!(options.bookmarks && options.dry_run && options.pretty);
         assert_eq!(options.field_validation.0, FieldValidation::Strict);
@@ -309,9 +318,9 @@ mod tests {
     #[test]
     fn invalid_values_are_refused() {
         for query in ["limit=x", "resourceVersion=-1", "resourceVersionMatch=x"] {
-            let code = Options::parse(query).unwrap_err().code.as_u16();
+            let code = QueryOptions::parse(query).unwrap_err().code.as_u16();
             assert!(code == 400 || code == 422, "{query}: {code}");
         }
-        assert_eq!(Options::parse("limit=-1").unwrap().limit, 0);
+        assert_eq!(QueryOptions::parse("limit=-1").unwrap().limit, 0);
     }
 }

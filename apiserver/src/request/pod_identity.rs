@@ -18,7 +18,7 @@ pub(crate) const RESOURCE: &str = "podidentities";
 pub(crate) const API_VERSION: &str = "network.skiff.dev/v1";
 
 /// Turns a list or watch of identities into one of pods. Returns whether it was one.
-pub(crate) fn redirect(info: &mut RequestInfo) -> bool {
+pub(crate) fn rewrite_to_pod_request(info: &mut RequestInfo) -> bool {
     let is_served = info.api_group == GROUP
         && info.resource == RESOURCE
         && info.subresource.is_empty()
@@ -31,8 +31,8 @@ pub(crate) fn redirect(info: &mut RequestInfo) -> bool {
 }
 
 /// The identity of a pod. Fields keep their paths.
-pub(crate) fn of(pod: &Value) -> Value {
-    let mut metadata = pick(
+pub(crate) fn identity_of_pod(pod: &Value) -> Value {
+    let mut metadata = copy_fields(
         &pod["metadata"],
         &[
             "namespace",
@@ -45,22 +45,22 @@ pub(crate) fn of(pod: &Value) -> Value {
         ],
     );
     let owners = items(&pod["metadata"]["ownerReferences"]).iter();
-    let owners = owners.map(|owner| pick(owner, &["kind", "name", "controller"]));
+    let owners = owners.map(|owner| copy_fields(owner, &["kind", "name", "controller"]));
     metadata.put(&["ownerReferences"], Value::from_iter(owners));
-    metadata.put(&["annotations"], pick(&pod["metadata"]["annotations"], &[CONFIG_MIRROR]));
-    let mut spec = pick(&pod["spec"], &["nodeName", "hostNetwork", "serviceAccountName"]);
+    metadata.put(&["annotations"], copy_fields(&pod["metadata"]["annotations"], &[CONFIG_MIRROR]));
+    let mut spec = copy_fields(&pod["spec"], &["nodeName", "hostNetwork", "serviceAccountName"]);
     for list in ["containers", "initContainers"] {
         let containers = items(&pod["spec"][list]).iter();
         spec.put(
             &[list],
-            containers.map(|container| pick(container, &["ports"])).collect::<Value>(),
+            containers.map(|container| copy_fields(container, &["ports"])).collect::<Value>(),
         );
     }
-    let mut status = pick(&pod["status"], &["phase", "podIPs", "hostIPs"]);
+    let mut status = copy_fields(&pod["status"], &["phase", "podIPs", "hostIPs"]);
     let conditions = items(&pod["status"]["conditions"])
         .iter()
-        .filter(|it| it["type"] == "Ready" || it["type"] == mesh::CONDITION)
-        .map(|it| pick(it, &["type", "status", "reason"]));
+        .filter(|condition| condition["type"] == "Ready" || condition["type"] == mesh::CONDITION)
+        .map(|condition| copy_fields(condition, &["type", "status", "reason"]));
     status.put(&["conditions"], Value::from_iter(conditions));
     json!({
         "kind": "PodIdentity",
@@ -71,7 +71,7 @@ pub(crate) fn of(pod: &Value) -> Value {
     })
 }
 
-fn pick(object: &Value, keys: &[&str]) -> Value {
+fn copy_fields(object: &Value, keys: &[&str]) -> Value {
     let fields = keys.iter().filter_map(|key| Some(((*key).to_owned(), object.get(key)?.clone())));
     Value::Object(fields.collect())
 }

@@ -15,13 +15,13 @@ pub(crate) fn json_response(code: StatusCode, body: Body) -> Response<Body> {
 }
 
 /// A 200 response with `value` as its body.
-pub(crate) fn json(value: &impl Serialize) -> Result<Response<Body>, ApiError> {
+pub(crate) fn ok_json_response(value: &impl Serialize) -> Result<Response<Body>, ApiError> {
     let text = serde_json::to_vec(value).map_err(internal)?;
     Ok(json_response(StatusCode::OK, Body::from(text)))
 }
 
 /// Adds `Warning: 299` headers.
-pub(crate) fn warn(headers: &mut HeaderMap, warnings: &[String]) {
+pub(crate) fn add_warning_headers(headers: &mut HeaderMap, warnings: &[String]) {
     for warning in warnings.iter().take(100) {
         let escaped = warning.replace('\\', "\\\\").replace('"', "\\\"");
         if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{escaped}\"")) {

@@ -33,10 +33,10 @@ pub struct UserInfo {
 }
 
 /// User of the API server itself.
-const LOOPBACK: &str = "system:apiserver";
+const LOOPBACK_USER: &str = "system:apiserver";
 
 /// Attribute of a user whose writes are bound to a leader's term.
-const TERM: &str = "skiff.io/term";
+const TERM_ATTRIBUTE: &str = "skiff.io/term";
 
 impl UserInfo {
     /// A user with only a name and groups.
@@ -50,25 +50,25 @@ impl UserInfo {
 
     /// The user of the API server itself: bootstrap and loopback work.
     pub fn loopback() -> Self {
-        Self::new(LOOPBACK, [MASTERS, AUTHENTICATED])
+        Self::new(LOOPBACK_USER, [MASTERS, AUTHENTICATED])
     }
 
     /// Whether this is [`UserInfo::loopback`].
     pub(crate) fn is_loopback(&self) -> bool {
-        self.name == LOOPBACK && self.in_group(MASTERS)
+        self.name == LOOPBACK_USER && self.in_group(MASTERS)
     }
 
     /// Binds the user's writes to a leader's `term`: they are refused once another
     /// master leads. The attribute can only restrict a user, so it does no harm if a
     /// client sets it by impersonation.
     pub fn in_term(mut self, term: u64) -> Self {
-        self.extra.insert(TERM.to_owned(), vec![term.to_string()]);
+        self.extra.insert(TERM_ATTRIBUTE.to_owned(), vec![term.to_string()]);
         self
     }
 
     /// The term set by [`UserInfo::in_term`].
-    pub(crate) fn term(&self) -> Option<u64> {
-        self.extra.get(TERM)?.first()?.parse().ok()
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        self.extra.get(TERM_ATTRIBUTE)?.first()?.parse().ok()
     }
 
     /// The node to which, or to whose pod, the user's token is bound.

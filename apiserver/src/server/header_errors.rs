@@ -16,52 +16,54 @@ use std::task::{Context, Poll, ready};
 use http::StatusCode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::error::{ApiError, text};
-use crate::server::io_timeout::Tunnel;
+use crate::error::{ApiError, serialize_status};
+use crate::server::io_timeout::TunnelFlag;
 
 /// Greatest length of the library's own error responses.
-const MAX_LENGTH: usize = 512;
+const MAX_LIBRARY_ERROR_BYTES: usize = 512;
 
 /// A stream that replaces the library's error responses.
-pub(crate) struct HeaderErrors<S> {
+pub(crate) struct HeaderErrorRewriter<S> {
     stream: S,
     /// Set once the stream carries other data than this server's HTTP responses.
-    foreign: Tunnel,
+    pass_through: TunnelFlag,
     /// Unwritten rest of a replaced response.
-    left: Vec<u8>,
+    pending_replacement: Vec<u8>,
 }
 
-impl<S: AsyncWrite + Unpin> HeaderErrors<S> {
-    /// Replaces error responses until `foreign` begins.
-    pub(crate) fn new(stream: S, foreign: Tunnel) -> Self {
-        Self { stream, foreign, left: Vec::new() }
+impl<S: AsyncWrite + Unpin> HeaderErrorRewriter<S> {
+    /// Replaces error responses until `pass_through` begins.
+    pub(crate) fn new(stream: S, pass_through: TunnelFlag) -> Self {
+        Self { stream, pass_through, pending_replacement: Vec::new() }
     }
 
     /// Writes the rest of a replaced response.
-    fn poll_left(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.left.is_empty() {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(context, &self.left))?;
+    fn poll_write_replacement(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.pending_replacement.is_empty() {
+            let written =
+                ready!(Pin::new(&mut self.stream).poll_write(context, &self.pending_replacement))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.left.drain(..written);
+            self.pending_replacement.drain(..written);
         }
         Poll::Ready(Ok(()))
     }
 
     /// Replaces `head` if it is an error response of the library. Returns whether it
     /// did.
-    fn replace(&mut self, head: &[u8]) -> bool {
-        let Some(response) = with_status(head).filter(|_| !self.foreign.has_begun()) else {
+    fn try_replace_error_response(&mut self, bytes: &[u8]) -> bool {
+        let Some(replacement) = error_response_with_body(bytes) else { return false };
+        if self.pass_through.is_set() {
             return false;
-        };
-        self.left = response;
+        }
+        self.pending_replacement = replacement;
         true
     }
 }
 
 /// The response in place of an error without a body; `None` for all other data.
-fn with_status(head: &[u8]) -> Option<Vec<u8>> {
+fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
     let (code, reason, why) = match head.strip_prefix(b"HTTP/1.1 4")? {
         [b'1', b'4', b' ', ..] => (
             StatusCode::URI_TOO_LONG,
@@ -75,20 +77,24 @@ fn with_status(head: &[u8]) -> Option<Vec<u8>> {
         ),
         _ => return None,
     };
-    let is_empty = head.len() <= MAX_LENGTH
+
+    // The library's own errors are short, and consist only of headers.
+    let has_no_body = head.len() <= MAX_LIBRARY_ERROR_BYTES
         && head.ends_with(b"\r\n\r\n")
         && memchr::memmem::find(&head.to_ascii_lowercase(), b"\r\ncontent-length: 0\r\n").is_some();
-    is_empty.then(|| {
-        let body = text(&ApiError::new(code, reason, why).to_value());
-        format!(
-            "HTTP/1.1 {code}\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )
-        .into_bytes()
-    })
+    if !has_no_body {
+        return None;
+    }
+
+    let body = serialize_status(&ApiError::new(code, reason, why).to_value());
+    let response = format!(
+        "HTTP/1.1 {code}\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    Some(response.into_bytes())
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HeaderErrors<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HeaderErrorRewriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -98,14 +104,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderErrors<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrors<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrorRewriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_left(context))?;
-        if self.replace(bytes) {
+        ready!(self.poll_write_replacement(context))?;
+        if self.try_replace_error_response(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)
@@ -116,9 +122,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrors<S> {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_left(context))?;
+        ready!(self.poll_write_replacement(context))?;
         if let Some(first) = buffers.iter().find(|buffer| !buffer.is_empty())
-            && self.replace(first)
+            && self.try_replace_error_response(first)
         {
             return Poll::Ready(Ok(first.len()));
         }
@@ -130,12 +136,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrors<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_left(context))?;
+        ready!(self.poll_write_replacement(context))?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_left(context))?;
+        ready!(self.poll_write_replacement(context))?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
@@ -147,9 +153,9 @@ mod tests {
     #[test]
     fn only_errors_without_a_body_are_replaced() {
         let empty = b"HTTP/1.1 414 URI Too Long\r\ncontent-length: 0\r\ndate: x\r\n\r\n";
-        let answer = String::from_utf8(with_status(empty).unwrap()).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 414 URI Too Long\r\n"), "{answer}");
-        assert!(answer.contains("\"reason\":\"RequestURITooLong\""), "{answer}");
+        let response = String::from_utf8(error_response_with_body(empty).unwrap()).unwrap();
+        assert!(response.starts_with("HTTP/1.1 414 URI Too Long\r\n"), "{response}");
+        assert!(response.contains("\"reason\":\"RequestURITooLong\""), "{response}");
         for other in [
             "HTTP/1.1 414 URI Too Long\r\ncontent-length: 2\r\n\r\n",
             "HTTP/1.1 414 URI Too Long\r\ncontent-length: 0\r\n\r\nno",
@@ -158,7 +164,7 @@ mod tests {
             "x",
             "",
         ] {
-            assert_eq!(with_status(other.as_bytes()), None, "{other}");
+            assert_eq!(error_response_with_body(other.as_bytes()), None, "{other}");
         }
     }
 }

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 /// Length of HTTP/2's connection preface. Every HTTP/1 request is longer.
-const PREFACE: usize = 24;
+const HTTP2_PREFACE_BYTES: usize = 24;
 
 /// A stream whose reads fail if the peer does not send the first bytes in time, and
 /// whose writes fail if the peer stops reading.
@@ -27,39 +27,43 @@ pub(crate) struct IoTimeout<S> {
     stream: S,
     write_timeout: Duration,
     /// Runs until the peer has sent enough bytes to detect the HTTP version.
-    first_read: Option<Pin<Box<Sleep>>>,
-    received: usize,
+    first_read_timer: Option<Pin<Box<Sleep>>>,
+    bytes_received: usize,
     /// Runs while a write is pending.
-    pending_write: Option<Pin<Box<Sleep>>>,
-    tunnel: Tunnel,
+    blocked_write_timer: Option<Pin<Box<Sleep>>>,
+    tunnel: TunnelFlag,
 }
 
 /// Flag that a connection has become a tunnel.
 #[derive(Clone, Default)]
-pub(crate) struct Tunnel(Arc<AtomicBool>);
+pub(crate) struct TunnelFlag(Arc<AtomicBool>);
 
-impl Tunnel {
+impl TunnelFlag {
     /// Sets the flag. Writes have no time-out from now on.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
     /// Whether the flag is set.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 impl<S> IoTimeout<S> {
     /// Wraps `stream`. Also returns the flag that makes it a tunnel.
-    pub(crate) fn new(stream: S, first_read: Duration, write_timeout: Duration) -> (Self, Tunnel) {
-        let tunnel = Tunnel::default();
+    pub(crate) fn new(
+        stream: S,
+        first_read_timeout: Duration,
+        write_timeout: Duration,
+    ) -> (Self, TunnelFlag) {
+        let tunnel = TunnelFlag::default();
         let stream = Self {
             stream,
             write_timeout,
-            first_read: Some(Box::pin(tokio::time::sleep(first_read))),
-            received: 0,
-            pending_write: None,
+            first_read_timer: Some(Box::pin(tokio::time::sleep(first_read_timeout))),
+            bytes_received: 0,
+            blocked_write_timer: None,
             tunnel: tunnel.clone(),
         };
         (stream, tunnel)
@@ -71,18 +75,22 @@ impl<S> IoTimeout<S> {
     }
 
     /// Turns a pending write into an error once its time is over.
-    fn check_write<T>(
+    fn enforce_write_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if result.is_ready() || self.tunnel.has_begun() {
-            self.pending_write = None;
+        if result.is_ready() || self.tunnel.is_set() {
+            self.blocked_write_timer = None;
             return result;
         }
+
+        // The write is blocked. Start the timer, unless an earlier poll has already started it.
         let deadline = skiff_clock::after(Instant::now(), self.write_timeout);
-        let timer =
-            self.pending_write.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        let start_timer = || Box::pin(tokio::time::sleep_until(deadline));
+        let timer = self.blocked_write_timer.get_or_insert_with(start_timer);
+
+        // `ready!` returns `Pending` from this function until the timer has fired.
         ready!(timer.as_mut().poll(context));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer reads nothing")))
     }
@@ -94,13 +102,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for IoTimeout<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.received = self.received.saturating_add(buffer.filled().len() - before);
-        if self.received >= PREFACE {
-            self.first_read = None;
+
+        // Stop the timer as soon as the HTTP library can detect the HTTP version.
+        let bytes_read = buffer.filled().len() - filled_before;
+        self.bytes_received = self.bytes_received.saturating_add(bytes_read);
+        if self.bytes_received >= HTTP2_PREFACE_BYTES {
+            self.first_read_timer = None;
         }
-        if let (Poll::Pending, Some(timer)) = (&result, &mut self.first_read) {
+
+        // While the first bytes are missing, a read waits only until the timer fires.
+        if result.is_pending()
+            && let Some(timer) = &mut self.first_read_timer
+        {
             ready!(timer.as_mut().poll(context));
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -118,17 +133,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for IoTimeout<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.check_write(context, result)
+        self.enforce_write_timeout(context, result)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(context);
-        self.check_write(context, result)
+        self.enforce_write_timeout(context, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_shutdown(context);
-        self.check_write(context, result)
+        self.enforce_write_timeout(context, result)
     }
 
     fn poll_write_vectored(
@@ -137,7 +152,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for IoTimeout<S> {
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, buffers);
-        self.check_write(context, result)
+        self.enforce_write_timeout(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -151,67 +166,67 @@ mod tests {
 
     use super::*;
 
-    const FIRST_READ: Duration = Duration::from_secs(30);
-    const WRITE: Duration = Duration::from_secs(60);
+    const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
+    const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test(start_paused = true)]
     async fn first_read_times_out() {
-        for words in ["", "PRI * HTTP"] {
-            let (ours, mut theirs) = tokio::io::duplex(64);
-            let (mut ours, _tunnel) = IoTimeout::new(ours, FIRST_READ, WRITE);
-            theirs.write_all(words.as_bytes()).await.unwrap();
-            let error = ours.read_exact(&mut [0; 24]).await.unwrap_err();
-            assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{words}");
+        for first_bytes in ["", "PRI * HTTP"] {
+            let (server, mut client) = tokio::io::duplex(64);
+            let (mut server, _tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
+            client.write_all(first_bytes.as_bytes()).await.unwrap();
+            let error = server.read_exact(&mut [0; 24]).await.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{first_bytes}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn later_reads_have_no_time_out() {
-        let (ours, mut theirs) = tokio::io::duplex(64);
-        let (mut ours, _tunnel) = IoTimeout::new(ours, FIRST_READ, WRITE);
-        theirs.write_all(&[b'x'; 24]).await.unwrap();
-        ours.read_exact(&mut [0; 24]).await.unwrap();
-        let reader = tokio::spawn(async move { ours.read_u8().await });
-        tokio::time::sleep(FIRST_READ * 100).await;
+        let (server, mut client) = tokio::io::duplex(64);
+        let (mut server, _tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
+        client.write_all(&[b'x'; 24]).await.unwrap();
+        server.read_exact(&mut [0; 24]).await.unwrap();
+        let reader = tokio::spawn(async move { server.read_u8().await });
+        tokio::time::sleep(FIRST_READ_TIMEOUT * 100).await;
         assert!(!reader.is_finished());
-        theirs.write_all(b"y").await.unwrap();
+        client.write_all(b"y").await.unwrap();
         assert_eq!(reader.await.unwrap().unwrap(), b'y');
     }
 
     #[tokio::test(start_paused = true)]
     async fn writes_to_a_stalled_reader_time_out() {
-        let (ours, _theirs) = tokio::io::duplex(16);
-        let (mut ours, _tunnel) = IoTimeout::new(ours, FIRST_READ, WRITE);
-        let begun = Instant::now();
-        let error = ours.write_all(&[0; 64]).await.unwrap_err();
+        let (server, _client) = tokio::io::duplex(16);
+        let (mut server, _tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
+        let start = Instant::now();
+        let error = server.write_all(&[0; 64]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() >= WRITE);
+        assert!(start.elapsed() >= WRITE_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn writes_to_a_slow_reader_do_not_time_out() {
-        let (ours, mut theirs) = tokio::io::duplex(16);
-        let (mut ours, _tunnel) = IoTimeout::new(ours, FIRST_READ, WRITE);
+        let (server, mut client) = tokio::io::duplex(16);
+        let (mut server, _tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
         let reader = tokio::spawn(async move {
-            let mut all = [0; 64];
-            for piece in all.chunks_mut(16) {
-                tokio::time::sleep(WRITE / 2).await;
-                theirs.read_exact(piece).await.unwrap();
+            let mut received = [0; 64];
+            for piece in received.chunks_mut(16) {
+                tokio::time::sleep(WRITE_TIMEOUT / 2).await;
+                client.read_exact(piece).await.unwrap();
             }
         });
-        ours.write_all(&[0; 64]).await.unwrap();
+        server.write_all(&[0; 64]).await.unwrap();
         reader.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn tunnels_have_no_write_time_out() {
-        let (ours, mut theirs) = tokio::io::duplex(16);
-        let (mut ours, tunnel) = IoTimeout::new(ours, FIRST_READ, WRITE);
-        tunnel.begin();
-        let writer = tokio::spawn(async move { ours.write_all(&[0; 64]).await });
-        tokio::time::sleep(WRITE * 100).await;
+        let (server, mut client) = tokio::io::duplex(16);
+        let (mut server, tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
+        tunnel.set();
+        let writer = tokio::spawn(async move { server.write_all(&[0; 64]).await });
+        tokio::time::sleep(WRITE_TIMEOUT * 100).await;
         assert!(!writer.is_finished());
-        theirs.read_exact(&mut [0; 64]).await.unwrap();
+        client.read_exact(&mut [0; 64]).await.unwrap();
         writer.await.unwrap().unwrap();
     }
 }

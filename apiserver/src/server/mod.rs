@@ -22,8 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use futures::FutureExt as _;
-use http::{HeaderValue, Request, StatusCode, Version, header};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -44,24 +43,24 @@ use crate::monitoring::audit::ClientAddress;
 use crate::pki::tls::PEER_PROTOCOL;
 use crate::pki::{PEER_USER, Pki};
 use crate::server::handler::ApiService;
-use crate::server::header_errors::HeaderErrors;
-use crate::server::io_timeout::{IoTimeout, Tunnel};
+use crate::server::header_errors::HeaderErrorRewriter;
+use crate::server::io_timeout::{IoTimeout, TunnelFlag};
 
 /// Time-out of the TLS handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval and time-out of pings on an idle HTTP/2 connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Grace period at shutdown for requests in progress.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Time at shutdown for the handshake of a new connection, and for its first request.
-const ARRIVAL: Duration = Duration::from_secs(1);
+const NEW_CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Time before the expiry of a client's certificate from which HTTP/1 connections are not
 /// kept alive. A client that has renewed it then never gets a 401.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(120);
+const CERTIFICATE_EXPIRY_MARGIN: Duration = Duration::from_secs(120);
 
 /// Open connections. More wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 8192;
@@ -70,15 +69,15 @@ const MAX_CONNECTIONS: usize = 8192;
 const MAX_STREAMS: u32 = 250;
 
 /// Bytes of headers in one HTTP/1.1 request, as upstream.
-const MAX_HEADERS: usize = 1 << 20;
+const MAX_HTTP1_HEADER_BYTES: usize = 1 << 20;
 
 /// Bytes of URL and headers in one HTTP/2 request. The library reads no longer
 /// URL and resets the stream, which Go's client repeats for a minute. It knows
 /// this limit, and refuses such a request itself.
-const MAX_HTTP2_HEADERS: u32 = 65_534;
+const MAX_HTTP2_HEADER_BYTES: u32 = 65_534;
 
 /// Time-out for the first bytes of a connection.
-const FIRST_READ: Duration = Duration::from_secs(30);
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Configured time-outs of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -91,7 +90,7 @@ pub(crate) struct Timeouts {
 
 /// The two stages of a shutdown.
 #[derive(Clone, Default)]
-pub(crate) struct Shutdown {
+pub(crate) struct ShutdownSignals {
     /// Cancelled to begin the shutdown.
     pub(crate) closing: CancellationToken,
     /// Cancelled by [`run`] after the last request.
@@ -107,170 +106,323 @@ pub(crate) async fn run(
     service: ApiService,
     pki: Arc<Pki>,
     timeouts: Timeouts,
-    shutdown: Shutdown,
+    shutdown: ShutdownSignals,
 ) {
-    let connections = TaskTracker::new();
-    let clients = TaskTracker::new();
-    let spawn = |(socket, client): (TcpStream, SocketAddr), permit: OwnedSemaphorePermit| {
-        let tls = tls.clone();
-        let service = service.clone();
-        let pki = Arc::clone(&pki);
-        let shutdown = shutdown.clone();
-        let counted = clients.token();
-        let name = move || format!("connection of {client}");
-        connections.spawn(guard(Work::Request, name, async move {
-            let accepted = Accepted { socket, client, counted };
-            if let Err(error) = serve(accepted, tls, service, &pki, timeouts, shutdown).await {
-                // Not an error of the server: clients disconnect at any time.
-                tracing::debug!(%client, %error, "connection ended");
-            }
-            drop(permit);
-        }));
+    let server = Server {
+        context: ConnectionContext { tls, service, pki, timeouts, shutdown },
+        free_slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+        connection_tasks: TaskTracker::new(),
+        client_connections: TaskTracker::new(),
     };
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let accepted = tokio::select! {
-            () = shutdown.closing.cancelled() => break,
-            accepted = async { (Arc::clone(&slots).acquire_owned().await, listener.accept().await) } => accepted,
-        };
-        match accepted {
-            (Ok(permit), Ok(connection)) => spawn(connection, permit),
-            (_, Err(error)) => {
-                // Usually too many open files. The pause lets connections end.
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            // Cannot happen: the semaphore is never closed.
-            (Err(_), _) => break,
-        }
-    }
-    // Closing would reset the connections in the backlog.
-    for listener in listener.into_sockets().flat_map(|socket| socket.into_std()) {
-        let permits = std::iter::from_fn(|| Arc::clone(&slots).try_acquire_owned().ok());
-        let backlog = std::iter::from_fn(|| accept_now(&listener).ok());
-        permits.zip(backlog).for_each(|(permit, connection)| spawn(connection, permit));
-    }
-    clients.close();
-    clients.wait().await;
-    shutdown.drained.cancel();
-    connections.close();
-    connections.wait().await;
+    server.accept_until_shutdown(&listener).await;
+
+    // The shutdown has begun. Accept no new connections, and let the clients finish.
+    server.accept_backlog_and_close(listener);
+    server.client_connections.close();
+    server.client_connections.wait().await;
+
+    // No request needs the other masters any more, so close their connections too.
+    server.context.shutdown.drained.cancel();
+    server.connection_tasks.close();
+    server.connection_tasks.wait().await;
 }
 
-/// Takes a connection from the backlog, without waiting for one.
-fn accept_now(listener: &std::net::TcpListener) -> std::io::Result<(TcpStream, SocketAddr)> {
+/// Accepts connections, and keeps track of the tasks that serve them.
+struct Server {
+    context: ConnectionContext,
+    /// This semaphore has one permit for each further connection that may be opened.
+    free_slots: Arc<Semaphore>,
+    /// The tasks of all connections, including the connections of other masters.
+    connection_tasks: TaskTracker,
+    /// Counts the open connections, except for the Raft connections of other masters.
+    client_connections: TaskTracker,
+}
+
+/// Everything that a task needs to serve a connection. Each task gets its own clone.
+#[derive(Clone)]
+struct ConnectionContext {
+    /// Performs the server's side of the TLS handshake.
+    tls: TlsAcceptor,
+    /// Responds to requests.
+    service: ApiService,
+    /// The cluster's certificate authority, against which client certificates are verified.
+    pki: Arc<Pki>,
+    timeouts: Timeouts,
+    shutdown: ShutdownSignals,
+}
+
+impl Server {
+    /// Starts a task for each new connection, until the shutdown begins.
+    async fn accept_until_shutdown(&self, listener: &Listeners) {
+        loop {
+            // Wait for a free slot first, so that excess connections remain in the backlog.
+            let next_connection = async {
+                let slot = Arc::clone(&self.free_slots).acquire_owned().await;
+                let accepted = listener.accept().await;
+                (slot, accepted)
+            };
+            let (slot, accepted) = tokio::select! {
+                () = self.context.shutdown.closing.cancelled() => return,
+                next = next_connection => next,
+            };
+
+            // Acquiring a slot cannot fail, because the semaphore is never closed.
+            let Ok(slot) = slot else { return };
+            match accepted {
+                Ok((socket, client)) => self.spawn_connection_task(socket, client, slot),
+                Err(error) => {
+                    // The usual cause is too many open files. Pause, so that other connections
+                    // have time to close.
+                    tracing::warn!(%error, "cannot accept a connection");
+                    sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+
+    /// Accepts the connections that are waiting in the kernel's backlog, and closes the listener.
+    /// If the listener were closed first, the kernel would reset these connections.
+    fn accept_backlog_and_close(&self, listener: Listeners) {
+        for listening_socket in listener.into_sockets() {
+            let Ok(listening_socket) = listening_socket.into_std() else { continue };
+            while let Ok(slot) = Arc::clone(&self.free_slots).try_acquire_owned() {
+                let Ok((socket, client)) = accept_without_waiting(&listening_socket) else { break };
+                self.spawn_connection_task(socket, client, slot);
+            }
+        }
+    }
+
+    /// Starts the task that serves one connection. The task releases `slot` when it finishes.
+    fn spawn_connection_task(
+        &self,
+        socket: TcpStream,
+        client: SocketAddr,
+        slot: OwnedSemaphorePermit,
+    ) {
+        let context = self.context.clone();
+        let client_token = self.client_connections.token();
+        let describe_task = move || format!("connection of {client}");
+
+        // `guard` catches a panic, so that a bug closes only this connection.
+        self.connection_tasks.spawn(guard(Work::Request, describe_task, async move {
+            let connection = AcceptedConnection { socket, client, client_token };
+            if let Err(error) = serve_connection(connection, context).await {
+                // Clients may disconnect at any time, so this is not a fault of the server.
+                tracing::debug!(%client, %error, "connection ended");
+            }
+            drop(slot);
+        }));
+    }
+}
+
+/// Accepts a connection from the kernel's backlog. Fails at once if the backlog is empty.
+fn accept_without_waiting(
+    listener: &std::net::TcpListener,
+) -> std::io::Result<(TcpStream, SocketAddr)> {
     let (socket, client) = listener.accept()?;
     socket.set_nonblocking(true)?;
     Ok((TcpStream::from_std(socket)?, client))
 }
 
-/// A new connection.
-struct Accepted {
+/// A TCP connection that was just accepted, and has not done its TLS handshake yet.
+struct AcceptedConnection {
     socket: TcpStream,
+    /// The IP address and port of the client.
     client: SocketAddr,
-    /// Counts it among the clients that a shutdown waits for.
-    counted: TaskTrackerToken,
+    /// While this token exists, a shutdown counts the connection as a client that it waits for.
+    client_token: TaskTrackerToken,
 }
 
-async fn serve(
-    Accepted { socket, client, counted }: Accepted,
-    tls: TlsAcceptor,
-    service: ApiService,
-    pki: &Pki,
-    timeouts: Timeouts,
-    Shutdown { closing, drained }: Shutdown,
+/// Serves one connection, from its TLS handshake until it is closed.
+async fn serve_connection(
+    accepted: AcceptedConnection,
+    context: ConnectionContext,
 ) -> Result<(), AnyError> {
+    let AcceptedConnection { socket, client, client_token } = accepted;
+    let ConnectionContext { tls, service, pki, timeouts, shutdown } = context;
+    let ShutdownSignals { closing, drained } = shutdown;
     socket.set_nodelay(true)?;
-    let stream = tokio::select! {
-        () = closing.cancelled().then(|()| sleep(ARRIVAL)) => return Ok(()),
-        accepted = timeout(HANDSHAKE, tls.accept(socket)) => accepted??,
+
+    // Perform the TLS handshake. If a shutdown begins, the handshake gets only a little more time.
+    let shutdown_deadline = async {
+        closing.cancelled().await;
+        sleep(NEW_CONNECTION_GRACE_PERIOD).await;
     };
-    if stream.get_ref().1.alpn_protocol() == Some(PEER_PROTOCOL) {
-        drop(counted);
-        return serve_peer(stream, service, pki, drained).await;
+    let stream = tokio::select! {
+        () = shutdown_deadline => return Ok(()),
+        handshake = timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)) => handshake??,
+    };
+
+    // Other masters send their Raft messages to the same port. They request a separate protocol
+    // in the handshake (ALPN), and their connections do not count as clients.
+    let (_, tls_session) = stream.get_ref();
+    if tls_session.alpn_protocol() == Some(PEER_PROTOCOL) {
+        drop(client_token);
+        return serve_master_connection(stream, service, &pki, drained).await;
     }
-    let first_read = timeouts.headers.min(FIRST_READ);
-    let (stream, tunnel) = IoTimeout::new(stream, first_read, timeouts.write);
-    let peer =
-        Arc::new(Peer::new(pki.verifier(), stream.get_ref().get_ref().1.peer_certificates()));
-    // Proxied responses of a pod may look like the HTTP library's errors.
-    let foreign = Tunnel::default();
-    let stream = HeaderErrors::new(stream, foreign.clone());
+
+    // Limit how long the client may stall.
+    let first_read_timeout = timeouts.headers.min(FIRST_READ_TIMEOUT);
+    let (stream, tunnel) = IoTimeout::new(stream, first_read_timeout, timeouts.write);
+
+    // Verify the client's certificate once, for all requests on this connection.
+    let (_, tls_session) = stream.get_ref().get_ref();
+    let peer = Arc::new(Peer::new(pki.verifier(), tls_session.peer_certificates()));
+
+    // Add a `Status` body to the errors that the HTTP library sends by itself.
+    let pass_through = TunnelFlag::default();
+    let stream = HeaderErrorRewriter::new(stream, pass_through.clone());
+
+    // Let the HTTP library read requests, and pass each request to the API service.
     let state = Arc::clone(&service.0);
-    let quorum_lost = crate::masters::quorum_lost(state.registry.store.leadership());
-    let requested = Arc::new(Notify::new());
-    let request_seen = Arc::clone(&requested);
-    let refused = CancellationToken::new();
-    let refusal = refused.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        request_seen.notify_one();
-        let mut request = request.map(Body::new);
-        request.extensions_mut().insert(Arc::clone(&peer));
-        request.extensions_mut().insert(ClientAddress(client.ip().to_canonical()));
-        let is_http2 = request.version() == Version::HTTP_2;
-        let now = skiff_clock::now();
-        let is_last = !is_http2 && peer.is_refused_at(skiff_clock::later(now, EXPIRY_MARGIN));
-        let refusal = (is_http2 && peer.is_refused_at(now)).then(|| refusal.clone());
-        let answer = service.clone().call(request);
-        let tunnel = tunnel.clone();
-        let foreign = foreign.clone();
-        async move {
-            let mut response = answer.await?;
-            if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                response
-                    .headers_mut()
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
-            match response.status() {
-                StatusCode::SWITCHING_PROTOCOLS => {
-                    tunnel.begin();
-                    foreign.begin();
-                }
-                StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
-                    foreign.begin();
-                }
-                StatusCode::UNAUTHORIZED => refusal.iter().for_each(CancellationToken::cancel),
-                _ => {}
-            }
-            Ok::<_, Infallible>(response)
-        }
+    let quorum_lost = crate::masters::wait_for_quorum_loss(state.registry.store.leadership());
+    let request_arrived = Arc::new(Notify::new());
+    let certificate_rejected = CancellationToken::new();
+    let handler = ConnectionHandler {
+        service,
+        peer,
+        client,
+        tunnel,
+        pass_through,
+        request_arrived: Arc::clone(&request_arrived),
+        certificate_rejected: certificate_rejected.clone(),
+    };
+    let http_service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        handler.handle_request(request)
     });
-    let mut http = auto::Builder::new(skiff_http::Executor(Work::Request));
-    http.http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(timeouts.headers)
-        .max_buf_size(MAX_HEADERS);
-    http.http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
-        .max_concurrent_streams(MAX_STREAMS)
-        .max_header_list_size(MAX_HTTP2_HEADERS);
-    let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    let http = configure_http(timeouts.headers);
+    let connection = http.serve_connection_with_upgrades(TokioIo::new(stream), http_service);
     tokio::pin!(connection);
+
+    // During a shutdown, a connection without any request gets a moment to send its first one.
+    let shutting_down = async {
+        closing.cancelled().await;
+        let _ = timeout(NEW_CONNECTION_GRACE_PERIOD, request_arrived.notified()).await;
+    };
+
+    // Serve requests until the connection ends, or until the server has a reason to close it.
     tokio::select! {
-        ended = connection.as_mut() => return ended,
-        // Its watches would stay silent; the next connection may reach a healthy master.
-        () = quorum_lost => connection.as_mut().graceful_shutdown(),
-        () = state.health.stalled.notified() => connection.as_mut().graceful_shutdown(),
-        () = refused.cancelled() => connection.as_mut().graceful_shutdown(),
-        _ = closing.cancelled().then(|()| timeout(ARRIVAL, requested.notified())) => {
-            connection.as_mut().graceful_shutdown();
-        }
+        result = connection.as_mut() => return result,
+        // Without a quorum, or with a stalled store, the client's watches would get no events.
+        // The client's next connection may reach a healthy master.
+        () = quorum_lost => {}
+        () = state.health.stalled.notified() => {}
+        () = certificate_rejected.cancelled() => {}
+        () = shutting_down => {}
     }
-    timeout(GRACE, connection)
+
+    // Accept no more requests, and give the requests in progress time to finish.
+    connection.as_mut().graceful_shutdown();
+    timeout(GRACE_PERIOD, connection)
         .await
         .unwrap_or_else(|_| Err("still busy at the end of the grace period".into()))
 }
 
-/// Passes the connection of another master to the store.
-async fn serve_peer(
+/// Configures the timeouts and limits of the HTTP library, for both HTTP/1 and HTTP/2.
+fn configure_http(header_timeout: Duration) -> auto::Builder<skiff_http::Executor> {
+    let mut http = auto::Builder::new(skiff_http::Executor(Work::Request));
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(header_timeout)
+        .max_buf_size(MAX_HTTP1_HEADER_BYTES);
+    http.http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(MAX_HTTP2_HEADER_BYTES);
+    http
+}
+
+/// Passes the requests of one connection to the API service, and adapts the connection to the
+/// responses.
+struct ConnectionHandler {
+    service: ApiService,
+    /// The result of verifying the client's certificate.
+    peer: Arc<Peer>,
+    /// The IP address and port of the client.
+    client: SocketAddr,
+    /// Setting this flag turns off the connection's write timeout.
+    tunnel: TunnelFlag,
+    /// Setting this flag stops the rewriting of the HTTP library's error responses.
+    pass_through: TunnelFlag,
+    /// The handler notifies the connection's task here whenever a request arrives.
+    request_arrived: Arc<Notify>,
+    /// Cancelling this token closes the connection because of a bad client certificate.
+    certificate_rejected: CancellationToken,
+}
+
+impl ConnectionHandler {
+    /// Starts to handle one request, and returns the future of its response.
+    fn handle_request(
+        &self,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
+        self.request_arrived.notify_one();
+
+        // Attach the client's identity for authentication, and its address for the audit log.
+        let mut request = request.map(Body::new);
+        request.extensions_mut().insert(Arc::clone(&self.peer));
+        request.extensions_mut().insert(ClientAddress(self.client.ip().to_canonical()));
+
+        // A client can present a new certificate only on a new connection. So an HTTP/1
+        // connection is closed if its certificate is invalid or expires soon. An HTTP/2
+        // connection is closed when its invalid or expired certificate has caused a 401.
+        let is_http2 = request.version() == Version::HTTP_2;
+        let now = skiff_clock::now();
+        let soon = skiff_clock::later(now, CERTIFICATE_EXPIRY_MARGIN);
+        let is_last_request = !is_http2 && self.peer.is_refused_at(soon);
+        let cancel_if_unauthorized = if is_http2 && self.peer.is_refused_at(now) {
+            Some(self.certificate_rejected.clone())
+        } else {
+            None
+        };
+
+        let pending_response = self.service.clone().call(request);
+        let tunnel = self.tunnel.clone();
+        let pass_through = self.pass_through.clone();
+        async move {
+            let mut response = pending_response.await?;
+            let status = response.status();
+
+            if status == StatusCode::SWITCHING_PROTOCOLS {
+                // The connection now carries another protocol, for example for `kubectl exec`.
+                tunnel.set();
+                pass_through.set();
+            } else if is_last_request {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(header::CONNECTION, close);
+            }
+
+            // A proxied response from a pod may look like one of the HTTP library's errors. Such
+            // a response must reach the client unchanged.
+            if matches!(
+                status,
+                StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE
+            ) {
+                pass_through.set();
+            }
+
+            if status == StatusCode::UNAUTHORIZED
+                && let Some(certificate_rejected) = &cancel_if_unauthorized
+            {
+                certificate_rejected.cancel();
+            }
+            Ok::<_, Infallible>(response)
+        }
+    }
+}
+
+/// Checks that a Raft connection comes from another master, and passes the connection to the store.
+/// The connection is closed when `cancel` is cancelled.
+async fn serve_master_connection(
     stream: TlsStream<TcpStream>,
     service: ApiService,
     pki: &Pki,
     cancel: CancellationToken,
 ) -> Result<(), AnyError> {
-    match Peer::new(pki.verifier(), stream.get_ref().1.peer_certificates()) {
+    let (_, tls_session) = stream.get_ref();
+    match Peer::new(pki.verifier(), tls_session.peer_certificates()) {
         Peer::Certificate { user, .. } if user.name == PEER_USER => {}
         Peer::Certificate { .. } | Peer::Unknown | Peer::Refused => {
             return Err("only masters may speak to the store".into());
@@ -279,6 +431,6 @@ async fn serve_peer(
     let store = service.0.registry.store.clone();
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
-        ended = store.accept_peer(stream) => Ok(ended?),
+        result = store.accept_peer(stream) => Ok(result?),
     }
 }

@@ -7,41 +7,41 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::StartError;
-use crate::additions::master_reports::Reports;
+use crate::additions::master_reports::MasterReports;
 use crate::additions::observability::Observability;
-use crate::additions::scheduling::Scheduling;
+use crate::additions::scheduling::SchedulingExplainer;
 use crate::admission::Chain;
 use crate::allocate::Allocator;
 use crate::authn::Authenticator;
 use crate::authz::Authorizer;
 use crate::authz::policy_cache::PolicyCache;
-use crate::config::{Config, Limits, Mode};
+use crate::config::{Config, Limits, ServerMode};
 use crate::discovery::Discovery;
-use crate::discovery::openapi::Documents;
+use crate::discovery::openapi::OpenApiDocuments;
 use crate::extensions::aggregation::Aggregation;
-use crate::extensions::crds::Kinds;
+use crate::extensions::crds::KindRegistry;
 use crate::extensions::service_client::ServiceClient;
 use crate::limits::in_flight::InFlightLimits;
 use crate::limits::store_quota::StoreQuota;
 use crate::limits::watches::WatchLimit;
-use crate::monitoring::audit::Audit;
-use crate::monitoring::health::Health;
+use crate::monitoring::audit::AuditLog;
+use crate::monitoring::health::HealthState;
 use crate::monitoring::metrics::Metrics;
 use crate::pki::Pki;
 use crate::registry::field_cache::FieldCache;
-use crate::registry::marks::Marks;
+use crate::registry::marks::RevisionRecorder;
 use crate::registry::{Registry, gateway};
-use crate::server::handler::{ApiService, LARGE_AT_ONCE, State};
+use crate::server::handler::{ApiService, MAX_CONCURRENT_LARGE_BODIES, ServerState};
 use crate::stored::Objects;
 use crate::stream::Streams;
 
 /// The registry with its admission chain, authenticator and authorizer.
-pub(super) fn registry(
-    mode: Mode,
+pub(super) fn build_registry(
+    mode: ServerMode,
     config: &Config,
     limits: Limits,
     pki: &Arc<Pki>,
-    agents: Arc<rustls::ClientConfig>,
+    agent_tls: Arc<rustls::ClientConfig>,
     store: skiff_store::Store,
     closing: &CancellationToken,
 ) -> Arc<Registry> {
@@ -51,55 +51,56 @@ pub(super) fn registry(
         Authenticator::new(objects.clone(), Arc::clone(pki), &config.cluster_domain);
     let front_proxy = Arc::clone(pki.front_proxy());
     let services =
-        ServiceClient::new(objects.clone(), Arc::clone(&agents), front_proxy, config.advertise);
+        ServiceClient::new(objects.clone(), Arc::clone(&agent_tls), front_proxy, config.advertise);
     let services = Arc::new(services);
     Arc::new(Registry {
-        kinds: Arc::new(Kinds::new(store.clone())),
+        kinds: Arc::new(KindRegistry::new(store.clone())),
         store_quota: StoreQuota::new(store.clone(), limits),
         watch_limit: WatchLimit::new(limits.watches_per_user),
         store,
         authenticator: Arc::new(authenticator),
         authorizer: Arc::new(Authorizer::new(Arc::clone(&roles))),
-        streams: Streams::new(objects.clone(), agents, closing.clone()),
-        admission: Chain::new(objects, roles, Arc::clone(&services)).with_optional(config, mode),
-        services,
+        streams: Streams::new(objects.clone(), agent_tls, closing.clone()),
+        admission: Chain::new(objects, roles, Arc::clone(&services))
+            .with_optional_plugins(config, mode),
+        service_client: services,
         allocator: Allocator::new(config.service_cidr, config.node_port_range.clone()),
         field_cache: FieldCache::default(),
-        marks: Marks::default(),
-        gateway_routes: gateway::Routes::new(),
+        marks: RevisionRecorder::default(),
+        gateway_routes: gateway::RouteReferences::new(),
         closing: closing.clone(),
     })
 }
 
 /// The service around the registry, with the routes that are no resources.
-pub(super) fn service(
-    mode: Mode,
+pub(super) fn build_service(
+    mode: ServerMode,
     config: Config,
     registry: Arc<Registry>,
     pki: &Arc<Pki>,
-    audit: Option<Arc<Audit>>,
+    audit: Option<Arc<AuditLog>>,
     advertise: SocketAddr,
 ) -> Result<ApiService, StartError> {
-    let Registry { store, kinds, services, admission, .. } = &*registry;
-    let large = Arc::new(Semaphore::new(LARGE_AT_ONCE));
-    let scheduling = Arc::new(Scheduling::new(Arc::clone(pki)));
+    let Registry { store, kinds, service_client: services, admission, .. } = &*registry;
+    let large = Arc::new(Semaphore::new(MAX_CONCURRENT_LARGE_BODIES));
+    let scheduling = Arc::new(SchedulingExplainer::new(Arc::clone(pki)));
     let observability =
         Observability::new(registry.clone(), scheduling.clone(), pki.clone(), large.clone());
-    Ok(ApiService(Arc::new(State {
-        reports: Reports::new(store.clone(), Arc::clone(pki), advertise),
+    Ok(ApiService(Arc::new(ServerState {
+        reports: MasterReports::new(store.clone(), Arc::clone(pki), advertise),
         mode,
         authenticator: Arc::clone(&registry.authenticator),
         authorizer: Arc::clone(&registry.authorizer),
         discovery: Discovery::new(advertise.to_string(), Arc::clone(kinds)),
-        documents: Documents::new(Arc::clone(kinds)),
+        openapi_documents: OpenApiDocuments::new(Arc::clone(kinds)),
         aggregation: Arc::new(Aggregation::new(admission.objects.clone(), Arc::clone(services))),
-        health: Health::default(),
+        health: HealthState::default(),
         // A store on etcd has read everything when it opens.
         has_caught_up: store.is_etcd().into(),
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),
         observability: Arc::new(observability),
-        large,
+        large_body_permits: large,
         scheduling,
         slow_motion: OnceLock::new(),
         registry,

@@ -10,12 +10,12 @@ use super::ApiServer;
 use crate::authz::{self, aggregation as role_aggregation};
 use crate::bootstrap;
 use crate::bootstrap::attempt;
-use crate::config::Mode;
+use crate::config::ServerMode;
 use crate::error::ApiError;
 use crate::masters::Masters;
 use crate::registry::{Registry, kind_check};
 use crate::request::user::UserInfo;
-use crate::server::handler::{ApiService, State};
+use crate::server::handler::{ApiService, ServerState};
 
 /// Time that the start waits for the rules of aggregated roles.
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +24,7 @@ const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for the controllers' first lists. After them, about half of the heap is free.
-const SETTLING: Duration = Duration::from_secs(2);
+const HEAP_TRIM_DELAY: Duration = Duration::from_secs(2);
 
 impl ApiServer {
     /// Creates the missing ones of the objects that every cluster starts with. Waits
@@ -32,18 +32,18 @@ impl ApiServer {
     pub async fn bootstrap(&self) -> Result<(), kube::Error> {
         let service = self.service.clone();
         let masters = self.masters.clone();
-        let ensure = move || ensure_essentials(service.clone(), masters.clone());
-        match attempt::with_quorum(&self.service.0.registry.store, &ensure).await {
+        let ensure = move || ensure_essential_objects(service.clone(), masters.clone());
+        match attempt::retry_until_quorum(&self.service.0.registry.store, &ensure).await {
             Ok(()) => {}
-            Err(closed) if attempt::lacks_quorum(&closed) => return Err(closed),
+            Err(error) if attempt::lacks_quorum(&error) => return Err(error),
             Err(_) => {
-                let retry = move || attempt::until_accepted(ensure.clone());
+                let retry = move || attempt::retry_until_accepted(ensure.clone());
                 drop(self.spawn(keep_running("initial objects", retry)));
             }
         }
         self.service.0.catch_up().await;
-        if self.service.0.mode == Mode::Cluster {
-            self.install_own_objects().await;
+        if self.service.0.mode == ServerMode::Cluster {
+            self.install_add_on_objects().await;
         }
         // Until then, users with the roles `admin`, `edit` and `view` may be refused.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
@@ -51,7 +51,10 @@ impl ApiServer {
         // The store has caught up, so new revisions get their true times.
         let registry = Arc::clone(&self.service.0.registry);
         self.spawn(async move {
-            keep_running("times of revisions", || registry.marks.follow(&registry.store)).await;
+            keep_running("times of revisions", || {
+                registry.marks.record_change_times(&registry.store)
+            })
+            .await;
         });
         let authenticator = Arc::clone(&self.service.0.authenticator);
         let client = self.client(UserInfo::loopback());
@@ -59,35 +62,37 @@ impl ApiServer {
             keep_running("used tokens", || authenticator.label_used_tokens(client.clone())).await;
         });
         self.service.0.health.set_bootstrapped();
-        self.keep_masters();
+        self.start_restoring_kubernetes_service();
         self.spawn(async {
-            tokio::time::sleep(SETTLING).await;
+            tokio::time::sleep(HEAP_TRIM_DELAY).await;
             skiff_malloc::trim();
         });
         Ok(())
     }
 
     /// Installs and keeps the objects of Skiff's add-ons.
-    async fn install_own_objects(&self) {
+    async fn install_add_on_objects(&self) {
         // The cluster works without these classes, so its policies and webhooks have a say.
         let client = self.client(UserInfo::loopback());
-        let class = self.spawn(async move {
-            let write = || bootstrap::storage_classes::ensure(&client);
-            keep_running("StorageClasses", || attempt::until_accepted(write)).await;
+        let storage_class_task = self.spawn(async move {
+            let write = || bootstrap::storage_classes::ensure_storage_classes(&client);
+            keep_running("StorageClasses", || attempt::retry_until_accepted(write)).await;
         });
-        let _ = tokio::time::timeout(ADMISSION_TIMEOUT, class).await;
-        self.keep_stand_ins(self.install_bundled().await);
-        self.keep_cluster_info();
+        let _ = tokio::time::timeout(ADMISSION_TIMEOUT, storage_class_task).await;
+        let crd_keys = self.install_bundled_objects().await;
+        self.start_restoring_stand_ins(crd_keys);
+        self.start_publishing_cluster_info();
     }
 
     /// Installs the bundled objects. The cluster works without them, so a failure is logged.
     /// Returns the keys of the definitions.
-    async fn install_bundled(&self) -> Vec<skiff_store::Key> {
+    async fn install_bundled_objects(&self) -> Vec<skiff_store::Key> {
         let mut keys = Vec::new();
         let Registry { store, kinds, .. } = &*self.service.0.registry;
         for batch in (self.service.0.config.bundled)() {
-            while let Err(error) =
-                bootstrap::bundled::ensure(store, kinds, &batch).await.map(|more| keys.extend(more))
+            while let Err(error) = bootstrap::bundled::ensure_bundled_objects(store, kinds, &batch)
+                .await
+                .map(|more| keys.extend(more))
             {
                 tracing::warn!(error = error.message, "cannot install the bundled definitions");
                 let mut leadership = store.leadership();
@@ -104,59 +109,83 @@ impl ApiServer {
     }
 
     /// Publishes the cluster to kubeadm, while this master leads.
-    fn keep_cluster_info(&self) {
+    fn start_publishing_cluster_info(&self) {
         let masters = self.masters.clone();
-        self.lead(ApiService::unreviewed_client, move |state, client| {
+        self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
             let masters = masters.clone();
             async move {
                 let objects = &state.registry.admission.objects;
-                bootstrap::kubeadm::keep(&masters, objects, &state.config, client).await;
+                bootstrap::kubeadm::maintain_kubeadm_objects(
+                    &masters,
+                    objects,
+                    &state.config,
+                    client,
+                )
+                .await;
             }
         });
     }
 
     /// Restores the stand-ins for add-ons and the namespace of leases, while this master leads.
-    fn keep_stand_ins(&self, keys: Vec<skiff_store::Key>) {
-        self.lead(ApiService::unreviewed_client, move |state, client| {
+    fn start_restoring_stand_ins(&self, keys: Vec<skiff_store::Key>) {
+        self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
             let registry = Arc::clone(&state.registry);
-            bootstrap::restore::keep(registry, state.config.bundled, keys.clone(), client)
+            bootstrap::restore::restore_deleted_objects(
+                registry,
+                state.config.bundled,
+                keys.clone(),
+                client,
+            )
         });
     }
 
     /// Restores the Service `default/kubernetes` and its endpoints whenever they are
     /// changed or deleted, while this master leads.
-    fn keep_masters(&self) {
+    fn start_restoring_kubernetes_service(&self) {
         let masters = self.masters.clone();
-        self.lead(ApiService::unreviewed_client, move |state, client| {
+        self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
             let masters = masters.clone();
-            async move { bootstrap::kubernetes_service::keep(&masters, &state.config, client).await }
+            async move {
+                bootstrap::kubernetes_service::maintain_kubernetes_service(
+                    &masters,
+                    &state.config,
+                    client,
+                )
+                .await
+            }
         });
     }
 }
 
 /// Writes the objects without which no cluster works.
-async fn ensure_essentials(service: ApiService, masters: Masters) -> Result<(), kube::Error> {
-    let client = service.unreviewed_client(UserInfo::loopback());
-    let State { registry, config, mode, .. } = &*service.0;
+async fn ensure_essential_objects(
+    service: ApiService,
+    masters: Masters,
+) -> Result<(), kube::Error> {
+    let client = service.client_bypassing_webhooks(UserInfo::loopback());
+    let ServerState { registry, config, mode, .. } = &*service.0;
     // As the first step, this also finds out whether there is a quorum.
     let prepare = async {
-        kind_check::repair(&registry.store).await?;
-        registry.store_quota.fit_to_memory().await
+        kind_check::repair_stored_kinds(&registry.store).await?;
+        registry.store_quota.fit_default_to_memory().await
     };
     prepare.await.map_err(|error| {
         if !registry.store.is_etcd() && registry.store.members().is_empty() {
             tracing::warn!(
                 "waiting for the leading master to connect to {}; if it cannot reach that \
                  address, start again with --join, --token and another --node-ip",
-                masters.own
+                masters.local_address
             );
         }
         let ApiError { message, reason, code, .. } = &error.into();
         kube::Error::Api(Status::failure(message, reason).with_code(code.as_u16()).boxed())
     })?;
-    // The endpoints of several masters are left to the leader, which knows their health.
-    let alone = Some(masters.all()).filter(|all| *all == [masters.own]).unwrap_or_default();
-    let alone = masters.as_endpoints(&alone);
-    let objects = bootstrap::ensure(&client, config, &masters.pki, &alone, *mode).await;
-    authz::bootstrap::ensure_for(&client, *mode).await.and(objects)
+    // A single master publishes its own endpoint. If there are several masters, the leader
+    // publishes their endpoints, because it knows which of them are healthy.
+    let all_masters = masters.voter_addresses();
+    let addresses = if all_masters == [masters.local_address] { all_masters } else { Vec::new() };
+    let endpoints = masters.as_endpoints(&addresses);
+    let objects =
+        bootstrap::ensure_initial_objects(&client, config, &masters.pki, &endpoints, *mode).await;
+    authz::bootstrap::ensure_for_mode(&client, *mode).await.and(objects)
 }

@@ -15,12 +15,12 @@ use crate::bootstrap;
 use crate::masters::cluster_settings;
 use crate::pki::Pki;
 use crate::request::user::UserInfo;
-use crate::server::handler::{ApiService, State};
+use crate::server::handler::{ApiService, ServerState};
 
 impl ApiServer {
     /// Sets the scheduler that explains its decisions, while this master leads.
     pub fn set_scheduler(&self, explain: Option<Explain>) {
-        self.service.0.scheduling.set(explain);
+        self.service.0.scheduling.set_local_scheduler(explain);
     }
 
     /// Makes the scheduled backups of the master `name`, whose store is in `store_dir`. Never
@@ -38,7 +38,7 @@ impl ApiServer {
         nodes: Option<&dyn Nodes>,
     ) {
         let client = self.unreviewed_client(UserInfo::loopback());
-        let State { registry, reports, config, .. } = &*self.service.0;
+        let ServerState { registry, reports, config, .. } = &*self.service.0;
         let own_dirs = [config.data_dir.clone(), store_dir];
         scheduled_backups::run(settings, own_dirs, name, &registry.store, reports, client, nodes)
             .await;
@@ -47,12 +47,12 @@ impl ApiServer {
     /// The store's quota, if the cluster has fixed its default, as that of a small machine has.
     pub fn fixed_quota(&self) -> Option<u64> {
         let quota = &self.service.0.registry.store_quota;
-        quota.fixed().map(|_| quota.bytes())
+        quota.recorded_default_quota().map(|_| quota.quota_bytes())
     }
 
     /// Lets administrators pause the scheduler, the controllers and the agents. For labs.
     pub fn allow_slow_motion(&self, current_pass: CurrentPass) {
-        let State { registry, scheduling, slow_motion, .. } = &*self.service.0;
+        let ServerState { registry, scheduling, slow_motion, .. } = &*self.service.0;
         slow_motion
             .get_or_init(|| SlowMotion::new(registry.clone(), scheduling.clone(), current_pass));
     }
@@ -71,30 +71,30 @@ impl ApiServer {
     /// Whether the cluster has no other master, and at most one node.
     pub fn is_only_machine(&self) -> bool {
         let objects = &self.service.0.registry.admission.objects;
-        self.masters.all().len() == 1 && objects.list_shared("", "nodes", "").len() <= 1
+        self.masters.voter_addresses().len() == 1 && objects.list_shared("", "nodes", "").len() <= 1
     }
 
     /// Updates the endpoints of `default/kubernetes` after a change of masters.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
         let client = self.unreviewed_client(UserInfo::loopback());
-        let endpoints = self.masters.as_endpoints(&self.masters.healthy().await);
+        let endpoints = self.masters.as_endpoints(&self.masters.healthy_addresses().await);
         bootstrap::ensure_kubernetes_service(&client, &self.service.0.config, &endpoints).await
     }
 
     /// Addresses of the masters' API servers, in the same order on every master. Never
     /// empty.
     pub fn masters(&self) -> Vec<SocketAddr> {
-        self.masters.all()
+        self.masters.voter_addresses()
     }
 
     /// Waits until [`ApiServer::masters`] may have changed since this call.
     pub fn masters_changed(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.masters.changed()
+        self.masters.wait_for_change()
     }
 
     /// Keeps the settings for nodes published, with the present masters. Never returns.
     pub async fn publish_settings(&self, settings: &ClusterSettings, client: kube::Client) {
-        cluster_settings::keep(&self.masters, settings, client).await;
+        cluster_settings::keep_published(&self.masters, settings, client).await;
     }
 
     /// Gets the address of a master whose store has replaced this one's, as by a restore. Only
@@ -124,7 +124,7 @@ impl ApiServer {
     /// Like [`ApiServer::client`], but past webhooks and admission policies. For objects
     /// without which nodes cannot work.
     pub fn unreviewed_client(&self, user: UserInfo) -> kube::Client {
-        self.service.unreviewed_client(user)
+        self.service.client_bypassing_webhooks(user)
     }
 
     /// The service itself, for other transports. The caller sets the user as a

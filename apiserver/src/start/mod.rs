@@ -21,13 +21,13 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{Config, ConfigError, Limits, Mode};
+use crate::config::{Config, ConfigError, Limits, ServerMode};
 use crate::masters::Masters;
-use crate::monitoring::audit::{Audit, AuditError};
+use crate::monitoring::audit::{AuditError, AuditLog};
 use crate::pki::{Pki, PkiConfig, PkiError};
 use crate::server;
 use crate::server::handler::ApiService;
-use crate::server::{Shutdown, Timeouts};
+use crate::server::{ShutdownSignals, Timeouts};
 
 /// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
@@ -80,15 +80,15 @@ pub fn open_pki(config: &Config) -> Result<Arc<Pki>, StartError> {
 
 /// Like [`open_pki`], with the machine's addresses for the server's certificate.
 pub fn open_pki_with(config: &Config, addresses: Vec<IpAddr>) -> Result<Arc<Pki>, StartError> {
-    let names = PkiConfig {
+    let pki_config = PkiConfig {
         data_dir: config.data_dir.clone(),
         advertise: config.advertise,
         service_ip: config.api_service_ip(),
         cluster_domain: config.cluster_domain.clone(),
         names: config.names.clone(),
     };
-    let keys = |source| StartError::Pki { dir: config.data_dir.clone(), source };
-    Pki::open_with(names, addresses).map(Arc::new).map_err(keys)
+    let pki_error = |source| StartError::Pki { dir: config.data_dir.clone(), source };
+    Pki::open_with_addresses(pki_config, addresses).map(Arc::new).map_err(pki_error)
 }
 
 /// Starts a server on an open store. Returns once it serves requests and the
@@ -124,7 +124,7 @@ pub async fn serve_with(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
-    serve_in(Mode::Cluster, config, limits, pki, store).await
+    serve_in_mode(ServerMode::Cluster, config, limits, pki, store).await
 }
 
 /// Like [`serve_with`], for a server without scheduler, controllers and nodes. Pods need no
@@ -135,11 +135,11 @@ pub async fn serve_alone(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
-    serve_in(Mode::Alone, config, limits, pki, store).await
+    serve_in_mode(ServerMode::Standalone, config, limits, pki, store).await
 }
 
-async fn serve_in(
-    mode: Mode,
+async fn serve_in_mode(
+    mode: ServerMode,
     config: Config,
     limits: Limits,
     pki: Arc<Pki>,
@@ -147,40 +147,43 @@ async fn serve_in(
 ) -> Result<ApiServer, StartError> {
     config.validate()?;
     let audit = match (&config.audit_policy_file, &config.audit_log_path) {
-        (Some(policy), Some(log)) => Some(Arc::new(Audit::open(policy, log)?)),
+        (Some(policy), Some(log)) => Some(Arc::new(AuditLog::open(policy, log)?)),
         _ => None,
     };
-    let keys = |source| StartError::Pki { dir: config.data_dir.clone(), source };
-    let tls = TlsAcceptor::from(pki.server_config().map_err(keys)?);
-    let listen = |source| StartError::Listen { address: config.bind, source };
-    let listener = TcpListener::bind(config.bind).await.map_err(listen)?;
-    let local_addr = listener.local_addr().map_err(listen)?;
-    let listener = match mode == Mode::Cluster {
-        true => Listeners::with_private(listener, Family::of(config.advertise).private()),
-        false => listener.into(),
+    let pki_error = |source| StartError::Pki { dir: config.data_dir.clone(), source };
+    let tls = TlsAcceptor::from(pki.server_config().map_err(pki_error)?);
+    let listen_error = |source| StartError::Listen { address: config.bind, source };
+    let listener = TcpListener::bind(config.bind).await.map_err(listen_error)?;
+    let local_addr = listener.local_addr().map_err(listen_error)?;
+    let listener = if mode == ServerMode::Cluster {
+        Listeners::with_private(listener, Family::of(config.advertise).private())
+    } else {
+        listener.into()
     };
-    let kubeconfig = pki.ensure_admin_kubeconfig(local_addr).map_err(keys)?;
+    let kubeconfig = pki.ensure_admin_kubeconfig(local_addr).map_err(pki_error)?;
     let timeouts = Timeouts { headers: config.header_timeout, write: config.write_timeout };
     let advertise = SocketAddr::new(config.advertise, local_addr.port());
-    let agents = pki.agent_client_config().map_err(keys)?;
+    let agent_tls = pki.agent_client_config().map_err(pki_error)?;
 
-    let shutdown = Shutdown::default();
+    let shutdown = ShutdownSignals::default();
     let cancel = shutdown.closing.clone();
-    let registry = assemble::registry(mode, &config, limits, &pki, agents, store.clone(), &cancel);
-    let service = assemble::service(mode, config, registry, &pki, audit, advertise)?;
+    let registry =
+        assemble::build_registry(mode, &config, limits, &pki, agent_tls, store.clone(), &cancel);
+    let service = assemble::build_service(mode, config, registry, &pki, audit, advertise)?;
     let successor_tx = tokio::sync::watch::Sender::default();
     let own_node = service.0.registry.admission.objects.own_node.clone();
-    let masters = Masters { store, pki: Arc::clone(&pki), own: advertise, own_node, successor_tx };
+    let masters =
+        Masters { store, pki: Arc::clone(&pki), local_address: advertise, own_node, successor_tx };
     let tasks = TaskTracker::new();
     let api = ApiServer { service, pki, local_addr, masters, kubeconfig, tasks, cancel };
 
     // The last requests still need roles and kinds.
-    api.follow_roles_and_kinds(&shutdown.drained);
+    api.start_role_and_kind_caches(&shutdown.drained);
     api.start_catching_up();
     api.start_leader_tasks();
     let service = api.service.clone();
     let pki = Arc::clone(&api.pki);
     api.tasks.spawn(server::run(listener, tls, service, pki, timeouts, shutdown).boxed());
-    api.keep_keys_fresh();
+    api.start_key_rotation_and_renewal();
     Ok(api)
 }

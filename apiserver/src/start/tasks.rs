@@ -8,17 +8,17 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::ApiServer;
-use crate::additions::key_rotation::master::Master;
+use crate::additions::key_rotation::master::RotationParticipant;
 use crate::additions::observability;
 use crate::authz::aggregation as role_aggregation;
-use crate::config::Mode;
+use crate::config::ServerMode;
 use crate::extensions::aggregation;
 use crate::extensions::crds;
-use crate::masters::leader_tasks::while_leading;
+use crate::masters::leader_tasks::run_while_leading;
 use crate::masters::{self, Masters};
 use crate::pki::signer;
 use crate::request::user::UserInfo;
-use crate::server::handler::{ApiService, State};
+use crate::server::handler::{ApiService, ServerState};
 
 impl ApiServer {
     /// Runs a task until it ends or the server stops.
@@ -30,28 +30,28 @@ impl ApiServer {
     }
 
     /// Runs `work` in each term in which this master leads, with a client that `client` makes.
-    pub(super) fn lead<W: Future<Output = ()> + Send + 'static>(
+    pub(super) fn spawn_while_leading<W: Future<Output = ()> + Send + 'static>(
         &self,
         client: fn(&ApiService, UserInfo) -> kube::Client,
-        work: impl Fn(Arc<State>, kube::Client) -> W + Send + Sync + 'static,
+        work: impl Fn(Arc<ServerState>, kube::Client) -> W + Send + Sync + 'static,
     ) {
         let service = self.service.clone();
         let state = Arc::clone(&self.service.0);
-        let client_of = move |term| client(&service, UserInfo::loopback().in_term(term));
+        let client_for_term = move |term| client(&service, UserInfo::loopback().in_term(term));
         let work = move |client| work(Arc::clone(&state), client);
         let leadership = self.masters.store.leadership();
-        self.tasks.spawn(while_leading(client_of, work, leadership, self.cancel.clone()));
+        self.tasks.spawn(run_while_leading(client_for_term, work, leadership, self.cancel.clone()));
     }
 
     /// Keeps the caches of RBAC rules and custom kinds current, until `drained`.
-    pub(super) fn follow_roles_and_kinds(&self, drained: &CancellationToken) {
+    pub(super) fn start_role_and_kind_caches(&self, drained: &CancellationToken) {
         let state = Arc::clone(&self.service.0);
         let until = drained.clone();
         self.tasks
             .spawn(async move { state.authorizer.policy_cache().follow(until).await }.boxed());
         let state = Arc::clone(&self.service.0);
         let until = drained.clone();
-        self.tasks.spawn(async move { state.registry.kinds.follow(until).await }.boxed());
+        self.tasks.spawn(async move { state.registry.kinds.follow_store(until).await }.boxed());
     }
 
     /// Opens the API to all users once this master has caught up. A sole voter has done so on return.
@@ -64,35 +64,40 @@ impl ApiServer {
 
     /// Starts the controllers that are part of the API server.
     pub(super) fn start_leader_tasks(&self) {
-        self.lead(ApiService::client, |state, client| async move {
+        self.spawn_while_leading(ApiService::client, |state, client| async move {
             aggregation::keep_conditions(&state.aggregation, client).await;
         });
         if let Some(endpoint) = self.service.0.config.otlp_endpoint.clone() {
-            self.lead(ApiService::client, move |state, _| {
+            self.spawn_while_leading(ApiService::client, move |state, _| {
                 observability::export::run(Arc::clone(&state.observability), endpoint.clone())
             });
         }
-        self.lead(ApiService::client, |state, client| {
+        self.spawn_while_leading(ApiService::client, |state, client| {
             role_aggregation::run(Arc::clone(state.authorizer.policy_cache()), client)
         });
-        self.lead(ApiService::client, |state, client| {
+        self.spawn_while_leading(ApiService::client, |state, client| {
             crds::control(Arc::clone(&state.registry.kinds), client)
         });
-        if self.service.0.mode == Mode::Cluster {
+        if self.service.0.mode == ServerMode::Cluster {
             let pki = Arc::clone(&self.pki);
-            self.lead(ApiService::client, move |state, client| {
+            self.spawn_while_leading(ApiService::client, move |state, client| {
                 let store = state.registry.store.clone();
-                let ips = move || masters::known(&store).iter().map(|(_, at, _)| at.ip()).collect();
-                signer::sign(Arc::clone(&pki), ips, client)
+                let ips = move || {
+                    masters::known_masters(&store)
+                        .iter()
+                        .map(|(_, address, _)| address.ip())
+                        .collect()
+                };
+                signer::run_signer(Arc::clone(&pki), ips, client)
             });
         }
     }
 
     /// Takes part in rotations of the encryption key, and renews the certificates.
-    pub(super) fn keep_keys_fresh(&self) {
-        let Masters { store, own, pki, .. } = self.masters.clone();
+    pub(super) fn start_key_rotation_and_renewal(&self) {
+        let Masters { store, local_address: own_address, pki, .. } = self.masters.clone();
         let dir = self.service.0.config.data_dir.clone();
-        let rotate = move || Master::new(store.clone(), &dir, own).run();
+        let rotate = move || RotationParticipant::new(store.clone(), &dir, own_address).run();
         self.spawn(keep_running("key rotation", rotate));
         let address = self.local_addr;
         let cancel = self.cancel.clone();

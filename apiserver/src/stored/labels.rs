@@ -20,12 +20,12 @@ struct Labels<'a> {
 }
 
 /// An unreadable object matches only the empty selector.
-pub(crate) fn selects(selector: &LabelSelector, entry: &Entry) -> bool {
+pub(crate) fn selector_matches_entry(selector: &LabelSelector, entry: &Entry) -> bool {
     if selector.is_empty() {
         return true;
     }
     match serde_json::from_slice::<Labelled<'_>>(&entry.value) {
-        Ok(read) => selector.matches(|key| read.metadata.labels.get(key).map(|value| &**value)),
+        Ok(object) => selector.matches(|key| object.metadata.labels.get(key).map(|value| &**value)),
         Err(err) => {
             tracing::error!(%err, key = %entry.key, "a stored object has no readable labels");
             false

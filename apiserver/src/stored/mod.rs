@@ -20,11 +20,11 @@ use serde_json::Value;
 use skiff_store::{Entry, Store};
 
 /// Number of shared objects that stay parsed, and the greatest size of one.
-const SHARED: u64 = 64;
-const SHARED_BYTES: usize = 4096;
+const CACHE_SLOTS: u64 = 64;
+const MAX_CACHED_OBJECT_BYTES: usize = 4096;
 
 /// A place for one parsed object. The object's revision selects it.
-type Slot = Mutex<Option<(Arc<Entry>, Arc<Value>)>>;
+type CacheSlot = Mutex<Option<(Arc<Entry>, Arc<Value>)>>;
 
 /// The name of the Node that runs in this master's process, if there is one.
 pub(crate) type OwnNode = Arc<std::sync::OnceLock<String>>;
@@ -33,7 +33,7 @@ pub(crate) type OwnNode = Arc<std::sync::OnceLock<String>>;
 #[derive(Clone)]
 pub struct Objects {
     store: Store,
-    parsed: Arc<[Slot]>,
+    parsed: Arc<[CacheSlot]>,
     pub(crate) own_node: OwnNode,
     pub(crate) node_ranges: Arc<node_ranges::NodeRanges>,
 }
@@ -41,7 +41,7 @@ pub struct Objects {
 impl Objects {
     /// Reads from `store`.
     pub fn new(store: Store) -> Self {
-        let parsed = (0..SHARED).map(|_| Slot::default()).collect();
+        let parsed = (0..CACHE_SLOTS).map(|_| CacheSlot::default()).collect();
         Self { store, parsed, own_node: OwnNode::default(), node_ranges: Arc::default() }
     }
 
@@ -81,24 +81,24 @@ impl Objects {
         namespace: &str,
         name: &str,
     ) -> Option<Arc<Value>> {
-        self.share(&self.entry(group, resource, namespace, name)?)
+        self.parse_cached(&self.entry(group, resource, namespace, name)?)
     }
 
     /// As [`Objects::list`], for a few objects that many requests read.
     pub fn list_shared(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
         let snapshot = self.store.snapshot();
         let range = object_keys::range(group, resource, namespace);
-        snapshot.range(&range).filter_map(|entry| self.share(entry)).collect()
+        snapshot.range(&range).filter_map(|entry| self.parse_cached(entry)).collect()
     }
 
     /// The parsed object of an entry that many requests read; `None` if it is damaged.
-    pub(crate) fn share(&self, entry: &Arc<Entry>) -> Option<Arc<Value>> {
-        if entry.value.len() > SHARED_BYTES {
+    pub(crate) fn parse_cached(&self, entry: &Arc<Entry>) -> Option<Arc<Value>> {
+        if entry.value.len() > MAX_CACHED_OBJECT_BYTES {
             return decode(entry).map(Arc::new);
         }
-        let slot = &self.parsed[(entry.modified.0 % SHARED) as usize];
+        let slot = &self.parsed[(entry.modified.0 % CACHE_SLOTS) as usize];
         let mut slot = slot.lock();
-        if !slot.as_ref().is_some_and(|(known, _)| Arc::ptr_eq(known, entry)) {
+        if !slot.as_ref().is_some_and(|(cached_entry, _)| Arc::ptr_eq(cached_entry, entry)) {
             *slot = decode(entry).map(|object| (Arc::clone(entry), Arc::new(object)));
         }
         slot.as_ref().map(|(_, object)| Arc::clone(object))

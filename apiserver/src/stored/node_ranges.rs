@@ -12,38 +12,46 @@ use serde_json::Value;
 use skiff_api::untyped::items;
 use skiff_store::{Entry, Key, Store, StoreError, Watch};
 
-use super::object::{self, Wanted};
+use super::object::{self, ParseExtent};
 use super::object_keys;
 
 #[derive(Default)]
-pub(crate) struct NodeRanges(Mutex<Option<(Index, Watch)>>);
+pub(crate) struct NodeRanges(Mutex<Option<(CidrIndex, Watch)>>);
 
 impl NodeRanges {
     /// A node other than `except` whose CIDR overlaps `range`.
-    pub(crate) fn overlapping(
+    pub(crate) fn find_overlapping_node(
         &self,
         store: &Store,
         range: IpNet,
         except: &str,
     ) -> Result<Option<String>, StoreError> {
-        let mut kept = self.0.lock();
-        let followed = kept.take().and_then(|(index, watch)| follow(index, watch).ok());
-        let (index, _) = kept.insert(followed.map_or_else(|| read(store), Ok)?);
-        let mut names = index.overlapping(range).filter_map(|key| key.rsplit('/').next());
+        let mut cached = self.0.lock();
+        let updated =
+            cached.take().and_then(|(index, watch)| apply_node_changes(index, watch).ok());
+        let current = match updated {
+            Some(current) => current,
+            None => build_index(store)?,
+        };
+        let (index, _) = cached.insert(current);
+        let mut names = index.overlapping_node_keys(range).filter_map(|key| key.rsplit('/').next());
         Ok(names.find(|name| *name != except).map(str::to_owned))
     }
 }
 
-fn read(store: &Store) -> Result<(Index, Watch), StoreError> {
+fn build_index(store: &Store) -> Result<(CidrIndex, Watch), StoreError> {
     let snapshot = store.snapshot();
     let nodes = object_keys::range("", "nodes", "");
     let watch = store.watch(nodes.clone(), snapshot.revision())?;
-    let mut index = Index::default();
+    let mut index = CidrIndex::default();
     snapshot.range(&nodes).for_each(|node| index.insert(node));
     Ok((index, watch))
 }
 
-fn follow(mut index: Index, mut watch: Watch) -> Result<(Index, Watch), StoreError> {
+fn apply_node_changes(
+    mut index: CidrIndex,
+    mut watch: Watch,
+) -> Result<(CidrIndex, Watch), StoreError> {
     loop {
         let events = watch.try_next()?;
         if events.is_empty() {
@@ -58,9 +66,9 @@ fn follow(mut index: Index, mut watch: Watch) -> Result<(Index, Watch), StoreErr
 
 /// The keys of the Nodes that have each CIDR.
 #[derive(Default)]
-struct Index(BTreeMap<IpNet, BTreeSet<Key>>);
+struct CidrIndex(BTreeMap<IpNet, BTreeSet<Key>>);
 
-impl Index {
+impl CidrIndex {
     fn insert(&mut self, node: &Entry) {
         for cidr in stored_cidrs(node) {
             self.0.entry(cidr).or_default().insert(node.key.clone());
@@ -78,25 +86,28 @@ impl Index {
     }
 
     /// Two CIDRs overlap only if one holds the other. Those inside a CIDR follow it in order.
-    fn overlapping(&self, range: IpNet) -> impl Iterator<Item = &Key> {
-        let around = successors(range.supernet(), IpNet::supernet).filter_map(|it| self.0.get(&it));
-        let inside = self.0.range(range.trunc()..).take_while(move |(it, _)| range.contains(*it));
-        around.chain(inside.map(|(_, owners)| owners)).flatten()
+    fn overlapping_node_keys(&self, range: IpNet) -> impl Iterator<Item = &Key> {
+        let containing = successors(range.supernet(), IpNet::supernet)
+            .filter_map(|supernet| self.0.get(&supernet));
+        let inside =
+            self.0.range(range.trunc()..).take_while(move |(cidr, _)| range.contains(*cidr));
+        containing.chain(inside.map(|(_, owners)| owners)).flatten()
     }
 }
 
 fn stored_cidrs(node: &Entry) -> impl Iterator<Item = IpNet> + use<> {
-    let spec = |part: &str| if part == "spec" { Wanted::Everything } else { Wanted::Nothing };
-    let node = object::decode_parts(&node.value, &spec).unwrap_or_default();
-    cidrs(&node).into_iter().map(|cidr| cidr.trunc())
+    let only_spec =
+        |part: &str| if part == "spec" { ParseExtent::Everything } else { ParseExtent::Nothing };
+    let node = object::decode_parts(&node.value, &only_spec).unwrap_or_default();
+    pod_cidrs(&node).into_iter().map(|cidr| cidr.trunc())
 }
 
 /// The pod CIDRs of a Node.
-pub(crate) fn cidrs(node: &Value) -> Vec<IpNet> {
-    let all = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
-    let mut all: Vec<_> = all.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();
-    all.dedup();
-    all
+pub(crate) fn pod_cidrs(node: &Value) -> Vec<IpNet> {
+    let values = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
+    let mut cidrs: Vec<_> = values.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();
+    cidrs.dedup();
+    cidrs
 }
 
 #[cfg(test)]
@@ -117,7 +128,9 @@ mod tests {
             commit(Write::Put(key(name), Draft { bytes, revision_at: None, encrypted: false }))
                 .await
         };
-        let owner = |range: &str| ranges.overlapping(&store, range.parse().unwrap(), "me").unwrap();
+        let owner = |range: &str| {
+            ranges.find_overlapping_node(&store, range.parse().unwrap(), "me").unwrap()
+        };
         put("a", &["10.0.1.9/24", "fd00:1::/64"]).await;
         assert_eq!(owner("10.0.4.0/24"), None);
         put("b", &["10.0.4.0/22"]).await;

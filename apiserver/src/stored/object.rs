@@ -17,7 +17,7 @@ pub(crate) use skiff_api::meta::{rfc3339 as timestamp, text as meta};
 use skiff_api::shape::{Field, Full, Shape, left_out};
 use skiff_store::{Draft, Entry, Write};
 
-pub(crate) use super::parts::Wanted;
+pub(crate) use super::parts::ParseExtent;
 use crate::error::ApiError;
 
 const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
@@ -33,25 +33,25 @@ pub fn write_of(key: &str, object: &Value) -> Result<Write, ApiError> {
         super::object_keys::split(key).ok_or_else(ApiError::no_such_resource)?;
     let kind = skiff_api::catalogue::find(group, "v1", plural);
     let kind = kind.ok_or_else(ApiError::no_such_resource)?;
-    Ok(Write::Put(key.into(), draft(kind, object)?))
+    Ok(Write::Put(key.into(), encode_draft(kind, object)?))
 }
 
 /// Encodes an object for a write, with a gap for its revision.
-pub(crate) fn draft(resource: &Resource, object: &Value) -> Result<Draft, ApiError> {
-    draft_in(resource, &resource.api_version(), object)
+pub(crate) fn encode_draft(resource: &Resource, object: &Value) -> Result<Draft, ApiError> {
+    encode_draft_in_version(resource, &resource.api_version(), object)
 }
 
 /// As [`draft`], in another version than that of the entry.
-pub(crate) fn draft_in(
+pub(crate) fn encode_draft_in_version(
     resource: &Resource,
     api_version: &str,
     object: &Value,
 ) -> Result<Draft, ApiError> {
-    let (bytes, hole) = encode_in(resource, api_version, object, "")?;
+    let (bytes, revision_offset) = encode_in_version(resource, api_version, object, "")?;
     if bytes.len() > skiff_api::custom::MAX_OBJECT_BYTES {
         return Err(ApiError::too_large(skiff_api::custom::MAX_OBJECT_BYTES));
     }
-    Ok(Draft { bytes, revision_at: Some(hole), encrypted: resource.encrypted })
+    Ok(Draft { bytes, revision_at: Some(revision_offset), encrypted: resource.encrypted })
 }
 
 /// Encodes an object in the stored form, with `revision`, which may be empty. Also returns
@@ -61,18 +61,18 @@ pub(crate) fn encode(
     object: &Value,
     revision: &str,
 ) -> Result<(Bytes, u32), ApiError> {
-    encode_in(resource, &resource.api_version(), object, revision)
+    encode_in_version(resource, &resource.api_version(), object, revision)
 }
 
-fn encode_in(
+fn encode_in_version(
     resource: &Resource,
     api_version: &str,
     object: &Value,
     revision: &str,
 ) -> Result<(Bytes, u32), ApiError> {
-    let broken = || ApiError::internal("an object could not be encoded");
+    let encoding_error = || ApiError::internal("an object could not be encoded");
     check_depth(object)?;
-    let object = object.as_object().ok_or_else(broken)?;
+    let object = object.as_object().ok_or_else(encoding_error)?;
     let empty = Map::new();
     let metadata = object.get("metadata").and_then(Value::as_object).unwrap_or(&empty);
     let mut out = Vec::with_capacity(1024);
@@ -83,12 +83,12 @@ fn encode_in(
     write(api_version.as_bytes());
     write(b"\",\"metadata\":{");
     write(REVISION_FIELD);
-    let hole = out.len();
+    let revision_offset = out.len();
     out.extend_from_slice(revision.as_bytes());
     out.extend_from_slice(b"\"");
     for (key, value) in metadata {
         if key != "resourceVersion" && key != "selfLink" {
-            field(&mut out, key, value).map_err(|_| broken())?;
+            append_json_field(&mut out, key, value).map_err(|_| encoding_error())?;
         }
     }
     out.extend_from_slice(b"}");
@@ -96,20 +96,24 @@ fn encode_in(
     for (key, value) in object {
         if key != "kind" && key != "apiVersion" && key != "metadata" {
             let shape = shape.and_then(|shape| shape.field(key)).map_or(Shape::Any, Field::shape);
-            field(&mut out, key, &Full(value, shape)).map_err(|_| broken())?;
+            append_json_field(&mut out, key, &Full(value, shape)).map_err(|_| encoding_error())?;
         }
     }
     for (key, value) in shape.into_iter().flat_map(|shape| left_out(object, shape)) {
         if key != "metadata" {
-            field(&mut out, key, &value).map_err(|_| broken())?;
+            append_json_field(&mut out, key, &value).map_err(|_| encoding_error())?;
         }
     }
     out.extend_from_slice(b"}");
-    let hole = u32::try_from(hole).map_err(|_| broken())?;
-    Ok((out.into(), hole))
+    let revision_offset = u32::try_from(revision_offset).map_err(|_| encoding_error())?;
+    Ok((out.into(), revision_offset))
 }
 
-fn field(out: &mut Vec<u8>, key: &str, value: &impl Serialize) -> Result<(), serde_json::Error> {
+fn append_json_field(
+    out: &mut Vec<u8>,
+    key: &str,
+    value: &impl Serialize,
+) -> Result<(), serde_json::Error> {
     out.extend_from_slice(b",");
     serde_json::to_writer(&mut *out, key)?;
     out.extend_from_slice(b":");
@@ -128,14 +132,14 @@ pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
 }
 
 /// The object with all fields of the API's responses, including empty ones.
-pub(crate) fn full(resource: &Resource, object: &Value) -> Result<Value, ApiError> {
+pub(crate) fn with_empty_fields(resource: &Resource, object: &Value) -> Result<Value, ApiError> {
     let shape = resource.behaviour.shape().map_or(Shape::Any, Shape::Struct);
     serde_json::to_value(Full(object, shape))
         .map_err(|_| ApiError::internal("an object could not be encoded"))
 }
 
 /// `kind` and `apiVersion` of stored bytes.
-pub(crate) fn stored_type(bytes: &[u8]) -> Option<(&str, &str)> {
+pub(crate) fn stored_kind_and_version(bytes: &[u8]) -> Option<(&str, &str)> {
     let head = std::str::from_utf8(&bytes[..revision_digits(bytes)?.start]).ok()?;
     let (kind, rest) = head.strip_prefix(r#"{"kind":""#)?.split_once(r#"","apiVersion":""#)?;
     Some((kind, rest.split_once('"')?.0))
@@ -143,12 +147,12 @@ pub(crate) fn stored_type(bytes: &[u8]) -> Option<(&str, &str)> {
 
 /// The JSON text of `metadata` in stored bytes. `None` if any part of the object is damaged.
 pub(crate) fn metadata_text(bytes: &[u8]) -> Option<&[u8]> {
-    super::parts::read(bytes, &|_| Wanted::Nothing).ok()?;
+    super::parts::parse_selected_fields(bytes, &|_| ParseExtent::Nothing).ok()?;
     let head = bytes[..revision_digits(bytes)?.start].strip_suffix(REVISION_FIELD)?;
-    let rest = head.ends_with(br#""metadata":{"#).then(|| &bytes[head.len() - 1..])?;
-    let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
+    let from_metadata = head.ends_with(br#""metadata":{"#).then(|| &bytes[head.len() - 1..])?;
+    let mut values = serde_json::Deserializer::from_slice(from_metadata).into_iter::<IgnoredAny>();
     values.next()?.ok()?;
-    rest.get(..values.byte_offset())
+    from_metadata.get(..values.byte_offset())
 }
 
 /// The range of the revision's digits in stored bytes.
@@ -173,7 +177,7 @@ pub(crate) fn with_revision(bytes: &Bytes, revision: u64) -> Bytes {
 
 /// Refuses an object that is too deep or too large to be stored. It is checked after each
 /// mutation, as the next one may double it.
-pub(crate) fn check_limits(object: &Value) -> Result<(), ApiError> {
+pub(crate) fn check_depth_and_size(object: &Value) -> Result<(), ApiError> {
     check_depth(object)?;
     if least_bytes(object) > MAX_OBJECT_BYTES {
         return Err(ApiError::too_large(MAX_OBJECT_BYTES));
@@ -182,7 +186,7 @@ pub(crate) fn check_limits(object: &Value) -> Result<(), ApiError> {
 }
 
 fn check_depth(object: &Value) -> Result<(), ApiError> {
-    if is_deeper(object, MAX_DEPTH) {
+    if is_nested_deeper_than(object, MAX_DEPTH) {
         let why = format!("the object is nested more than {MAX_DEPTH} levels deep");
         return Err(ApiError::bad_request(why));
     }
@@ -190,17 +194,21 @@ fn check_depth(object: &Value) -> Result<(), ApiError> {
 }
 
 /// Whether lists and maps are nested deeper than `levels`.
-fn is_deeper(value: &Value, levels: usize) -> bool {
+fn is_nested_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
-        Value::Array(items) => levels == 0 || items.iter().any(|item| is_deeper(item, levels - 1)),
-        Value::Object(map) => levels == 0 || map.values().any(|item| is_deeper(item, levels - 1)),
+        Value::Array(items) => {
+            levels == 0 || items.iter().any(|item| is_nested_deeper_than(item, levels - 1))
+        }
+        Value::Object(map) => {
+            levels == 0 || map.values().any(|item| is_nested_deeper_than(item, levels - 1))
+        }
         _ => false,
     }
 }
 
 /// Parses stored bytes.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
-    super::parts::text(bytes).and_then(serde_json::from_str).map_err(|err| {
+    super::parts::validate_utf8(bytes).and_then(serde_json::from_str).map_err(|err| {
         // Only kind and revision are logged, because the rest may be secret.
         let end = revision_digits(bytes).map_or(0, |digits| digits.end);
         let object = String::from_utf8_lossy(&bytes[..end]);
@@ -212,16 +220,16 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
 /// Parses only some top-level fields of a stored object.
 pub(crate) fn decode_parts(
     bytes: &[u8],
-    wanted: &dyn Fn(&str) -> Wanted,
+    wanted: &dyn Fn(&str) -> ParseExtent,
 ) -> Result<Value, ApiError> {
     // The full parser reports the damage.
-    super::parts::read(bytes, wanted).or_else(|_| decode(bytes))
+    super::parts::parse_selected_fields(bytes, wanted).or_else(|_| decode(bytes))
 }
 
 /// Parses an entry that will be deleted. `None` for an object that is damaged or too deep
 /// to be written again, which can only be removed.
-pub(crate) fn decode_to_delete(entry: &Entry) -> Option<Value> {
-    decode_entry(entry).ok().filter(|object| !is_deeper(object, MAX_DEPTH))
+pub(crate) fn decode_for_deletion(entry: &Entry) -> Option<Value> {
+    decode_entry(entry).ok().filter(|object| !is_nested_deeper_than(object, MAX_DEPTH))
 }
 
 pub(crate) fn decode_entry(entry: &Entry) -> Result<Value, ApiError> {
@@ -230,9 +238,9 @@ pub(crate) fn decode_entry(entry: &Entry) -> Result<Value, ApiError> {
 
 /// The metadata of an object, for changes.
 pub(crate) fn meta_mut(object: &mut Value) -> Result<&mut Map<String, Value>, ApiError> {
-    let broken = || ApiError::bad_request("the object's metadata is not an object");
-    let object = object.as_object_mut().ok_or_else(broken)?;
-    object.entry("metadata").or_insert_with(|| json!({})).as_object_mut().ok_or_else(broken)
+    let not_an_object = || ApiError::bad_request("the object's metadata is not an object");
+    let object = object.as_object_mut().ok_or_else(not_an_object)?;
+    object.entry("metadata").or_insert_with(|| json!({})).as_object_mut().ok_or_else(not_an_object)
 }
 
 /// `metadata.finalizers`.
@@ -246,12 +254,12 @@ pub(crate) fn is_deleting(object: &Value) -> bool {
 }
 
 /// Converts a stored object to the version of `resource`.
-pub(crate) fn view(resource: &'static Resource, mut object: Value) -> Value {
+pub(crate) fn convert_to_version(resource: &'static Resource, mut object: Value) -> Value {
     resource.encode(&mut object);
     // An old version with its own type has its own fields that are always present.
     if resource.legacy.is_some_and(|legacy| legacy.own_type) {
         canonicalize(resource, &mut object);
-        return full(resource, &object).unwrap_or(object);
+        return with_empty_fields(resource, &object).unwrap_or(object);
     }
     object
 }
@@ -290,11 +298,11 @@ mod tests {
             "metadata": {"name": "a", "resourceVersion": "7", "annotations": {"resourceVersion": "x"}},
             "spec": {"containers": [], "x": "\"resourceVersion\":\""},
         });
-        let draft = draft(pods, &object).unwrap();
+        let draft = encode_draft(pods, &object).unwrap();
         assert!(!draft.encrypted);
-        let hole = draft.revision_at.unwrap() as usize;
+        let revision_offset = draft.revision_at.unwrap() as usize;
         let mut bytes = draft.bytes.to_vec();
-        bytes.splice(hole..hole, *b"41");
+        bytes.splice(revision_offset..revision_offset, *b"41");
         let value = decode(&bytes).unwrap();
         assert_eq!(value["metadata"]["resourceVersion"], "41");
         assert_eq!(value["spec"], object["spec"]);

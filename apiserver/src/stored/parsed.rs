@@ -17,11 +17,11 @@ use crate::stored::object_keys;
 pub(crate) struct ParsedObjects<T> {
     range: KeyRange,
     parse: fn(&Value) -> T,
-    cache: Mutex<Vec<Parsed<T>>>,
+    cache: Mutex<Vec<ParsedEntry<T>>>,
 }
 
 /// An entry, and what it was parsed to; `None` for a damaged object.
-struct Parsed<T>(Arc<Entry>, Option<Arc<T>>);
+struct ParsedEntry<T>(Arc<Entry>, Option<Arc<T>>);
 
 impl<T> ParsedObjects<T> {
     /// Parses the objects of a kind, in all namespaces, with `parse`.
@@ -44,14 +44,15 @@ impl<T> ParsedObjects<T> {
         cache.reserve(old.len());
         for entry in entries {
             // Most entries are unchanged, and need no comparison of keys.
-            let is_same = |known: &Parsed<T>| Arc::ptr_eq(&known.0, entry);
-            while old.next_if(|known| !is_same(known) && known.0.key < entry.key).is_some() {}
-            cache.push(old.next_if(is_same).unwrap_or_else(|| {
+            let is_same = |cached: &ParsedEntry<T>| Arc::ptr_eq(&cached.0, entry);
+            while old.next_if(|cached| !is_same(cached) && cached.0.key < entry.key).is_some() {}
+            let current = old.next_if(is_same).unwrap_or_else(|| {
                 let parsed = decode(entry).map(|object| Arc::new((self.parse)(&object)));
-                Parsed(Arc::clone(entry), parsed)
-            }));
+                ParsedEntry(Arc::clone(entry), parsed)
+            });
+            cache.push(current);
         }
-        cache.iter().filter_map(|known| known.1.clone()).collect()
+        cache.iter().filter_map(|cached| cached.1.clone()).collect()
     }
 }
 
@@ -86,11 +87,11 @@ mod tests {
         let texts: Vec<_> = second.iter().map(|text| text.as_str()).collect();
         assert_eq!(texts, ["\"1\"", "\"2\"", "\"4\""]);
         assert!(Arc::ptr_eq(&first[0], &second[0]));
-        let gone = object_keys::object("g", "things", "", "a");
-        commit(vec![Write::Delete(gone.as_str().into())]).await;
+        let deleted_key = object_keys::object("g", "things", "", "a");
+        commit(vec![Write::Delete(deleted_key.as_str().into())]).await;
         assert!(Arc::ptr_eq(&read()[0], &second[1]));
-        let rest = ["b", "c"].map(|name| object_keys::object("g", "things", "", name));
-        commit(rest.map(|key| Write::Delete(key.as_str().into())).into()).await;
+        let remaining_keys = ["b", "c"].map(|name| object_keys::object("g", "things", "", name));
+        commit(remaining_keys.map(|key| Write::Delete(key.as_str().into())).into()).await;
         assert!(read().is_empty() && Arc::strong_count(&second[1]) == 1);
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 /// The part of a field that is needed.
 #[derive(Clone, Copy)]
-pub(crate) enum Wanted {
+pub(crate) enum ParseExtent {
     Nothing,
     /// All but lists, which become null. Field selectors never look into one.
     WithoutLists,
@@ -16,20 +16,23 @@ pub(crate) enum Wanted {
 }
 
 /// Fails wherever a full parser would, so that damaged objects stay out of all views.
-pub(super) fn read(bytes: &[u8], wanted: &dyn Fn(&str) -> Wanted) -> serde_json::Result<Value> {
-    let mut parser = serde_json::Deserializer::from_str(text(bytes)?);
-    let parts = parser.deserialize_map(Parts(wanted))?;
+pub(super) fn parse_selected_fields(
+    bytes: &[u8],
+    wanted: &dyn Fn(&str) -> ParseExtent,
+) -> serde_json::Result<Value> {
+    let mut parser = serde_json::Deserializer::from_str(validate_utf8(bytes)?);
+    let parts = parser.deserialize_map(SelectedFieldsVisitor(wanted))?;
     parser.end().map(|()| Value::Object(parts))
 }
 
 /// Checks UTF-8 in one pass. A parser of bytes would check each key and string separately.
-pub(super) fn text(bytes: &[u8]) -> serde_json::Result<&str> {
+pub(super) fn validate_utf8(bytes: &[u8]) -> serde_json::Result<&str> {
     std::str::from_utf8(bytes).map_err(serde::de::Error::custom)
 }
 
-struct Parts<'a>(&'a dyn Fn(&str) -> Wanted);
+struct SelectedFieldsVisitor<'a>(&'a dyn Fn(&str) -> ParseExtent);
 
-impl<'de> Visitor<'de> for Parts<'_> {
+impl<'de> Visitor<'de> for SelectedFieldsVisitor<'_> {
     type Value = Map<String, Value>;
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -40,11 +43,11 @@ impl<'de> Visitor<'de> for Parts<'_> {
         let mut parts = Map::new();
         while let Some(name) = fields.next_key::<String>()? {
             match (self.0)(&name) {
-                Wanted::Nothing => _ = fields.next_value::<Skipped>()?,
-                Wanted::WithoutLists => {
+                ParseExtent::Nothing => _ = fields.next_value::<SkippedValue>()?,
+                ParseExtent::WithoutLists => {
                     _ = parts.insert(name, fields.next_value_seed(WithoutLists)?)
                 }
-                Wanted::Everything => _ = parts.insert(name, fields.next_value()?),
+                ParseExtent::Everything => _ = parts.insert(name, fields.next_value()?),
             }
         }
         Ok(parts)
@@ -83,18 +86,18 @@ impl<'de> Visitor<'de> for WithoutLists {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<Value, A::Error> {
-        Skipped.visit_seq(items).map(|_| Value::Null)
+        SkippedValue.visit_seq(items).map(|_| Value::Null)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Value, A::Error> {
-        Parts(&|_| Wanted::WithoutLists).visit_map(fields).map(Value::Object)
+        SelectedFieldsVisitor(&|_| ParseExtent::WithoutLists).visit_map(fields).map(Value::Object)
     }
 }
 
 /// Like `IgnoredAny`, but subject to the parser's limit of depth.
-struct Skipped;
+struct SkippedValue;
 
-impl<'de> Deserialize<'de> for Skipped {
+impl<'de> Deserialize<'de> for SkippedValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(Self)
     }
@@ -108,7 +111,7 @@ macro_rules! scalars {
     )+};
 }
 
-impl<'de> Visitor<'de> for Skipped {
+impl<'de> Visitor<'de> for SkippedValue {
     type Value = Self;
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -144,11 +147,11 @@ mod tests {
     #[test]
     fn other_fields_are_skipped_unless_they_are_damaged() {
         let wanted = |name: &str| match name {
-            "a" => Wanted::Everything,
-            "flat" => Wanted::WithoutLists,
-            _ => Wanted::Nothing,
+            "a" => ParseExtent::Everything,
+            "flat" => ParseExtent::WithoutLists,
+            _ => ParseExtent::Nothing,
         };
-        let read = |text: &str| read(text.as_bytes(), &wanted).ok();
+        let read = |text: &str| parse_selected_fields(text.as_bytes(), &wanted).ok();
         let flat =
             serde_json::json!({"flat": {"list": null, "map": {"n": -1, "t": "\n"}, "on": true}});
         let text = r#"{"flat": {"list": [{"x": 1}], "map": {"n": -1, "t": "\n"}, "on": true}}"#;
@@ -157,6 +160,6 @@ mod tests {
         assert_eq!(read(all), Some(json!({"a": {"b": 1}})));
         assert_eq!(read(&format!(r#"{{"b": {}{}}}"#, "[".repeat(200), "]".repeat(200))), None);
         assert_eq!(read(r#"{"a": 1} x"#), None);
-        assert!(super::read(b"{\"b\": \"\xff\"}", &wanted).is_err());
+        assert!(super::parse_selected_fields(b"{\"b\": \"\xff\"}", &wanted).is_err());
     }
 }

@@ -8,29 +8,29 @@ use super::object;
 use crate::error::{ApiError, invalid_field};
 
 /// The fields behind the `scale` subresource of a kind.
-pub(crate) fn paths(resource: &'static Resource) -> Option<&'static ScalePaths> {
+pub(crate) fn scale_paths(resource: &'static Resource) -> Option<&'static ScalePaths> {
     resource.scale.or(resource.stored().scale)
 }
 
 /// Writes the replicas of a Scale into the object that it scales.
-pub(crate) fn apply_to(
+pub(crate) fn apply_scale_to(
     scale: &Value,
     paths: &ScalePaths,
     object: &mut Value,
 ) -> Result<(), ApiError> {
     let replicas = read_replicas(scale, object::meta(object, "name"))?;
-    set(object, paths.spec_replicas, json!(replicas))
+    set_at_pointer(object, paths.spec_replicas, json!(replicas))
 }
 
 /// Whether a custom object leaves out its replicas. Its Scale can be written, but not read.
-pub(crate) fn is_unset(resource: &Resource, paths: &ScalePaths, object: &Value) -> bool {
+pub(crate) fn is_replicas_unset(resource: &Resource, paths: &ScalePaths, object: &Value) -> bool {
     resource.behaviour.custom().is_some()
         && object.pointer(paths.spec_replicas).is_none_or(Value::is_null)
 }
 
 /// The Scale of a stored object.
 pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) -> Value {
-    let wanted = object.pointer(paths.spec_replicas).filter(|replicas| !replicas.is_null());
+    let desired = object.pointer(paths.spec_replicas).filter(|replicas| !replicas.is_null());
     let number = |path: &str| object.pointer(path).and_then(Value::as_i64).unwrap_or(0);
     let mut metadata = Map::new();
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -38,13 +38,13 @@ pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) 
             metadata.insert(field.to_owned(), value.clone());
         }
     }
-    if let Some(list) = managers(object, paths.spec_replicas) {
+    if let Some(list) = managers_of_replicas(object, paths.spec_replicas) {
         metadata.insert("managedFields".into(), list);
     }
     let mut spec = json!({});
     // The default is 1 for all built-in kinds.
-    let replicas = wanted.map_or(1, |replicas| replicas.as_i64().unwrap_or(0));
-    if replicas != 0 && !is_unset(resource, paths, object) {
+    let replicas = desired.map_or(1, |replicas| replicas.as_i64().unwrap_or(0));
+    if replicas != 0 && !is_replicas_unset(resource, paths, object) {
         spec.put(&["replicas"], json!(replicas));
     }
     let mut status = json!({"replicas": number(paths.status_replicas)});
@@ -58,7 +58,7 @@ pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) 
 }
 
 /// The managers of an object's replicas, for its Scale.
-fn managers(object: &Value, replicas: &str) -> Option<Value> {
+fn managers_of_replicas(object: &Value, replicas: &str) -> Option<Value> {
     let path: String = replicas.split('/').skip(1).map(|field| format!("/f:{field}")).collect();
     let list = object.get("metadata")?.get("managedFields")?.as_array()?;
     let shown: Vec<Value> = list
@@ -116,16 +116,20 @@ fn read_replicas(scale: &Value, name: &str) -> Result<i64, ApiError> {
 
 /// Writes a value at a JSON pointer, and creates missing objects on the path. Fails if the
 /// path has a value of another type.
-pub(crate) fn set(object: &mut Value, pointer: &str, value: Value) -> Result<(), ApiError> {
-    let mut at = object;
+pub(crate) fn set_at_pointer(
+    object: &mut Value,
+    pointer: &str,
+    value: Value,
+) -> Result<(), ApiError> {
+    let mut current = object;
     for part in pointer.split('/').skip(1) {
-        if !at.is_object() && !at.is_null() {
+        if !current.is_object() && !current.is_null() {
             let why = format!("{pointer} cannot be written: there is no object to hold {part}");
             return Err(ApiError::bad_request(why));
         }
-        at = at.place(&[part]);
+        current = current.place(&[part]);
     }
-    *at = value;
+    *current = value;
     Ok(())
 }
 
@@ -159,11 +163,11 @@ mod tests {
             entry("a", json!({"f:spec": {"f:replicas": {}, "f:paused": {}}})),
             entry("b", json!({"f:spec": {"f:paused": {}}})),
         ]}});
-        let shown = managers(&object, "/spec/replicas").unwrap();
+        let shown = managers_of_replicas(&object, "/spec/replicas").unwrap();
         let mut expected = entry("a", json!({"f:spec": {"f:replicas": {}}}));
         expected["apiVersion"] = json!("autoscaling/v1");
         assert_eq!(shown, json!([expected]));
-        assert_eq!(managers(&json!({"metadata": {}}), "/spec/replicas"), None);
+        assert_eq!(managers_of_replicas(&json!({"metadata": {}}), "/spec/replicas"), None);
     }
 
     #[test]
@@ -189,9 +193,12 @@ mod tests {
     #[test]
     fn set_fails_inside_other_types() {
         let mut object = json!({"spec": "x"});
-        assert_eq!(set(&mut object, "/spec/replicas", json!(1)).unwrap_err().code.as_u16(), 400);
+        assert_eq!(
+            set_at_pointer(&mut object, "/spec/replicas", json!(1)).unwrap_err().code.as_u16(),
+            400
+        );
         let mut object = json!({});
-        set(&mut object, "/spec/replicas", json!(1)).unwrap();
+        set_at_pointer(&mut object, "/spec/replicas", json!(1)).unwrap();
         assert_eq!(object, json!({"spec": {"replicas": 1}}));
     }
 

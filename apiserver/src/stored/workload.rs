@@ -15,17 +15,19 @@ pub(crate) const VALIDATED_SINCE: &str = "skiff.dev/pods-validated-since";
 pub(crate) fn predates_validation(objects: &Objects, pod: &Value) -> bool {
     let system = objects.get("", "namespaces", "", "kube-system").unwrap_or_default();
     let since = meta::annotation(&system, VALIDATED_SINCE).and_then(meta::parse_time);
-    let owners = std::iter::successors(controller(objects, pod), |one| controller(objects, one));
+    let direct_owner = controlling_owner(objects, pod);
+    let owners = std::iter::successors(direct_owner, |owner| controlling_owner(objects, owner));
     let created = |owner: Value| meta::parse_time(meta::text(&owner, "creationTimestamp"));
     owners.take(2).filter_map(created).any(|created| since.is_none_or(|since| created < since))
 }
 
-fn controller(objects: &Objects, object: &Value) -> Option<Value> {
+fn controlling_owner(objects: &Objects, object: &Value) -> Option<Value> {
     let owners = items(&object["metadata"]["ownerReferences"]);
     let owner = owners.iter().find(|owner| owner["controller"] == true)?;
     let (group, _) = meta::split_api_version(text(&owner["apiVersion"]));
     // The plurals of all built-in workloads are regular.
     let plural = format!("{}s", text(&owner["kind"]).to_lowercase());
-    let found = objects.get(group, &plural, meta::namespace(object), text(&owner["name"]))?;
-    (owner["uid"] == meta::uid(&found)).then_some(found)
+    let stored_owner =
+        objects.get(group, &plural, meta::namespace(object), text(&owner["name"]))?;
+    (owner["uid"] == meta::uid(&stored_owner)).then_some(stored_owner)
 }

@@ -17,12 +17,12 @@ use crate::stored::Objects;
 /// Time-out for connecting and the TLS handshake together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time-out for the headers of an agent's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for an agent to take the last input of a client that has gone.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Buffer size for each direction of a tunnel.
-pub(super) const BUFFER: usize = 32 << 10;
-const DEFAULT_PORT: u16 = 10250;
+pub(super) const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
+const DEFAULT_AGENT_PORT: u16 = 10250;
 
 /// Headers of an upgrade. No others are forwarded, above all no credentials.
 const UPGRADE_HEADERS: [HeaderName; 7] = [
@@ -41,27 +41,27 @@ const ACCEPTED_VERSIONS: HeaderName =
 pub(super) struct Agent {
     node: String,
     address: SocketAddr,
-    is_own: bool,
+    is_in_this_process: bool,
     /// Whether the node runs Kubernetes' kubelet instead of Skiff's agent.
     pub(super) is_kubelet: bool,
 }
 
 impl Agent {
-    pub(super) fn of(objects: &Objects, node: &str) -> Result<Self, ApiError> {
+    pub(super) fn for_node(objects: &Objects, node: &str) -> Result<Self, ApiError> {
         let object = objects
             .get("", "nodes", "", node)
             .ok_or_else(|| ApiError::not_found("", "nodes", node))?;
-        let address = address(&object).ok_or_else(|| {
+        let address = agent_address(&object).ok_or_else(|| {
             ApiError::unavailable(format!("node {node} has not reported an address yet"))
         })?;
         let version = object["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
         let is_kubelet = !version.is_empty() && !version.contains("+skiff");
-        let is_own = objects.own_node.get().is_some_and(|own| own == node);
-        Ok(Self { node: node.to_owned(), address, is_own, is_kubelet })
+        let is_in_this_process = objects.own_node.get().is_some_and(|own_node| own_node == node);
+        Ok(Self { node: node.to_owned(), address, is_in_this_process, is_kubelet })
     }
 
     async fn connect(&self) -> std::io::Result<TcpStream> {
-        if self.is_own {
+        if self.is_in_this_process {
             let socket = TcpSocket::new_v4()?;
             let private = Family::V4.private();
             socket.bind((private, 0).into())?;
@@ -111,11 +111,11 @@ impl Agent {
                 _ => unreachable("dial", &error),
             })?;
         let mut request = request;
-        crate::request::id::pass_on(request.headers_mut());
+        crate::request::id::propagate_request_id(request.headers_mut());
         if let Ok(host) = header::HeaderValue::from_str(&self.node) {
             request.headers_mut().insert(header::HOST, host);
         }
-        tokio::time::timeout(ANSWER_TIMEOUT, skiff_http::send_once(stream, request))
+        tokio::time::timeout(RESPONSE_HEADERS_TIMEOUT, skiff_http::send_once(stream, request))
             .await
             .map_err(|_| unreachable("request", &"no answer in time"))?
             .map_err(|error| unreachable("request", &error))
@@ -140,18 +140,18 @@ impl Agent {
             .header(header::UPGRADE, "tcp")
             .body(Body::empty())
             .map_err(internal)?;
-        self.upgrade(tls, request).await
+        self.send_upgrade_request(tls, request).await
     }
 
     /// Sends a request for an upgrade, and returns the connection.
-    pub(super) async fn upgrade(
+    pub(super) async fn send_upgrade_request(
         &self,
         tls: &Arc<rustls::ClientConfig>,
         request: Request<Body>,
     ) -> Result<TokioIo<hyper::upgrade::Upgraded>, ApiError> {
         let mut response = self.send(tls, request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(super::error_of(response).await);
+            return Err(super::agent_response_to_error(response).await);
         }
         let upgraded = hyper::upgrade::on(&mut response).await;
         upgraded.map(TokioIo::new).map_err(internal)
@@ -170,29 +170,29 @@ impl Agent {
 }
 
 /// The address of a node's agent, from the Node's status.
-fn address(node: &Value) -> Option<SocketAddr> {
+fn agent_address(node: &Value) -> Option<SocketAddr> {
     let addresses = node["status"]["addresses"].as_array()?;
-    let find = |kind: &str| {
-        let mut found = addresses.iter().filter(|address| address["type"] == kind);
-        found.find_map(|address| address["address"].as_str()?.parse().ok())
+    let find_ip = |kind: &str| {
+        let mut matching = addresses.iter().filter(|address| address["type"] == kind);
+        matching.find_map(|address| address["address"].as_str()?.parse().ok())
     };
-    let ip = find("InternalIP").or_else(|| find("ExternalIP"))?;
+    let ip = find_ip("InternalIP").or_else(|| find_ip("ExternalIP"))?;
     let port = node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
     let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0);
-    Some(SocketAddr::new(ip, port.unwrap_or(DEFAULT_PORT)))
+    Some(SocketAddr::new(ip, port.unwrap_or(DEFAULT_AGENT_PORT)))
 }
 
 /// Whether a client requests an upgrade.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
     let connection = headers.get_all(header::CONNECTION).iter();
-    let asks = connection
+    let has_upgrade_token = connection
         .filter_map(|value| value.to_str().ok())
         .any(|value| value.split(',').any(|token| token.trim().eq_ignore_ascii_case("upgrade")));
-    asks && headers.contains_key(header::UPGRADE)
+    has_upgrade_token && headers.contains_key(header::UPGRADE)
 }
 
 /// The request for the agent, with the client's upgrade headers.
-pub(super) fn upgrade_request(
+pub(super) fn build_upgrade_request(
     request: &Request<Body>,
     path: &str,
 ) -> Result<Request<Body>, ApiError> {
@@ -201,23 +201,23 @@ pub(super) fn upgrade_request(
     let mut forwarded = Request::new(Body::empty());
     *forwarded.method_mut() = request.method().clone();
     *forwarded.uri_mut() = uri;
-    *forwarded.headers_mut() = upgrade_headers(request.headers());
+    *forwarded.headers_mut() = copy_upgrade_headers(request.headers());
     Ok(forwarded)
 }
 
 /// The headers that belong to an upgrade.
-pub(super) fn upgrade_headers(headers: &HeaderMap) -> HeaderMap {
-    let mut kept = HeaderMap::new();
+pub(super) fn copy_upgrade_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut copied = HeaderMap::new();
     for name in UPGRADE_HEADERS.iter().chain([&ACCEPTED_VERSIONS]) {
         for value in headers.get_all(name) {
-            kept.append(name.clone(), value.clone());
+            copied.append(name.clone(), value.clone());
         }
     }
-    kept
+    copied
 }
 
 /// Copies bytes between client and agent until one of them closes.
-pub(super) async fn tunnel(
+pub(super) async fn run_tunnel(
     client: hyper::upgrade::OnUpgrade,
     agent: hyper::upgrade::OnUpgrade,
     is_framed: bool,
@@ -231,7 +231,7 @@ pub(super) async fn tunnel(
         client = Box::new(skiff_websocket::Framed::new(client));
     }
     let mut agent = TokioIo::new(agent);
-    skiff_client::tunnel(client, &mut agent, BUFFER).await;
+    skiff_client::tunnel(client, &mut agent, TUNNEL_BUFFER_BYTES).await;
     if is_framed {
         // The end of an upload may still be in this socket. The agent closes once it has that.
         let _ = tokio::time::timeout(UPLOAD_TIMEOUT, skiff_websocket::linger(agent)).await;
@@ -252,12 +252,18 @@ mod tests {
                 "daemonEndpoints": { "kubeletEndpoint": { "Port": port } },
             } })
         };
-        let at = |text: &str| Some(text.parse().unwrap());
-        assert_eq!(address(&node("InternalIP", json!(1234))), at("192.0.2.1:1234"));
-        assert_eq!(address(&node("InternalIP", Value::Null)), at("192.0.2.1:10250"));
-        assert_eq!(address(&node("ExternalIP", json!(0))), at("192.0.2.1:10250"));
-        assert_eq!(address(&node("Hostname", json!(1))), None);
-        assert_eq!(address(&json!({})), None);
+        let socket_address = |text: &str| Some(text.parse().unwrap());
+        assert_eq!(
+            agent_address(&node("InternalIP", json!(1234))),
+            socket_address("192.0.2.1:1234")
+        );
+        assert_eq!(
+            agent_address(&node("InternalIP", Value::Null)),
+            socket_address("192.0.2.1:10250")
+        );
+        assert_eq!(agent_address(&node("ExternalIP", json!(0))), socket_address("192.0.2.1:10250"));
+        assert_eq!(agent_address(&node("Hostname", json!(1))), None);
+        assert_eq!(agent_address(&json!({})), None);
     }
 
     #[test]
@@ -274,9 +280,9 @@ mod tests {
             headers.append(name, value.parse().unwrap());
         }
         assert!(is_upgrade(&headers));
-        let kept = upgrade_headers(&headers);
-        assert_eq!(kept.len(), 3);
-        assert!(!kept.contains_key("authorization"));
+        let copied = copy_upgrade_headers(&headers);
+        assert_eq!(copied.len(), 3);
+        assert!(!copied.contains_key("authorization"));
         headers.remove("upgrade");
         assert!(!is_upgrade(&headers));
     }

@@ -12,7 +12,7 @@ use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
 /// Attributes whose value is one URL.
-const URLS: [&str; 14] = [
+const URL_ATTRIBUTES: [&str; 14] = [
     "action",
     "background",
     "cite",
@@ -30,24 +30,25 @@ const URLS: [&str; 14] = [
 ];
 
 /// Greatest length of a tag in bytes; a longer one is forwarded unchanged.
-const MAX_TAG: usize = 64 << 10;
+const MAX_TAG_BYTES: usize = 64 << 10;
 
 /// Rewrites the target of a redirect, and removes the length and ETag of a page that
 /// will be rewritten.
 pub(super) fn rewrite_headers(headers: &mut HeaderMap, prefix: &str, hosts: &[&str]) {
     let location = headers.get(header::LOCATION).and_then(|value| value.to_str().ok());
-    let rewritten = location.and_then(|location| redirected(location, prefix, hosts));
+    let rewritten =
+        location.and_then(|location| rewrite_redirect_location(location, prefix, hosts));
     if let Some(value) = rewritten.and_then(|text| HeaderValue::from_str(&text).ok()) {
         headers.insert(header::LOCATION, value);
     }
-    if is_page(headers) {
+    if is_uncompressed_html(headers) {
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::ETAG);
     }
 }
 
 /// Whether a response is uncompressed HTML.
-pub(super) fn is_page(headers: &HeaderMap) -> bool {
+pub(super) fn is_uncompressed_html(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let kind = kind.and_then(|kind| kind.split(';').next()).unwrap_or_default();
     kind.trim().eq_ignore_ascii_case("text/html") && !headers.contains_key(header::CONTENT_ENCODING)
@@ -56,16 +57,16 @@ pub(super) fn is_page(headers: &HeaderMap) -> bool {
 /// Rewrites the links of a page.
 pub(super) fn rewrite_body(body: Body, prefix: String) -> Body {
     let pieces = body.into_data_stream().map(Some).chain(futures::stream::iter([None]));
-    let mut rewriter = Rewriter { prefix, state: State::Text, pending: Vec::new() };
+    let mut rewriter = LinkRewriter { prefix, state: ParserState::Text, pending: Vec::new() };
     Body::from_stream(pieces.map(move |piece| match piece {
-        Some(piece) => piece.map(|piece| Bytes::from(rewriter.feed(&piece))),
+        Some(piece) => piece.map(|piece| Bytes::from(rewriter.rewrite_chunk(&piece))),
         None => Ok(Bytes::from(std::mem::take(&mut rewriter.pending))),
     }))
 }
 
 /// The target of a redirect, as a path through the proxy; `None` for other servers.
-fn redirected(location: &str, prefix: &str, hosts: &[&str]) -> Option<String> {
-    if let Some(path) = from_root(location.as_bytes()) {
+fn rewrite_redirect_location(location: &str, prefix: &str, hosts: &[&str]) -> Option<String> {
+    if let Some(path) = as_absolute_path(location.as_bytes()) {
         return (!path.starts_with(prefix.as_bytes())).then(|| format!("{prefix}{location}"));
     }
     let uri: Uri = location.parse().ok()?;
@@ -75,79 +76,77 @@ fn redirected(location: &str, prefix: &str, hosts: &[&str]) -> Option<String> {
 }
 
 /// The value, if it is an absolute path on the same server.
-fn from_root(value: &[u8]) -> Option<&[u8]> {
+fn as_absolute_path(value: &[u8]) -> Option<&[u8]> {
     (value.starts_with(b"/") && !value.starts_with(b"//")).then_some(value)
 }
 
 /// Context of the next byte.
-enum State {
+enum ParserState {
     Text,
     Comment,
     /// An element without HTML inside, up to this end tag.
     Raw(&'static str),
 }
 
-struct Rewriter {
+struct LinkRewriter {
     prefix: String,
-    state: State,
+    state: ParserState,
     /// An incomplete tag at the end of the last piece.
     pending: Vec<u8>,
 }
 
-impl Rewriter {
+impl LinkRewriter {
     /// Takes a piece of the page. Returns the rewritten part that is complete.
-    fn feed(&mut self, piece: &[u8]) -> Vec<u8> {
+    fn rewrite_chunk(&mut self, chunk: &[u8]) -> Vec<u8> {
         let mut input = std::mem::take(&mut self.pending);
-        input.extend_from_slice(piece);
+        input.extend_from_slice(chunk);
         let mut out = Vec::with_capacity(input.len());
-        let mut rest = &input[..];
+        let mut remaining = &input[..];
         loop {
-            let taken = match self.state {
-                State::Text => self.text(rest, &mut out),
-                State::Comment => self.skip_to(b"-->", rest, &mut out),
-                State::Raw(end) => self.skip_to(end.as_bytes(), rest, &mut out),
+            let consumed = match self.state {
+                ParserState::Text => self.consume_text_or_tag(remaining, &mut out),
+                ParserState::Comment => self.copy_until(b"-->", remaining, &mut out),
+                ParserState::Raw(end) => self.copy_until(end.as_bytes(), remaining, &mut out),
             };
-            rest = &rest[taken.unwrap_or_default()..];
-            if taken.is_none() {
-                break;
-            }
+            let Some(consumed) = consumed else { break };
+            remaining = &remaining[consumed..];
         }
-        self.pending = rest.to_vec();
+        self.pending = remaining.to_vec();
         out
     }
 
     /// Copies text, or rewrites a tag. Returns the number of bytes read; `None` if
     /// the tag is incomplete.
-    fn text(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+    fn consume_text_or_tag(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         if input.is_empty() {
             return None;
         }
-        let at = input.iter().position(|byte| *byte == b'<').unwrap_or(input.len());
-        if at > 0 {
-            out.extend_from_slice(&input[..at]);
-            return Some(at);
+        let text_length = input.iter().position(|byte| *byte == b'<').unwrap_or(input.len());
+        if text_length > 0 {
+            out.extend_from_slice(&input[..text_length]);
+            return Some(text_length);
         }
         if input.len() < 4 && b"<!--".starts_with(input) {
             return None;
         }
         if input.starts_with(b"<!--") {
-            self.state = State::Comment;
+            self.state = ParserState::Comment;
             out.extend_from_slice(&input[..4]);
             return Some(4);
         }
         let is_tag = input[1].is_ascii_alphabetic();
-        match end_of_tag(input).filter(|_| is_tag) {
+        match tag_length(input).filter(|_| is_tag) {
             Some(end) => {
                 let tag = &input[..end];
-                out.extend(self.tag(tag));
-                self.state = match name_of(tag).as_str() {
-                    "script" => State::Raw("</script"),
-                    "style" => State::Raw("</style"),
-                    _ => State::Text,
+                out.extend(self.rewrite_tag(tag));
+                self.state = match tag_name(tag).as_str() {
+                    "script" => ParserState::Raw("</script"),
+                    "style" => ParserState::Raw("</style"),
+                    _ => ParserState::Text,
                 };
                 Some(end)
             }
-            None if is_tag && input.len() < MAX_TAG => None,
+            None if is_tag && input.len() < MAX_TAG_BYTES => None,
             None => {
                 out.push(b'<');
                 Some(1)
@@ -156,96 +155,98 @@ impl Rewriter {
     }
 
     /// Copies everything up to `end`, and continues there with text.
-    fn skip_to(&mut self, end: &[u8], input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let found = input.windows(end.len()).position(|window| window.eq_ignore_ascii_case(end));
-        let Some(at) = found else {
+    fn copy_until(&mut self, end: &[u8], input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+        let position = input.windows(end.len()).position(|window| window.eq_ignore_ascii_case(end));
+        let Some(marker_start) = position else {
             // The next piece may complete `end`.
             let safe = input.len().saturating_sub(end.len() - 1);
             out.extend_from_slice(&input[..safe]);
             return (safe > 0).then_some(safe);
         };
-        out.extend_from_slice(&input[..at]);
-        self.state = State::Text;
-        Some(at)
+        out.extend_from_slice(&input[..marker_start]);
+        self.state = ParserState::Text;
+        Some(marker_start)
     }
 
     /// Rewrites the links of a complete tag.
-    fn tag(&self, tag: &[u8]) -> Vec<u8> {
+    fn rewrite_tag(&self, tag: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(tag.len() + self.prefix.len());
-        let mut at = 1 + name_of(tag).len();
-        out.extend_from_slice(&tag[..at]);
-        while at < tag.len() {
-            let start = at;
-            while at < tag.len() && !is_name(tag[at]) {
-                at += 1;
+        let mut position = 1 + tag_name(tag).len();
+        out.extend_from_slice(&tag[..position]);
+        while position < tag.len() {
+            let start = position;
+            while position < tag.len() && !is_name_byte(tag[position]) {
+                position += 1;
             }
-            let name = at;
-            while at < tag.len() && is_name(tag[at]) {
-                at += 1;
+            let name_start = position;
+            while position < tag.len() && is_name_byte(tag[position]) {
+                position += 1;
             }
-            let attribute = String::from_utf8_lossy(&tag[name..at]).to_ascii_lowercase();
-            let value = value_of(tag, at);
-            let begin = value.start;
-            out.extend_from_slice(&tag[start..begin]);
-            at = value.end;
+            let attribute =
+                String::from_utf8_lossy(&tag[name_start..position]).to_ascii_lowercase();
+            let value = attribute_value_range(tag, position);
+            let value_start = value.start;
+            out.extend_from_slice(&tag[start..value_start]);
+            position = value.end;
             let value = &tag[value];
-            let mine = from_root(value).filter(|path| !path.starts_with(self.prefix.as_bytes()));
-            if mine.is_some() && URLS.contains(&attribute.as_str()) {
+            let needs_prefix = as_absolute_path(value)
+                .is_some_and(|path| !path.starts_with(self.prefix.as_bytes()));
+            if needs_prefix && URL_ATTRIBUTES.contains(&attribute.as_str()) {
                 out.extend_from_slice(self.prefix.as_bytes());
             }
             out.extend_from_slice(value);
-            if at == start {
-                out.push(tag[at]);
-                at += 1;
+            if position == start {
+                out.push(tag[position]);
+                position += 1;
             }
         }
         out
     }
 }
 
-fn is_name(byte: u8) -> bool {
+fn is_name_byte(byte: u8) -> bool {
     !byte.is_ascii_whitespace() && !matches!(byte, b'"' | b'\'' | b'>' | b'/' | b'=')
 }
 
 /// The tag's name in lower case.
-fn name_of(tag: &[u8]) -> String {
-    let name = tag[1..].iter().take_while(|byte| is_name(**byte));
+fn tag_name(tag: &[u8]) -> String {
+    let name = tag[1..].iter().take_while(|byte| is_name_byte(**byte));
     name.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
 
-/// The range of an attribute's value without quotes. `at` is the end of its name.
-fn value_of(tag: &[u8], mut at: usize) -> std::ops::Range<usize> {
-    let blank = |at: usize| tag.get(at).is_some_and(u8::is_ascii_whitespace);
-    let end = at;
-    while blank(at) {
-        at += 1;
+/// The range of an attribute's value without quotes. `position` is the end of its name.
+fn attribute_value_range(tag: &[u8], mut position: usize) -> std::ops::Range<usize> {
+    let is_blank = |index: usize| tag.get(index).is_some_and(u8::is_ascii_whitespace);
+    let name_end = position;
+    while is_blank(position) {
+        position += 1;
     }
-    if tag.get(at) != Some(&b'=') {
-        return end..end;
+    if tag.get(position) != Some(&b'=') {
+        return name_end..name_end;
     }
-    at += 1;
-    while blank(at) {
-        at += 1;
+    position += 1;
+    while is_blank(position) {
+        position += 1;
     }
-    let quote = tag.get(at).copied().filter(|byte| matches!(byte, b'"' | b'\''));
-    let start = if quote.is_some() { at + 1 } else { at };
-    let ends = |byte: &u8| match quote {
+    let quote = tag.get(position).copied().filter(|byte| matches!(byte, b'"' | b'\''));
+    let start = if quote.is_some() { position + 1 } else { position };
+    let is_end_of_value = |byte: &u8| match quote {
         Some(quote) => *byte == quote,
         None => byte.is_ascii_whitespace() || *byte == b'>',
     };
     let rest = tag.get(start..).unwrap_or_default();
-    start..start + rest.iter().position(ends).unwrap_or(rest.len())
+    start..start + rest.iter().position(is_end_of_value).unwrap_or(rest.len())
 }
 
 /// The length of the tag at the start of `input`. A `>` in quotes does not end it.
-fn end_of_tag(input: &[u8]) -> Option<usize> {
+fn tag_length(input: &[u8]) -> Option<usize> {
     let mut quote = None;
-    for (at, byte) in input.iter().enumerate() {
+    for (index, byte) in input.iter().enumerate() {
         match quote {
             Some(open) if *byte == open => quote = None,
             Some(_) => {}
             None if matches!(byte, b'"' | b'\'') => quote = Some(*byte),
-            None if *byte == b'>' => return Some(at + 1),
+            None if *byte == b'>' => return Some(index + 1),
             None => {}
         }
     }
@@ -257,12 +258,12 @@ mod tests {
     use super::*;
 
     /// Rewrites a page that arrives in pieces of `size` bytes.
-    fn page(text: &str, size: usize) -> String {
+    fn rewrite_in_pieces(text: &str, size: usize) -> String {
         let mut rewriter =
-            Rewriter { prefix: "/p".into(), state: State::Text, pending: Vec::new() };
+            LinkRewriter { prefix: "/p".into(), state: ParserState::Text, pending: Vec::new() };
         let mut out = Vec::new();
         for piece in text.as_bytes().chunks(size) {
-            out.extend(rewriter.feed(piece));
+            out.extend(rewriter.rewrite_chunk(piece));
         }
         out.extend(rewriter.pending);
         String::from_utf8(out).unwrap()
@@ -286,7 +287,7 @@ mod tests {
                 "<script src='/p/s'>if (a<b) '<a href=\"/x\">'</script><a href=/p/y>",
             ),
         ];
-        let kept = [
+        let unchanged = [
             r#"<a href="x"><a href="//other/x"><a href="http://other/x"><a href="/p/x">"#,
             "<!-- <a href=\"/x\"> -->",
             "1 < 2 && 3 > 2 <",
@@ -294,10 +295,10 @@ mod tests {
             "<a =\"/x\" / \" >",
             "<!doctype html><!-",
         ];
-        let kept = kept.iter().map(|text| (*text, *text));
-        for (text, expected) in cases.into_iter().chain(kept) {
+        let unchanged = unchanged.iter().map(|text| (*text, *text));
+        for (text, expected) in cases.into_iter().chain(unchanged) {
             for size in [1, 3, 1000] {
-                assert_eq!(page(text, size), expected, "in pieces of {size}");
+                assert_eq!(rewrite_in_pieces(text, size), expected, "in pieces of {size}");
             }
         }
     }
@@ -316,7 +317,11 @@ mod tests {
             ("http://other/x", None),
         ];
         for (location, expected) in cases {
-            assert_eq!(redirected(location, "/p", &hosts).as_deref(), expected, "{location}");
+            assert_eq!(
+                rewrite_redirect_location(location, "/p", &hosts).as_deref(),
+                expected,
+                "{location}"
+            );
         }
     }
 
@@ -339,7 +344,7 @@ mod tests {
         ] {
             let mut headers = headers(kind, encoding);
             rewrite_headers(&mut headers, "/p", &[]);
-            assert_eq!(is_page(&headers), expected, "{kind}");
+            assert_eq!(is_uncompressed_html(&headers), expected, "{kind}");
             assert_eq!(headers.contains_key(header::CONTENT_LENGTH), !expected, "{kind}");
         }
     }

@@ -15,16 +15,16 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use super::agent_connection::{Agent, BUFFER};
+use super::agent_connection::{Agent, TUNNEL_BUFFER_BYTES};
 use crate::error::{ApiError, internal};
 
-const DATA: u8 = 0;
-const ERROR: u8 = 1;
+const DATA_CHANNEL: u8 = 0;
+const ERROR_CHANNEL: u8 = 1;
 
 /// Marks a proxy request whose user may forward ports in its namespace. No other may reach
 /// the ports that a pod has opened only for itself.
 #[derive(Clone, Copy)]
-pub(crate) struct MayForward;
+pub(crate) struct MayForwardPorts;
 
 /// Connects to a port of a pod on the kubelet's node.
 pub(super) async fn dial_pod(
@@ -34,7 +34,7 @@ pub(super) async fn dial_pod(
     pod: &str,
     port: u16,
 ) -> Result<DuplexStream, ApiError> {
-    let path = super::target::join(["portForward", namespace, pod]);
+    let path = super::target::join_path_segments(["portForward", namespace, pod]);
     let request = http::Request::get(format!("{path}?port={port}"))
         .header(http::header::CONNECTION, "Upgrade")
         .header(http::header::UPGRADE, "websocket")
@@ -43,33 +43,40 @@ pub(super) async fn dial_pod(
         .header(http::header::SEC_WEBSOCKET_PROTOCOL, "v4.channel.k8s.io")
         .body(Body::empty())
         .map_err(internal)?;
-    let upgraded = kubelet.upgrade(tls, request).await?;
+    let upgraded = kubelet.send_upgrade_request(tls, request).await?;
     let socket = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await;
-    let (near, far) = tokio::io::duplex(BUFFER);
+    let (caller_end, relay_end) = tokio::io::duplex(TUNNEL_BUFFER_BYTES);
     // The task ends when the caller drops its side.
-    tokio::spawn(guard(Work::Connection, || "a tunnel to a kubelet".into(), relay(socket, far)));
-    Ok(near)
+    tokio::spawn(guard(
+        Work::Connection,
+        || "a tunnel to a kubelet".into(),
+        relay_port_forward(socket, relay_end),
+    ));
+    Ok(caller_end)
 }
 
 /// Copies bytes until one side closes. The protocol cannot close one direction.
-async fn relay(socket: WebSocketStream<impl Stream>, caller: DuplexStream) -> Result<(), Error> {
+async fn relay_port_forward(
+    socket: WebSocketStream<impl Stream>,
+    caller: DuplexStream,
+) -> Result<(), Error> {
     let (mut to_pod, from_pod) = socket.split();
     let (mut from_caller, mut to_caller) = tokio::io::split(caller);
-    let there = async {
-        let mut message = vec![DATA; BUFFER];
+    let send_to_pod = async {
+        let mut message = vec![DATA_CHANNEL; TUNNEL_BUFFER_BYTES];
         while let length @ 1.. = from_caller.read(&mut message[1..]).await? {
             to_pod.send(Message::binary(message[..=length].to_vec())).await?;
         }
         to_pod.close().await
     };
-    let back = async {
+    let receive_from_pod = async {
         // Each of the two channels first repeats the port.
         let mut messages = from_pod.skip(2);
         while let Some(message) = messages.next().await {
             let Message::Binary(bytes) = message? else { continue };
             match &bytes[..] {
-                [DATA, data @ ..] => to_caller.write_all(data).await?,
-                [ERROR, text @ ..] => {
+                [DATA_CHANNEL, data @ ..] => to_caller.write_all(data).await?,
+                [ERROR_CHANNEL, text @ ..] => {
                     tracing::info!(error = %text.escape_ascii(), "a kubelet cannot reach its pod");
                     break;
                 }
@@ -80,8 +87,8 @@ async fn relay(socket: WebSocketStream<impl Stream>, caller: DuplexStream) -> Re
     };
     tokio::select! {
         // After a failed write, the pod's answer may still be under way.
-        Ok(()) = there => Ok(()),
-        ended = back => ended,
+        Ok(()) = send_to_pod => Ok(()),
+        ended = receive_from_pod => ended,
     }
 }
 
@@ -91,17 +98,20 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_data_channel_reaches_the_caller() {
-        let (ours, theirs) = tokio::io::duplex(999);
-        let (mut near, far) = tokio::io::duplex(999);
-        let mut kubelet = WebSocketStream::from_raw_socket(theirs, Role::Server, None).await;
-        tokio::spawn(relay(WebSocketStream::from_raw_socket(ours, Role::Client, None).await, far));
-        near.write_all(b"ping").await.unwrap();
+        let (client_end, kubelet_end) = tokio::io::duplex(999);
+        let (mut caller_end, relay_end) = tokio::io::duplex(999);
+        let mut kubelet = WebSocketStream::from_raw_socket(kubelet_end, Role::Server, None).await;
+        tokio::spawn(relay_port_forward(
+            WebSocketStream::from_raw_socket(client_end, Role::Client, None).await,
+            relay_end,
+        ));
+        caller_end.write_all(b"ping").await.unwrap();
         assert_eq!(kubelet.next().await.unwrap().unwrap().into_data(), "\0ping");
         for message in ["\0P\0", "\x01P\0", "\0po", "\0ng", "\x01reset"] {
             kubelet.send(Message::binary(message)).await.unwrap();
         }
-        let mut answer = String::new();
-        near.read_to_string(&mut answer).await.unwrap();
-        assert_eq!(answer, "pong");
+        let mut response = String::new();
+        caller_end.read_to_string(&mut response).await.unwrap();
+        assert_eq!(response, "pong");
     }
 }

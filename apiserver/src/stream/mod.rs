@@ -27,12 +27,12 @@ use crate::request::info::RequestInfo;
 use crate::stored::Objects;
 use agent_connection::Agent;
 pub(crate) use agent_connection::is_upgrade;
-pub(crate) use kubelet::MayForward;
+pub(crate) use kubelet::MayForwardPorts;
 use target::LogQuery;
-pub(crate) use target::node_of;
+pub(crate) use target::node_of_pod;
 
 /// Greatest length of an agent's error message in bytes.
-const MAX_ERROR: usize = 16 << 10;
+const MAX_ERROR_BYTES: usize = 16 << 10;
 
 /// Connects clients to agents.
 pub struct Streams {
@@ -69,13 +69,13 @@ impl Streams {
         request: Request<Body>,
     ) -> Result<Response<Body>, ApiError> {
         match (info.resource.as_str(), info.subresource.as_str()) {
-            ("pods", "log") => self.log(info, object, request).await,
+            ("pods", "log") => self.serve_log(info, object, request).await,
             ("pods", "exec" | "attach" | "portforward") => {
-                self.upgrade(info, object, request).await
+                self.serve_interactive_stream(info, object, request).await
             }
-            (_, "proxy") => match proxy::with_slash(info, &request) {
+            (_, "proxy") => match proxy::redirect_to_trailing_slash(info, &request) {
                 Some(redirect) => Ok(redirect),
-                None => self.proxy(info, object, request).await,
+                None => self.serve_proxy(info, object, request).await,
             },
             _ => Err(ApiError::no_such_resource()),
         }
@@ -87,12 +87,12 @@ impl Streams {
         node: &str,
         path: &str,
     ) -> Result<Response<hyper::body::Incoming>, ApiError> {
-        let agent = Agent::of(&self.objects, node)?;
+        let agent = Agent::for_node(&self.objects, node)?;
         let request = Request::builder().uri(path).body(Body::empty()).map_err(internal)?;
         let response = agent.send(&self.tls, request).await?;
         match response.status() {
             StatusCode::OK => Ok(response),
-            _ => Err(error_of(response).await),
+            _ => Err(agent_response_to_error(response).await),
         }
     }
 
@@ -104,25 +104,25 @@ impl Streams {
         pod: &str,
         port: u16,
     ) -> Result<Box<dyn skiff_http::Stream>, ApiError> {
-        let agent = Agent::of(&self.objects, node)?;
+        let agent = Agent::for_node(&self.objects, node)?;
         Ok(Box::new(agent.dial_pod(&self.tls, namespace, pod, port).await?))
     }
 
-    async fn log(
+    async fn serve_log(
         &self,
         info: &RequestInfo,
         pod: &Value,
         request: Request<Body>,
     ) -> Result<Response<Body>, ApiError> {
-        let query = LogQuery::read(request.uri().query().unwrap_or_default(), &info.name)?;
-        let container = target::container(pod, query.container.as_deref())?;
+        let query = LogQuery::parse(request.uri().query().unwrap_or_default(), &info.name)?;
+        let container = target::select_container(pod, query.container.as_deref())?;
         // A pod without a node has no logs yet.
-        let Some(node) = node_of(pod) else { return Ok(Response::new(Body::empty())) };
-        let agent = Agent::of(&self.objects, node)?;
-        let path = target::path("containerLogs", info, Some(&container));
-        let path = format!("{path}?{}", query.forwarded());
+        let Some(node) = node_of_pod(pod) else { return Ok(Response::new(Body::empty())) };
+        let agent = Agent::for_node(&self.objects, node)?;
+        let path = target::agent_path("containerLogs", info, Some(&container));
+        let path = format!("{path}?{}", query.to_agent_query());
         if agent_connection::is_upgrade(request.headers()) {
-            return self.tunnel(&agent, request, &path).await;
+            return self.open_tunnel(&agent, request, &path).await;
         }
         let request = Request::builder()
             .method(Method::GET)
@@ -133,30 +133,34 @@ impl Streams {
         match response.status() {
             StatusCode::OK => {
                 let (parts, body) = response.into_parts();
-                let mut answer = Response::new(Body::new(body));
-                if let Some(kind) = parts.headers.get(http::header::CONTENT_TYPE) {
-                    answer.headers_mut().insert(http::header::CONTENT_TYPE, kind.clone());
+                let mut client_response = Response::new(Body::new(body));
+                if let Some(content_type) = parts.headers.get(http::header::CONTENT_TYPE) {
+                    client_response
+                        .headers_mut()
+                        .insert(http::header::CONTENT_TYPE, content_type.clone());
                 }
-                Ok(answer)
+                Ok(client_response)
             }
-            StatusCode::NOT_FOUND => {
-                Err(ApiError::bad_request(target::no_log(pod, &container, query.previous)))
-            }
-            _ => Err(error_of(response).await),
+            StatusCode::NOT_FOUND => Err(ApiError::bad_request(target::missing_log_message(
+                pod,
+                &container,
+                query.previous,
+            ))),
+            _ => Err(agent_response_to_error(response).await),
         }
     }
 
-    async fn proxy(
+    async fn serve_proxy(
         &self,
         info: &RequestInfo,
         object: &Value,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, ApiError> {
         if info.resource == "nodes" {
-            let agent = proxy::agent_of(&self.objects, info, object)?;
-            let path = proxy::path(info, request.uri());
+            let agent = proxy::agent_for_node_proxy(&self.objects, info, object)?;
+            let path = proxy::target_path_and_query(info, request.uri());
             return if agent_connection::is_upgrade(request.headers()) {
-                self.tunnel(&agent, request, &path).await
+                self.open_tunnel(&agent, request, &path).await
             } else {
                 agent.forward(&self.tls, request, &path).await
             };
@@ -164,14 +168,16 @@ impl Streams {
         let client = hyper::upgrade::on(&mut request);
         let uri = request.uri().clone();
         let host = request.headers().get(http::header::HOST).cloned();
-        let mut proxied = proxy::forward(&self.objects, &self.tls, info, object, request).await?;
+        let mut proxied =
+            proxy::forward_to_pod_or_service(&self.objects, &self.tls, info, object, request)
+                .await?;
         if proxied.response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(self.join(client, &mut proxied.response));
+            return Ok(self.join_upgraded_connections(client, &mut proxied.response));
         }
         Ok(proxied.into_response(info, &uri, host.as_ref().and_then(|host| host.to_str().ok())))
     }
 
-    async fn upgrade(
+    async fn serve_interactive_stream(
         &self,
         info: &RequestInfo,
         pod: &Value,
@@ -180,73 +186,77 @@ impl Streams {
         if !agent_connection::is_upgrade(request.headers()) {
             return Err(ApiError::bad_request("Upgrade request required"));
         }
-        let (name, query) = target::split_container(request.uri().query().unwrap_or_default());
+        let (name, query) =
+            target::split_container_from_query(request.uri().query().unwrap_or_default());
         let path = match info.subresource.as_str() {
-            "portforward" => target::path("portForward", info, None),
-            command => target::path(command, info, Some(&target::container(pod, name.as_deref())?)),
+            "portforward" => target::agent_path("portForward", info, None),
+            command => {
+                let container = target::select_container(pod, name.as_deref())?;
+                target::agent_path(command, info, Some(&container))
+            }
         };
-        let node = node_of(pod).ok_or_else(|| {
+        let node = node_of_pod(pod).ok_or_else(|| {
             ApiError::bad_request(format!("pod {} does not have a host assigned", info.name))
         })?;
-        let agent = Agent::of(&self.objects, node)?;
-        self.tunnel(&agent, request, &format!("{path}?{query}")).await
+        let agent = Agent::for_node(&self.objects, node)?;
+        self.open_tunnel(&agent, request, &format!("{path}?{query}")).await
     }
 
     /// Forwards an upgrade request to `path` on an agent, and then copies bytes.
-    async fn tunnel(
+    async fn open_tunnel(
         &self,
         agent: &Agent,
         mut request: Request<Body>,
         path: &str,
     ) -> Result<Response<Body>, ApiError> {
-        let forwarded = agent_connection::upgrade_request(&request, path)?;
+        let forwarded = agent_connection::build_upgrade_request(&request, path)?;
         let mut response = agent.send(&self.tls, forwarded).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            let mut error = error_of(response).await.into_response();
+            let mut error = agent_response_to_error(response).await.into_response();
             let close = http::HeaderValue::from_static("close");
             error.headers_mut().insert(http::header::CONNECTION, close);
             return Ok(error);
         }
         let is_framed = skiff_websocket::is_websocket(response.headers());
-        Ok(self.relay(hyper::upgrade::on(&mut request), &mut response, is_framed))
+        Ok(self.spawn_relay(hyper::upgrade::on(&mut request), &mut response, is_framed))
     }
 
     /// Copies bytes between a client and the server that accepted its upgrade.
-    pub(crate) fn join(
+    pub(crate) fn join_upgraded_connections(
         &self,
         client: hyper::upgrade::OnUpgrade,
         response: &mut Response<hyper::body::Incoming>,
     ) -> Response<Body> {
-        self.relay(client, response, false)
+        self.spawn_relay(client, response, false)
     }
 
-    fn relay(
+    fn spawn_relay(
         &self,
         client: hyper::upgrade::OnUpgrade,
         response: &mut Response<hyper::body::Incoming>,
         is_framed: bool,
     ) -> Response<Body> {
-        let other = hyper::upgrade::on(&mut *response);
+        let server = hyper::upgrade::on(&mut *response);
         let closing = self.closing.clone();
         let name = || "a tunnel to an agent".to_owned();
         self.tunnels.spawn(guard(Work::Connection, name, async move {
             tokio::select! {
                 () = closing.cancelled() => {}
-                () = agent_connection::tunnel(client, other, is_framed) => {}
+                () = agent_connection::run_tunnel(client, server, is_framed) => {}
             }
         }));
-        let mut answer = Response::new(Body::empty());
-        *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        *answer.headers_mut() = agent_connection::upgrade_headers(response.headers());
-        answer
+        let mut client_response = Response::new(Body::empty());
+        *client_response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+        *client_response.headers_mut() = agent_connection::copy_upgrade_headers(response.headers());
+        client_response
     }
 }
 
 /// Converts an agent's error response. Only its text is used; redirects are not
 /// followed.
-async fn error_of(response: Response<hyper::body::Incoming>) -> ApiError {
+async fn agent_response_to_error(response: Response<hyper::body::Incoming>) -> ApiError {
     let status = response.status();
-    let limited = http_body_util::Limited::new(response.into_body(), MAX_ERROR);
+    let limited = http_body_util::Limited::new(response.into_body(), MAX_ERROR_BYTES);
     let text = match limited.collect().await {
         Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
         Err(error) => format!("the agent answered {status} and then failed: {error}"),

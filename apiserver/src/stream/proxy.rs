@@ -23,7 +23,7 @@ use skiff_api::untyped::text;
 use skiff_http::Stream;
 use tokio::net::TcpStream;
 
-use super::{MayForward, agent_connection, html_links, kubelet};
+use super::{MayForwardPorts, agent_connection, html_links, kubelet};
 use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 use crate::stored::Objects;
@@ -32,7 +32,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Headers that are not forwarded: those of one connection, and the client's
 /// credentials for the API server.
-const DROPPED: [HeaderName; 9] = [
+const DROPPED_HEADERS: [HeaderName; 9] = [
     header::AUTHORIZATION,
     header::COOKIE,
     header::CONNECTION,
@@ -45,24 +45,24 @@ const DROPPED: [HeaderName; 9] = [
 ];
 
 /// The response of a proxied server, and the server's address.
-pub(super) struct Proxied {
+pub(super) struct ProxiedResponse {
     pub(super) response: Response<Incoming>,
     address: SocketAddr,
 }
 
 /// Splits a path after `proxy` into the proxy's own part and the path on the target
 /// server. Slashes and escapes stay as they are.
-fn split<'a>(info: &RequestInfo, path: &'a str) -> (&'a str, &'a str) {
+fn split_proxy_path<'a>(info: &RequestInfo, path: &'a str) -> (&'a str, &'a str) {
     // api, v1, the kind, its name, proxy; in a namespace two more.
-    let mut left = if info.namespace.is_empty() { 5 } else { 7 };
-    let mut inside = false;
-    for (at, byte) in path.bytes().enumerate() {
+    let mut segments_left = if info.namespace.is_empty() { 5 } else { 7 };
+    let mut is_in_segment = false;
+    for (index, byte) in path.bytes().enumerate() {
         match byte {
-            b'/' if inside && left == 0 => return path.split_at(at),
-            b'/' => inside = false,
-            _ if !inside => {
-                inside = true;
-                left -= 1;
+            b'/' if is_in_segment && segments_left == 0 => return path.split_at(index),
+            b'/' => is_in_segment = false,
+            _ if !is_in_segment => {
+                is_in_segment = true;
+                segments_left -= 1;
             }
             _ => {}
         }
@@ -71,36 +71,40 @@ fn split<'a>(info: &RequestInfo, path: &'a str) -> (&'a str, &'a str) {
 }
 
 /// Path and query for the target server.
-pub(super) fn path(info: &RequestInfo, uri: &Uri) -> String {
-    let (_, rest) = split(info, uri.path());
-    let rest = if rest.is_empty() { "/" } else { rest };
+pub(super) fn target_path_and_query(info: &RequestInfo, uri: &Uri) -> String {
+    let (_, target_path) = split_proxy_path(info, uri.path());
+    let target_path = if target_path.is_empty() { "/" } else { target_path };
     match uri.query() {
-        Some(query) => format!("{rest}?{query}"),
-        None => rest.to_owned(),
+        Some(query) => format!("{target_path}?{query}"),
+        None => target_path.to_owned(),
     }
 }
 
 /// Redirects a request without a slash after `proxy`, so that relative links of the
 /// page work.
-pub(super) fn with_slash(info: &RequestInfo, request: &Request<Body>) -> Option<Response<Body>> {
+pub(super) fn redirect_to_trailing_slash(
+    info: &RequestInfo,
+    request: &Request<Body>,
+) -> Option<Response<Body>> {
     let uri = request.uri();
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    if !reads
-        || !split(info, uri.path()).1.is_empty()
-        || agent_connection::is_upgrade(request.headers())
-    {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    if !is_read {
+        return None;
+    }
+    let (_, target_path) = split_proxy_path(info, uri.path());
+    if !target_path.is_empty() || agent_connection::is_upgrade(request.headers()) {
         return None;
     }
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    let to = HeaderValue::from_str(&format!("{}/{query}", uri.path())).ok()?;
+    let location = HeaderValue::from_str(&format!("{}/{query}", uri.path())).ok()?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    response.headers_mut().insert(header::LOCATION, to);
+    response.headers_mut().insert(header::LOCATION, location);
     Some(response)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct ProxyTarget {
     pub(crate) address: SocketAddr,
     /// Node and name of the pod at this address, if known.
     pub(crate) pod: Option<(String, String)>,
@@ -115,25 +119,25 @@ pub(crate) enum DialError {
     Direct(#[from] std::io::Error),
 }
 
-impl Target {
+impl ProxyTarget {
     /// Connects to the target, through the agent if it is a pod: a master may have no
     /// route into the pod network. Without `forwarding`, a kubelet's pod needs that route.
     pub(crate) async fn dial(
         &self,
         objects: &Objects,
-        agents: &Arc<rustls::ClientConfig>,
+        agent_tls: &Arc<rustls::ClientConfig>,
         namespace: &str,
-        forwarding: Option<MayForward>,
+        forwarding: Option<MayForwardPorts>,
     ) -> Result<Box<dyn Stream>, DialError> {
         if let Some((node, pod)) = &self.pod {
             let port = self.address.port();
-            let agent = agent_connection::Agent::of(objects, node)?;
+            let agent = agent_connection::Agent::for_node(objects, node)?;
             if !agent.is_kubelet {
-                let dialled = agent.dial_pod(agents, namespace, pod, port).await;
+                let dialled = agent.dial_pod(agent_tls, namespace, pod, port).await;
                 return Ok(Box::new(dialled?));
             }
             if forwarding.is_some() {
-                let dialled = kubelet::dial_pod(&agent, agents, namespace, pod, port).await;
+                let dialled = kubelet::dial_pod(&agent, agent_tls, namespace, pod, port).await;
                 return Ok(Box::new(dialled?));
             }
         }
@@ -144,23 +148,23 @@ impl Target {
 /// Forwards a request to a pod or to one endpoint of a service. Connections to pods
 /// go through the agents of their nodes, because a master may have no route into
 /// the pod network.
-pub(super) async fn forward(
+pub(super) async fn forward_to_pod_or_service(
     objects: &Objects,
-    agents: &Arc<rustls::ClientConfig>,
+    agent_tls: &Arc<rustls::ClientConfig>,
     info: &RequestInfo,
     object: &Value,
     request: Request<Body>,
-) -> Result<Proxied, ApiError> {
-    let asked = ProxyName::read(&info.name).ok_or_else(|| {
+) -> Result<ProxiedResponse, ApiError> {
+    let requested = SchemeAndPort::parse(&info.name).ok_or_else(|| {
         let kind = info.resource.trim_end_matches('s');
         let name = &info.name;
         ApiError::bad_request(format!("invalid {kind} request {name:?}"))
     })?;
     let target = match info.resource.as_str() {
-        "pods" => pod_target(object, asked.port),
+        "pods" => pod_target(object, requested.port),
         _ => {
             let slices = objects.list("discovery.k8s.io", "endpointslices", &info.namespace);
-            let targets = service_targets(&slices, object, asked.port);
+            let targets = service_targets(&slices, object, requested.port);
             // A random one spreads the load.
             targets.choose(&mut rand::rng()).cloned()
         }
@@ -176,10 +180,13 @@ pub(super) async fn forward(
         // that are open only on the master itself.
         return Err(ApiError::bad_request("address not allowed"));
     }
-    let upgrade = agent_connection::is_upgrade(request.headers());
-    let upgrade = upgrade.then(|| request.headers().get(header::UPGRADE).cloned()).flatten();
+    let upgrade = if agent_connection::is_upgrade(request.headers()) {
+        request.headers().get(header::UPGRADE).cloned()
+    } else {
+        None
+    };
     let uri = HeaderValue::from_str(request.uri().path()).ok();
-    let path = path(info, request.uri());
+    let path = target_path_and_query(info, request.uri());
     let forwarding = request.extensions().get().copied();
     let mut forwarded = forwarded_request(request, &path)?;
     let headers = forwarded.headers_mut();
@@ -193,27 +200,29 @@ pub(super) async fn forward(
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, upgrade);
     }
-    let failed = |error: &dyn std::fmt::Display| {
+    let dial_error = |error: &dyn std::fmt::Display| {
         ApiError::unavailable(format!("error trying to reach {address}: {error}"))
     };
     let dial = async {
-        let dialled = target.dial(objects, agents, &info.namespace, forwarding).await;
-        let stream = dialled.map_err(|error| failed(&error))?;
-        if !asked.tls {
+        let dialled = target.dial(objects, agent_tls, &info.namespace, forwarding).await;
+        let stream = dialled.map_err(|error| dial_error(&error))?;
+        if !requested.tls {
             return Ok(stream);
         }
         let name = ServerName::IpAddress(address.ip().into());
         let connected = skiff_http::connect_tls(skiff_http::unchecked(), name, stream).await;
-        connected.map(|stream| Box::new(stream) as Box<dyn Stream>).map_err(|error| failed(&error))
+        connected
+            .map(|stream| Box::new(stream) as Box<dyn Stream>)
+            .map_err(|error| dial_error(&error))
     };
     let stream =
-        tokio::time::timeout(DIAL_TIMEOUT, dial).await.map_err(|_| failed(&"timed out"))??;
+        tokio::time::timeout(DIAL_TIMEOUT, dial).await.map_err(|_| dial_error(&"timed out"))??;
     let response =
-        skiff_http::send_once(stream, forwarded).await.map_err(|error| failed(&error))?;
-    Ok(Proxied { response, address })
+        skiff_http::send_once(stream, forwarded).await.map_err(|error| dial_error(&error))?;
+    Ok(ProxiedResponse { response, address })
 }
 
-impl Proxied {
+impl ProxiedResponse {
     /// The response for the client, with links that lead through the proxy.
     pub(super) fn into_response(
         self,
@@ -221,12 +230,12 @@ impl Proxied {
         client: &Uri,
         host: Option<&str>,
     ) -> Response<Body> {
-        let prefix = split(info, client.path()).0;
+        let prefix = split_proxy_path(info, client.path()).0;
         let address = self.address.to_string();
         let mut response = forwarded_response(self.response);
         let hosts: Vec<&str> = [Some(address.as_str()), host].into_iter().flatten().collect();
         html_links::rewrite_headers(response.headers_mut(), prefix, &hosts);
-        if html_links::is_page(response.headers()) {
+        if html_links::is_uncompressed_html(response.headers()) {
             let prefix = prefix.to_owned();
             return response.map(|body| html_links::rewrite_body(body, prefix));
         }
@@ -256,15 +265,15 @@ pub(crate) fn forwarded_request(
         target.parse().map_err(|_| ApiError::bad_request("the path cannot be forwarded"))?;
     parts.version = http::Version::HTTP_11;
     parts.extensions = http::Extensions::new();
-    for name in &DROPPED {
+    for name in &DROPPED_HEADERS {
         parts.headers.remove(name);
     }
-    remove_headers(&mut parts.headers, "impersonate-");
+    remove_headers_with_prefix(&mut parts.headers, "impersonate-");
     Ok(Request::from_parts(parts, body))
 }
 
 /// Removes the headers whose names start with `prefix`.
-pub(crate) fn remove_headers(headers: &mut HeaderMap, prefix: &str) {
+pub(crate) fn remove_headers_with_prefix(headers: &mut HeaderMap, prefix: &str) {
     let names = headers.keys().filter(|name| name.as_str().starts_with(prefix));
     for name in Vec::from_iter(names.cloned()) {
         headers.remove(name);
@@ -282,15 +291,15 @@ pub(crate) fn forwarded_response(response: Response<Incoming>) -> Response<Body>
 }
 
 /// The target of a request for a node: its agent. Other ports are refused.
-pub(super) fn agent_of(
+pub(super) fn agent_for_node_proxy(
     objects: &Objects,
     info: &RequestInfo,
     node: &Value,
 ) -> Result<agent_connection::Agent, ApiError> {
-    let agent = agent_connection::Agent::of(objects, text(&node["metadata"]["name"]))?;
-    match ProxyName::read(&info.name) {
+    let agent = agent_connection::Agent::for_node(objects, text(&node["metadata"]["name"]))?;
+    match SchemeAndPort::parse(&info.name) {
         None => Err(ApiError::bad_request(format!("invalid node request {:?}", info.name))),
-        Some(ProxyName { port: Some(port), .. }) if port != agent.port().to_string() => {
+        Some(SchemeAndPort { port: Some(port), .. }) if port != agent.port().to_string() => {
             Err(ApiError::bad_request("address not allowed"))
         }
         Some(_) => Ok(agent),
@@ -299,14 +308,14 @@ pub(super) fn agent_of(
 
 /// Scheme and port from `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ProxyName<'a> {
+struct SchemeAndPort<'a> {
     tls: bool,
     port: Option<&'a str>,
 }
 
-impl<'a> ProxyName<'a> {
+impl<'a> SchemeAndPort<'a> {
     /// `None` for an unknown scheme.
-    fn read(name: &'a str) -> Option<Self> {
+    fn parse(name: &'a str) -> Option<Self> {
         let (scheme, port) = match *name.split(':').collect::<Vec<_>>() {
             [_] => ("", ""),
             [_, port] => ("", port),
@@ -322,7 +331,7 @@ impl<'a> ProxyName<'a> {
     }
 }
 
-fn pod_target(pod: &Value, port: Option<&str>) -> Option<Target> {
+fn pod_target(pod: &Value, port: Option<&str>) -> Option<ProxyTarget> {
     let ip = pod["status"]["podIP"].as_str()?.parse().ok()?;
     let mut ports = pod["spec"]["containers"]
         .as_array()?
@@ -331,13 +340,16 @@ fn pod_target(pod: &Value, port: Option<&str>) -> Option<Target> {
     let port = match port {
         Some(port) => match port.parse() {
             Ok(number) => number,
-            Err(_) => read_port(&ports.find(|one| one["name"] == port)?["containerPort"])?,
+            Err(_) => {
+                let named_port = ports.find(|declared| declared["name"] == port)?;
+                port_number(&named_port["containerPort"])?
+            }
         },
-        None => ports.next().and_then(|one| read_port(&one["containerPort"])).unwrap_or(80),
+        None => ports.next().and_then(|first| port_number(&first["containerPort"])).unwrap_or(80),
     };
-    let named = |value: &Value| value.as_str().map(str::to_owned);
-    let pod = named(&pod["spec"]["nodeName"]).zip(named(&pod["metadata"]["name"]));
-    Some(Target { address: SocketAddr::new(ip, port), pod })
+    let owned_string = |value: &Value| value.as_str().map(str::to_owned);
+    let pod = owned_string(&pod["spec"]["nodeName"]).zip(owned_string(&pod["metadata"]["name"]));
+    Some(ProxyTarget { address: SocketAddr::new(ip, port), pod })
 }
 
 /// The ready endpoints of a service. `slices` are the EndpointSlices of its
@@ -346,39 +358,42 @@ pub(crate) fn service_targets(
     slices: &[Value],
     service: &Value,
     port: Option<&str>,
-) -> Vec<Target> {
+) -> Vec<ProxyTarget> {
     let ports = service["spec"]["ports"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut ports = ports.iter();
-    let named = |port: &Value| text(&port["name"]).to_owned();
-    let wanted = ports.find(|one| match port {
+    let port_name = |port: &Value| text(&port["name"]).to_owned();
+    let wanted = ports.find(|service_port| match port {
         Some(port) => {
-            one["name"] == port || port.parse::<u64>().is_ok_and(|number| one["port"] == number)
+            service_port["name"] == port
+                || port.parse::<u64>().is_ok_and(|number| service_port["port"] == number)
         }
         // Services with several ports have names for all, so the request needs one.
-        None => named(one).is_empty(),
+        None => port_name(service_port).is_empty(),
     });
-    let Some(wanted) = wanted.map(named) else { return Vec::new() };
+    let Some(wanted) = wanted.map(port_name) else { return Vec::new() };
     let is_of_service = |slice: &&Value| {
         slice["metadata"]["labels"]["kubernetes.io/service-name"] == service["metadata"]["name"]
     };
     let targets = slices.iter().filter(is_of_service).filter_map(|slice| {
-        let port = slice["ports"].as_array()?.iter().find(|one| named(one) == wanted)?;
-        let port = read_port(&port["port"])?;
+        let port =
+            slice["ports"].as_array()?.iter().find(|slice_port| port_name(slice_port) == wanted)?;
+        let port = port_number(&port["port"])?;
         let ready = slice["endpoints"].as_array()?.iter();
         let ready = ready.filter(|endpoint| endpoint["conditions"]["ready"] != false);
         Some(ready.filter_map(move |endpoint| {
             let ip = endpoint["addresses"][0].as_str()?.parse().ok()?;
             // The pod is looked up in this namespace, whatever the slice contains.
             let pod = Some(&endpoint["targetRef"]).filter(|target| target["kind"] == "Pod");
-            let named = |value: &Value| value.as_str().map(str::to_owned);
-            let pod = named(&endpoint["nodeName"]).zip(pod.and_then(|pod| named(&pod["name"])));
-            Some(Target { address: SocketAddr::new(ip, port), pod })
+            let owned_string = |value: &Value| value.as_str().map(str::to_owned);
+            let pod = owned_string(&endpoint["nodeName"])
+                .zip(pod.and_then(|pod| owned_string(&pod["name"])));
+            Some(ProxyTarget { address: SocketAddr::new(ip, port), pod })
         }))
     });
     targets.flatten().collect()
 }
 
-fn read_port(port: &Value) -> Option<u16> {
+fn port_number(port: &Value) -> Option<u16> {
     u16::try_from(port.as_u64()?).ok()
 }
 
@@ -406,14 +421,18 @@ mod tests {
             ("http:p:99:1", None),
         ];
         for (name, expected) in cases {
-            let found = ProxyName::read(name).and_then(|asked| {
-                Some((asked.tls, pod_target(&pod, asked.port)?.address.to_string()))
+            let resolved = SchemeAndPort::parse(name).and_then(|requested| {
+                Some((requested.tls, pod_target(&pod, requested.port)?.address.to_string()))
             });
-            assert_eq!(found, expected.map(|(tls, at)| (tls, at.to_owned())), "{name}");
+            assert_eq!(
+                resolved,
+                expected.map(|(tls, address)| (tls, address.to_owned())),
+                "{name}"
+            );
         }
         assert_eq!(pod_target(&json!({ "status": {} }), None), None);
-        let found = pod_target(&pod, None).and_then(|target| target.pod);
-        assert_eq!(found, Some(("n".to_owned(), "p".to_owned())));
+        let node_and_pod = pod_target(&pod, None).and_then(|target| target.pod);
+        assert_eq!(node_and_pod, Some(("n".to_owned(), "p".to_owned())));
     }
 
     #[test]
@@ -424,16 +443,20 @@ mod tests {
             let labels = json!({"kubernetes.io/service-name": service});
             json!({"metadata": {"labels": labels}, "ports": port, "endpoints": endpoints})
         };
-        let at = |ip: &str, ready: bool| {
+        let endpoint = |ip: &str, ready: bool| {
             json!({"addresses": [ip], "conditions": {"ready": ready}, "nodeName": "n",
                    "targetRef": {"kind": "Pod", "name": ip}})
         };
         let web = json!([{"name": "", "port": 8080}, {"name": "admin", "port": 8081}]);
         let slices = [
-            slice("other", web.clone(), json!([at("10.0.0.9", true)])),
-            slice("s", json!([{"name": "else", "port": 1}]), json!([at("10.0.0.8", true)])),
-            slice("s", web.clone(), json!([at("10.0.0.1", false), at("10.0.0.2", true)])),
-            slice("s", web, json!([at("10.0.0.3", true), at("no address", true)])),
+            slice("other", web.clone(), json!([endpoint("10.0.0.9", true)])),
+            slice("s", json!([{"name": "else", "port": 1}]), json!([endpoint("10.0.0.8", true)])),
+            slice(
+                "s",
+                web.clone(),
+                json!([endpoint("10.0.0.1", false), endpoint("10.0.0.2", true)]),
+            ),
+            slice("s", web, json!([endpoint("10.0.0.3", true), endpoint("no address", true)])),
         ];
         let cases: [(Option<&str>, &[&str]); 5] = [
             (None, &["10.0.0.2:8080", "10.0.0.3:8080"]),
@@ -443,9 +466,10 @@ mod tests {
             (Some("82"), &[]),
         ];
         for (port, expected) in cases {
-            let found = service_targets(&slices, &service, port);
-            let found: Vec<_> = found.iter().map(|one| one.address.to_string()).collect();
-            assert_eq!(found, expected, "{port:?}");
+            let targets = service_targets(&slices, &service, port);
+            let addresses: Vec<_> =
+                targets.iter().map(|target| target.address.to_string()).collect();
+            assert_eq!(addresses, expected, "{port:?}");
         }
         let pod = service_targets(&slices, &service, None).remove(0).pod;
         assert_eq!(pod, Some(("n".to_owned(), "10.0.0.2".to_owned())));
@@ -469,24 +493,33 @@ mod tests {
         for (uri, rest, passed) in cases {
             let uri: Uri = uri.parse().unwrap();
             let info = RequestInfo::parse(&Method::GET, &uri);
-            assert_eq!((split(&info, uri.path()).1, path(&info, &uri).as_str()), (rest, passed));
+            assert_eq!(
+                (
+                    split_proxy_path(&info, uri.path()).1,
+                    target_path_and_query(&info, &uri).as_str()
+                ),
+                (rest, passed)
+            );
         }
     }
 
     #[test]
     fn missing_slashes_are_redirected() {
-        let to = |method: &str, uri: &str| {
+        let redirect_location = |method: &str, uri: &str| {
             let request = Request::builder().method(method).uri(uri).body(Body::empty()).unwrap();
             let info = RequestInfo::parse(request.method(), request.uri());
-            let response = with_slash(&info, &request)?;
+            let response = redirect_to_trailing_slash(&info, &request)?;
             assert_eq!(response.status(), StatusCode::MOVED_PERMANENTLY);
             Some(response.headers()[header::LOCATION].to_str().unwrap().to_owned())
         };
         let proxy = "/api/v1/namespaces/a/pods/p/proxy";
-        assert_eq!(to("GET", &format!("{proxy}?x=1")), Some(format!("{proxy}/?x=1")));
-        assert_eq!(to("HEAD", proxy), Some(format!("{proxy}/")));
-        assert_eq!(to("POST", proxy), None);
-        assert_eq!(to("GET", &format!("{proxy}/")), None);
+        assert_eq!(
+            redirect_location("GET", &format!("{proxy}?x=1")),
+            Some(format!("{proxy}/?x=1"))
+        );
+        assert_eq!(redirect_location("HEAD", proxy), Some(format!("{proxy}/")));
+        assert_eq!(redirect_location("POST", proxy), None);
+        assert_eq!(redirect_location("GET", &format!("{proxy}/")), None);
     }
 
     #[test]

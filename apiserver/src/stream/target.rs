@@ -9,32 +9,32 @@ use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 
 /// All characters that are not part of names.
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+const ESCAPED_IN_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
-const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
+const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
 /// The node that a pod is bound to.
-pub(crate) fn node_of(pod: &Value) -> Option<&str> {
+pub(crate) fn node_of_pod(pod: &Value) -> Option<&str> {
     pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty())
 }
 
 /// The agent's path of a command for the request's pod.
-pub(super) fn path(command: &str, info: &RequestInfo, container: Option<&str>) -> String {
-    join([command, &info.namespace, &info.name].into_iter().chain(container))
+pub(super) fn agent_path(command: &str, info: &RequestInfo, container: Option<&str>) -> String {
+    join_path_segments([command, &info.namespace, &info.name].into_iter().chain(container))
 }
 
 /// The path with these segments, each escaped.
-pub(super) fn join<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
+pub(super) fn join_path_segments<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     let mut path = String::new();
     for part in parts {
         path.push('/');
-        path.extend(utf8_percent_encode(part, SEGMENT));
+        path.extend(utf8_percent_encode(part, ESCAPED_IN_SEGMENT));
     }
     path
 }
 
 /// The container of a request: the named one, the annotated default or the only one.
-pub(super) fn container(pod: &Value, named: Option<&str>) -> Result<String, ApiError> {
+pub(super) fn select_container(pod: &Value, requested: Option<&str>) -> Result<String, ApiError> {
     let names = |list: &str| -> Vec<&str> {
         let containers = items(&pod["spec"][list]).iter();
         containers.filter_map(|container| container["name"].as_str()).collect()
@@ -43,15 +43,15 @@ pub(super) fn container(pod: &Value, named: Option<&str>) -> Result<String, ApiE
     let init = names("initContainers");
     let ephemeral = names("ephemeralContainers");
     let pod_name = text(&pod["metadata"]["name"]);
-    if let Some(name) = named.filter(|name| !name.is_empty()) {
-        let known = [&containers, &init, &ephemeral].iter().any(|list| list.contains(&name));
-        return if known {
+    if let Some(name) = requested.filter(|name| !name.is_empty()) {
+        let exists = [&containers, &init, &ephemeral].iter().any(|list| list.contains(&name));
+        return if exists {
             Ok(name.to_owned())
         } else {
             Err(ApiError::bad_request(format!("container {name} is not valid for pod {pod_name}")))
         };
     }
-    let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str();
+    let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER_ANNOTATION].as_str();
     match (containers.as_slice(), annotated) {
         ([only], _) => Ok((*only).to_owned()),
         (many, Some(name)) if many.contains(&name) => Ok(name.to_owned()),
@@ -74,9 +74,9 @@ pub(super) fn container(pod: &Value, named: Option<&str>) -> Result<String, ApiE
 
 /// Splits the query of an exec, attach or port forwarding into the container and all other
 /// options. These get the kubelet's names and values, which every agent knows too.
-pub(super) fn split_container(query: &str) -> (Option<String>, String) {
+pub(super) fn split_container_from_query(query: &str) -> (Option<String>, String) {
     let mut container = None;
-    let mut rest = form_urlencoded::Serializer::new(String::new());
+    let mut options = form_urlencoded::Serializer::new(String::new());
     for (key, value) in form_urlencoded::parse(query.as_bytes()) {
         let switch = if truthy(&value) { "1" } else { "0" };
         match &*key {
@@ -84,19 +84,19 @@ pub(super) fn split_container(query: &str) -> (Option<String>, String) {
                 container = Some(value.into_owned());
                 continue;
             }
-            "stdin" => rest.append_pair("input", switch),
-            "stdout" => rest.append_pair("output", switch),
-            "stderr" => rest.append_pair("error", switch),
-            "tty" => rest.append_pair("tty", switch),
-            "ports" => rest.append_pair("port", &value),
-            _ => rest.append_pair(&key, &value),
+            "stdin" => options.append_pair("input", switch),
+            "stdout" => options.append_pair("output", switch),
+            "stderr" => options.append_pair("error", switch),
+            "tty" => options.append_pair("tty", switch),
+            "ports" => options.append_pair("port", &value),
+            _ => options.append_pair(&key, &value),
         };
     }
-    (container, rest.finish())
+    (container, options.finish())
 }
 
 /// Explains a missing log from the pod's status.
-pub(super) fn no_log(pod: &Value, container: &str, previous: bool) -> String {
+pub(super) fn missing_log_message(pod: &Value, container: &str, previous: bool) -> String {
     let name = text(&pod["metadata"]["name"]);
     if previous {
         return format!("previous terminated container {container:?} in pod {name:?} not found");
@@ -133,11 +133,11 @@ pub(super) struct LogQuery {
 
 impl LogQuery {
     /// Reads and validates a query. The error contains all problems.
-    pub(super) fn read(query: &str, pod: &str) -> Result<Self, ApiError> {
-        let mut read = Self::default();
-        let mut broken = Vec::new();
-        let mut refuse = |field: &str, value: Value, reason, detail: &str| {
-            broken.push(FieldError {
+    pub(super) fn parse(query: &str, pod: &str) -> Result<Self, ApiError> {
+        let mut parsed = Self::default();
+        let mut errors = Vec::new();
+        let mut add_error = |field: &str, value: Value, reason, detail: &str| {
+            errors.push(FieldError {
                 field: field.to_owned(),
                 reason,
                 value,
@@ -153,46 +153,46 @@ impl LogQuery {
                     ApiError::bad_request(format!("{field}: {value:?} is not a number"))
                 })
             };
-            let mut at_least = |field: &'static str, least: i64, number: i64| {
-                if number < least {
-                    let detail = format!("must be greater than or equal to {least}");
-                    refuse(field, json!(number), FieldReason::Invalid, &detail);
+            let mut at_least = |field: &'static str, minimum: i64, number: i64| {
+                if number < minimum {
+                    let detail = format!("must be greater than or equal to {minimum}");
+                    add_error(field, json!(number), FieldReason::Invalid, &detail);
                 }
                 (field, number.to_string())
             };
             match &*key {
-                "container" => read.container = Some(value.into_owned()),
+                "container" => parsed.container = Some(value.into_owned()),
                 "previous" if flag() => {
-                    read.previous = true;
-                    read.pairs.push(("previous", "true".to_owned()));
+                    parsed.previous = true;
+                    parsed.pairs.push(("previous", "true".to_owned()));
                 }
-                "follow" if flag() => read.pairs.push(("follow", "true".to_owned())),
-                "timestamps" if flag() => read.pairs.push(("timestamps", "true".to_owned())),
+                "follow" if flag() => parsed.pairs.push(("follow", "true".to_owned())),
+                "timestamps" if flag() => parsed.pairs.push(("timestamps", "true".to_owned())),
                 "tailLines" => {
                     let number = number("tailLines")?;
-                    read.pairs.push(at_least("tailLines", 0, number));
+                    parsed.pairs.push(at_least("tailLines", 0, number));
                 }
                 "limitBytes" => {
                     let number = number("limitBytes")?;
-                    read.pairs.push(at_least("limitBytes", 1, number));
+                    parsed.pairs.push(at_least("limitBytes", 1, number));
                 }
                 "sinceSeconds" => {
                     let number = number("sinceSeconds")?;
                     since_seconds = true;
-                    read.pairs.push(at_least("sinceSeconds", 1, number));
+                    parsed.pairs.push(at_least("sinceSeconds", 1, number));
                 }
                 "sinceTime" => {
                     value.parse::<jiff::Timestamp>().map_err(|_| {
                         ApiError::bad_request(format!("sinceTime: {value:?} is not a time"))
                     })?;
                     since_time = true;
-                    read.pairs.push(("sinceTime", value.into_owned()));
+                    parsed.pairs.push(("sinceTime", value.into_owned()));
                 }
                 "stream" => match &*value {
                     "All" | "Stdout" | "Stderr" => {
-                        read.pairs.push(("stream", value.into_owned()));
+                        parsed.pairs.push(("stream", value.into_owned()));
                     }
-                    other => refuse(
+                    other => add_error(
                         "stream",
                         json!(other),
                         FieldReason::NotSupported,
@@ -204,22 +204,24 @@ impl LogQuery {
         }
         if since_seconds && since_time {
             let detail = "at most one of `sinceTime` or `sinceSeconds` may be specified";
-            refuse("", Value::Null, FieldReason::Forbidden, detail);
+            add_error("", Value::Null, FieldReason::Forbidden, detail);
         }
-        let asked = |name: &str| read.pairs.iter().find(|(key, _)| *key == name);
-        if asked("tailLines").is_some() && asked("stream").is_some_and(|(_, one)| one != "All") {
+        let find_parameter = |name: &str| parsed.pairs.iter().find(|(key, _)| *key == name);
+        if find_parameter("tailLines").is_some()
+            && find_parameter("stream").is_some_and(|(_, stream)| stream != "All")
+        {
             let detail = "`tailLines` and specific `stream` are mutually exclusive for now";
-            refuse("", Value::Null, FieldReason::Forbidden, detail);
+            add_error("", Value::Null, FieldReason::Forbidden, detail);
         }
-        if broken.is_empty() {
-            Ok(read)
+        if errors.is_empty() {
+            Ok(parsed)
         } else {
-            Err(ApiError::invalid("", "PodLogOptions", pod, broken))
+            Err(ApiError::invalid("", "PodLogOptions", pod, errors))
         }
     }
 
     /// The query for the agent.
-    pub(super) fn forwarded(&self) -> String {
+    pub(super) fn to_agent_query(&self) -> String {
         form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.pairs).finish()
     }
 }
@@ -228,7 +230,7 @@ impl LogQuery {
 mod tests {
     use super::*;
 
-    fn pod(containers: &[&str], init: &[&str]) -> Value {
+    fn pod_with_containers(containers: &[&str], init: &[&str]) -> Value {
         let list = |names: &[&str]| -> Vec<Value> {
             names.iter().map(|name| json!({ "name": name })).collect()
         };
@@ -240,34 +242,34 @@ mod tests {
 
     #[test]
     fn selects_the_named_default_or_only_container() {
-        let one = pod(&["a"], &["i"]);
-        let two = pod(&["a", "b"], &["i"]);
-        assert_eq!(container(&one, None).unwrap(), "a");
-        assert_eq!(container(&one, Some("i")).unwrap(), "i");
-        assert_eq!(container(&two, Some("b")).unwrap(), "b");
+        let single_container = pod_with_containers(&["a"], &["i"]);
+        let two_containers = pod_with_containers(&["a", "b"], &["i"]);
+        assert_eq!(select_container(&single_container, None).unwrap(), "a");
+        assert_eq!(select_container(&single_container, Some("i")).unwrap(), "i");
+        assert_eq!(select_container(&two_containers, Some("b")).unwrap(), "b");
         assert_eq!(
-            container(&two, Some("z")).unwrap_err().message,
+            select_container(&two_containers, Some("z")).unwrap_err().message,
             "container z is not valid for pod x"
         );
         assert_eq!(
-            container(&two, None).unwrap_err().message,
+            select_container(&two_containers, None).unwrap_err().message,
             "a container name must be specified for pod x, choose one of: [a b] or one of the init containers: [i]"
         );
-        let mut chosen = pod(&["a", "b"], &[]);
-        chosen["metadata"]["annotations"][DEFAULT_CONTAINER] = json!("b");
-        assert_eq!(container(&chosen, None).unwrap(), "b");
+        let mut chosen = pod_with_containers(&["a", "b"], &[]);
+        chosen["metadata"]["annotations"][DEFAULT_CONTAINER_ANNOTATION] = json!("b");
+        assert_eq!(select_container(&chosen, None).unwrap(), "b");
     }
 
     #[test]
     fn log_options_are_checked() {
         let good =
-            LogQuery::read("container=c&follow=true&tailLines=0&previous=false", "x").unwrap();
+            LogQuery::parse("container=c&follow=true&tailLines=0&previous=false", "x").unwrap();
         assert_eq!(good.container.as_deref(), Some("c"));
-        assert_eq!(good.forwarded(), "follow=true&tailLines=0");
+        assert_eq!(good.to_agent_query(), "follow=true&tailLines=0");
         // As Python's client writes them.
-        let python = LogQuery::read("follow=True&timestamps=True&previous=False", "x").unwrap();
+        let python = LogQuery::parse("follow=True&timestamps=True&previous=False", "x").unwrap();
         assert_eq!(
-            (python.forwarded(), python.previous),
+            (python.to_agent_query(), python.previous),
             ("follow=true&timestamps=true".to_owned(), false)
         );
         let cases = [
@@ -291,9 +293,9 @@ mod tests {
             ("sinceTime=yesterday", "sinceTime: \"yesterday\" is not a time"),
         ];
         for (query, message) in cases {
-            assert_eq!(LogQuery::read(query, "x").unwrap_err().message, message);
+            assert_eq!(LogQuery::parse(query, "x").unwrap_err().message, message);
         }
-        assert!(LogQuery::read("sinceSeconds=1&sinceTime=2026-01-01T00:00:00Z", "x").is_err());
+        assert!(LogQuery::parse("sinceSeconds=1&sinceTime=2026-01-01T00:00:00Z", "x").is_err());
     }
 
     #[test]
@@ -303,29 +305,30 @@ mod tests {
             name: "../x?y".to_owned(),
             ..RequestInfo::parse(&http::Method::GET, &"/".parse().unwrap())
         };
-        assert_eq!(path("exec", &info, Some("c")), "/exec/a/..%2Fx%3Fy/c");
+        assert_eq!(agent_path("exec", &info, Some("c")), "/exec/a/..%2Fx%3Fy/c");
     }
 
     #[test]
     fn splits_the_container_from_a_query() {
-        let (container, rest) = split_container("command=sh&container=c&command=a%26b&stdin=true");
+        let (container, options) =
+            split_container_from_query("command=sh&container=c&command=a%26b&stdin=true");
         assert_eq!(container.as_deref(), Some("c"));
-        assert_eq!(rest, "command=sh&command=a%26b&input=1");
-        let (_, rest) = split_container("stdout=True&stderr=false&tty=true&ports=80");
-        assert_eq!(rest, "output=1&error=0&tty=1&port=80");
+        assert_eq!(options, "command=sh&command=a%26b&input=1");
+        let (_, options) = split_container_from_query("stdout=True&stderr=false&tty=true&ports=80");
+        assert_eq!(options, "output=1&error=0&tty=1&port=80");
     }
 
     #[test]
     fn missing_logs_have_reasons() {
-        let mut pod = pod(&["c"], &[]);
+        let mut pod = pod_with_containers(&["c"], &[]);
         pod["status"]["containerStatuses"] =
             json!([{ "name": "c", "state": { "waiting": { "reason": "ContainerCreating" } } }]);
         assert_eq!(
-            no_log(&pod, "c", false),
+            missing_log_message(&pod, "c", false),
             "container \"c\" in pod \"x\" is waiting to start: ContainerCreating"
         );
         assert_eq!(
-            no_log(&pod, "c", true),
+            missing_log_message(&pod, "c", true),
             "previous terminated container \"c\" in pod \"x\" not found"
         );
     }

@@ -16,7 +16,7 @@ pub(crate) struct WatchSocket {
 }
 
 impl WatchSocket {
-    pub(crate) fn requested(parts: &mut Parts) -> Option<Self> {
+    pub(crate) fn from_request(parts: &mut Parts) -> Option<Self> {
         let upgrade = Upgrade::requested(parts)?;
         // A browser that offers subprotocols fails unless one is selected.
         let offered = tokens(&parts.headers, "sec-websocket-protocol").next();
@@ -34,6 +34,7 @@ impl WatchSocket {
             stream::iter(Vec::from_iter(lines.split_inclusive('\n').map(Message::text)))
         });
         let Self { upgrade, protocol } = self;
-        upgrade.accept(&protocol, MAX_MESSAGE_BYTES, |it| it.send_all(events.boxed()).boxed())
+        upgrade
+            .accept(&protocol, MAX_MESSAGE_BYTES, |socket| socket.send_all(events.boxed()).boxed())
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
 
-use super::{JSON, MAPS, PODS, get, send};
+use super::{JSON, MAPS, PODS, send_get, send_request};
 use crate::common::{configmap, pod, start_with};
 
 #[tokio::test]
@@ -20,10 +20,11 @@ async fn a_trace_reads_logs_as_its_user() {
     })
     .await;
     let mut pod = pod("p");
-    send(&server, "POST", PODS, JSON, pod.to_string().as_bytes()).await;
+    send_request(&server, "POST", PODS, JSON, pod.to_string().as_bytes()).await;
     let name = &pod["spec"]["containers"][0]["name"];
     pod["status"] = json!({"containerStatuses": [{"name": name, "state": {"running": {}}}]});
-    send(&server, "PUT", &format!("{PODS}/p/status"), JSON, pod.to_string().as_bytes()).await;
+    send_request(&server, "PUT", &format!("{PODS}/p/status"), JSON, pod.to_string().as_bytes())
+        .await;
     let ann = UserInfo::new("ann", ["system:masters"]);
     let path = "/skiff/trace?kind=Pod&namespace=default&name=p";
     server.send_as(ann, http::Method::GET, path, &[], "").await.expect(200);
@@ -58,20 +59,20 @@ rules:
     .await;
     let body = |object: Value| object.to_string().into_bytes();
     let secret = json!({"metadata": {"name": "s"}, "stringData": {"password": "hunter2"}});
-    send(&server, "POST", "/api/v1/namespaces/default/secrets", JSON, &body(secret)).await;
-    send(&server, "POST", MAPS, JSON, &body(configmap("m"))).await;
-    send(&server, "POST", PODS, JSON, &body(pod("p"))).await;
-    send(&server, "POST", PODS, JSON, &body(pod("p"))).await;
+    send_request(&server, "POST", "/api/v1/namespaces/default/secrets", JSON, &body(secret)).await;
+    send_request(&server, "POST", MAPS, JSON, &body(configmap("m"))).await;
+    send_request(&server, "POST", PODS, JSON, &body(pod("p"))).await;
+    send_request(&server, "POST", PODS, JSON, &body(pod("p"))).await;
     server.send_as(UserInfo::new("jane", []), http::Method::GET, PODS, &[], "").await.expect(403);
-    let silent =
+    let impersonate_unaudited_user =
         [("impersonate-user", "system:apiserver"), ("impersonate-group", "system:masters")];
-    server.send(http::Method::GET, PODS, &silent, "").await.expect(200);
-    get(&server, "/version").await;
-    get(&server, &format!("{MAPS}?watch=1&timeoutSeconds=1")).await;
+    server.send(http::Method::GET, PODS, &impersonate_unaudited_user, "").await.expect(200);
+    send_get(&server, "/version").await;
+    send_get(&server, &format!("{MAPS}?watch=1&timeoutSeconds=1")).await;
     let text = std::fs::read_to_string(&log).unwrap();
     assert!(!text.contains("hunter2"), "the policy excludes the data of Secrets");
     let events: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let brief: Vec<String> = events
+    let summaries: Vec<String> = events
         .iter()
         .filter(|event| event["user"]["username"] != "system:apiserver")
         .map(|event| {
@@ -88,7 +89,7 @@ rules:
         })
         .collect();
     assert_eq!(
-        brief,
+        summaries,
         [
             "Metadata ResponseComplete admin create secrets 201",
             "RequestResponse ResponseComplete admin create configmaps 201",
@@ -100,17 +101,17 @@ rules:
             "RequestResponse ResponseComplete admin watch configmaps 200",
         ]
     );
-    let of = |resource: &str| {
+    let first_event_for = |resource: &str| {
         events.iter().find(|event| event["objectRef"]["resource"] == resource).unwrap()
     };
-    assert!(of("secrets")["requestObject"].is_null());
-    let map = of("configmaps");
+    assert!(first_event_for("secrets")["requestObject"].is_null());
+    let map = first_event_for("configmaps");
     assert_eq!(map["requestObject"]["data"]["k"], "v");
     assert_eq!(map["responseObject"]["metadata"]["name"], "m");
     assert!(map["responseObject"]["metadata"]["managedFields"].is_null());
     assert_eq!(map["sourceIPs"], json!(["127.0.0.1"]));
     assert_eq!(map["annotations"]["authorization.k8s.io/decision"], "allow");
-    let pods = of("pods");
+    let pods = first_event_for("pods");
     assert!(pods["requestObject"].is_object() && pods["responseObject"].is_null());
     assert_eq!(
         pods["annotations"]["pod-security.kubernetes.io/enforce-policy"],

@@ -2,14 +2,17 @@
 
 use serde_json::{Value, json};
 
-use super::{JSON, MAPS, PODS, YAML, exchange, get, parse, refused, send, serves};
+use super::{
+    JSON, MAPS, PODS, YAML, assert_refused, assert_still_serving, parse_response, send_get,
+    send_raw_bytes, send_request,
+};
 use crate::common::{configmap, pod, start};
 
 #[tokio::test]
 async fn expanding_and_deeply_nested_documents() {
     let server = start().await;
     server.post(MAPS, configmap("there")).await.expect(201);
-    let one = format!("{MAPS}/there");
+    let configmap_uri = format!("{MAPS}/there");
     let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x,x]\n".to_owned();
     for level in 1..12 {
         let refs = vec![format!("*a{}", level - 1); 10].join(",");
@@ -22,7 +25,7 @@ async fn expanding_and_deeply_nested_documents() {
     let inside = format!(
         "{{\"apiVersion\":\"v1\",\"kind\":\"ConfigMap\",\"metadata\":{{\"name\":\"x\"}},\"data\":{lists}}}"
     );
-    let apply = format!("{one}?fieldManager=x");
+    let apply = format!("{configmap_uri}?fieldManager=x");
     let cases = [
         ("aliases of aliases", "POST", MAPS, YAML, bomb.as_str()),
         ("a wide alias", "POST", MAPS, YAML, &wide),
@@ -32,43 +35,53 @@ async fn expanding_and_deeply_nested_documents() {
         ("deep JSON maps", "POST", MAPS, JSON, &maps),
         ("deep inside", "POST", MAPS, JSON, &inside),
         ("deep YAML lists", "POST", MAPS, YAML, &lists),
-        ("deep YAML maps", "PUT", &one, YAML, &maps),
-        ("deep YAML maps that look closed", "PUT", &one, YAML, &"{'}': ".repeat(1 << 18)),
+        ("deep YAML maps", "PUT", &configmap_uri, YAML, &maps),
+        ("deep YAML maps that look closed", "PUT", &configmap_uri, YAML, &"{'}': ".repeat(1 << 18)),
         ("a million open lists", "POST", MAPS, YAML, &"[".repeat(1 << 20)),
         ("very many dashes", "POST", MAPS, YAML, &"- ".repeat(1 << 18)),
         ("very many questions", "POST", MAPS, YAML, &"? ".repeat(1 << 18)),
-        ("a deep merge patch", "PATCH", &one, "application/merge-patch+json", &maps),
-        ("a deep strategic patch", "PATCH", &one, "application/strategic-merge-patch+json", &maps),
-        ("a deep JSON patch", "PATCH", &one, "application/json-patch+json", &lists),
+        ("a deep merge patch", "PATCH", &configmap_uri, "application/merge-patch+json", &maps),
+        (
+            "a deep strategic patch",
+            "PATCH",
+            &configmap_uri,
+            "application/strategic-merge-patch+json",
+            &maps,
+        ),
+        ("a deep JSON patch", "PATCH", &configmap_uri, "application/json-patch+json", &lists),
         ("a deep apply", "PATCH", &apply, "application/apply-patch+yaml", &maps),
         ("an apply that grows", "PATCH", &apply, "application/apply-patch+yaml", &bomb),
-        ("deep delete options", "DELETE", &one, JSON, &maps),
+        ("deep delete options", "DELETE", &configmap_uri, JSON, &maps),
     ];
     for (what, method, uri, media, body) in cases {
-        refused(what, &send(&server, method, uri, media, body.as_bytes()).await, 400);
+        assert_refused(
+            what,
+            &send_request(&server, method, uri, media, body.as_bytes()).await,
+            400,
+        );
     }
-    serves(&server).await;
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
 async fn bodies_over_three_megabytes() {
     let server = start().await;
     server.post(MAPS, configmap("there")).await.expect(201);
-    let one = format!("{MAPS}/there");
+    let configmap_uri = format!("{MAPS}/there");
     let mut large = configmap("large");
     large["data"]["k"] = json!("x".repeat(3 << 20));
     let large = large.to_string();
     let cases = [
         ("POST", MAPS, JSON),
         ("POST", MAPS, YAML),
-        ("PUT", &one, JSON),
-        ("PATCH", &one, "application/merge-patch+json"),
-        ("PATCH", &one, "application/json-patch+json"),
-        ("DELETE", &one, JSON),
+        ("PUT", &configmap_uri, JSON),
+        ("PATCH", &configmap_uri, "application/merge-patch+json"),
+        ("PATCH", &configmap_uri, "application/json-patch+json"),
+        ("DELETE", &configmap_uri, JSON),
     ];
     for (method, uri, media) in cases {
-        let answer = send(&server, method, uri, media, large.as_bytes()).await;
-        refused(&format!("{method} {media}"), &answer, 413);
+        let answer = send_request(&server, method, uri, media, large.as_bytes()).await;
+        assert_refused(&format!("{method} {media}"), &answer, 413);
         assert_eq!(answer.1["reason"], "RequestEntityTooLarge");
     }
     // A chunked body without a length.
@@ -82,8 +95,8 @@ async fn bodies_over_three_megabytes() {
         chunked.extend_from_slice(b"\r\n");
     }
     chunked.extend_from_slice(b"0\r\n\r\n");
-    refused("chunked", &parse(&exchange(&server, chunked).await), 413);
-    serves(&server).await;
+    assert_refused("chunked", &parse_response(&send_raw_bytes(&server, chunked).await), 413);
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
@@ -95,25 +108,32 @@ async fn patches_of_ten_thousand_operations() {
         map["data"][format!("k{number}")] = json!("v");
     }
     server.post(MAPS, map).await.expect(201);
-    let mut listed = pod("listed");
-    listed["spec"]["containers"][0]["args"] = vec![json!(""); 100_000].into();
-    server.post(PODS, listed).await.expect(201);
+    let mut pod_with_many_args = pod("listed");
+    pod_with_many_args["spec"]["containers"][0]["args"] = vec![json!(""); 100_000].into();
+    server.post(PODS, pod_with_many_args).await.expect(201);
     let operations = |count: usize, make: &dyn Fn(usize) -> Value| -> String {
         json!((0..count).map(make).collect::<Vec<_>>()).to_string()
     };
     let media = "application/json-patch+json";
-    let map = format!("{MAPS}/there");
-    let listed = format!("{PODS}/listed");
+    let configmap_uri = format!("{MAPS}/there");
+    let pod_uri = format!("{PODS}/listed");
     let args = "/spec/containers/0/args";
     let test = json!({"op": "test", "path": "/metadata/name", "value": "there"});
     let too_many = operations(10_001, &|_| test.clone());
-    refused("one too many", &send(&server, "PATCH", &map, media, too_many.as_bytes()).await, 413);
-    let as_many = operations(10_000, &|_| test.clone());
-    assert_eq!(send(&server, "PATCH", &map, media, as_many.as_bytes()).await.0, 200);
+    assert_refused(
+        "one too many",
+        &send_request(&server, "PATCH", &configmap_uri, media, too_many.as_bytes()).await,
+        413,
+    );
+    let at_the_limit = operations(10_000, &|_| test.clone());
+    assert_eq!(
+        send_request(&server, "PATCH", &configmap_uri, media, at_the_limit.as_bytes()).await.0,
+        200
+    );
     let cases = [
         (
             "doubling",
-            &map,
+            &configmap_uri,
             operations(
                 10_000,
                 &|n| json!({"op": "copy", "from": "/metadata", "path": format!("/metadata/x{n}")}),
@@ -121,7 +141,7 @@ async fn patches_of_ten_thousand_operations() {
         ),
         (
             "copying",
-            &map,
+            &configmap_uri,
             operations(
                 10_000,
                 &|n| json!({"op": "copy", "from": "/data", "path": format!("/x{n}")}),
@@ -129,7 +149,7 @@ async fn patches_of_ten_thousand_operations() {
         ),
         (
             "moving all",
-            &map,
+            &configmap_uri,
             operations(10_000, &|n| match n % 2 {
                 0 => json!({"op": "move", "from": "/data", "path": "/moved"}),
                 _ => json!({"op": "move", "from": "/moved", "path": "/data"}),
@@ -137,7 +157,7 @@ async fn patches_of_ten_thousand_operations() {
         ),
         (
             "in front",
-            &listed,
+            &pod_uri,
             operations(
                 10_000,
                 &|_| json!({"op": "add", "path": format!("{args}/0"), "value": "x"}),
@@ -145,21 +165,25 @@ async fn patches_of_ten_thousand_operations() {
         ),
         (
             "from the front",
-            &listed,
+            &pod_uri,
             operations(10_000, &|_| json!({"op": "remove", "path": format!("{args}/0")})),
         ),
     ];
     for (what, uri, patch) in cases {
-        refused(what, &send(&server, "PATCH", uri, media, patch.as_bytes()).await, 413);
+        assert_refused(
+            what,
+            &send_request(&server, "PATCH", uri, media, patch.as_bytes()).await,
+            413,
+        );
     }
     // Merging a list by key must not take quadratic time.
     let items: Vec<Value> =
         (0..10_000).map(|n| json!({"name": format!("e{n}"), "value": "x"})).collect();
     let merge = json!({"spec": {"containers": [{"name": "c", "env": items}]}}).to_string();
     let strategic = "application/strategic-merge-patch+json";
-    let answer = send(&server, "PATCH", &listed, strategic, merge.as_bytes()).await;
-    refused("a pod's environment", &answer, 422);
-    serves(&server).await;
+    let answer = send_request(&server, "PATCH", &pod_uri, strategic, merge.as_bytes()).await;
+    assert_refused("a pod's environment", &answer, 422);
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
@@ -178,7 +202,7 @@ async fn invalid_utf8_and_http() {
     ];
     for (media, bytes) in cases {
         let what = format!("{media} {}", String::from_utf8_lossy(bytes));
-        refused(&what, &send(&server, "POST", MAPS, media, bytes).await, 400);
+        assert_refused(&what, &send_request(&server, "POST", MAPS, media, bytes).await, 400);
     }
     for (uri, code) in [
         (format!("{MAPS}/%ff%fe"), 404),
@@ -187,7 +211,7 @@ async fn invalid_utf8_and_http() {
         ("/api/v1/namespaces/%ff/configmaps/x".to_owned(), 404),
         ("/apis/%ff/v1/things".to_owned(), 404),
     ] {
-        refused(&uri, &get(&server, &uri).await, code);
+        assert_refused(&uri, &send_get(&server, &uri).await, code);
     }
     // Data that is no HTTP gets only the library's error response.
     let raw: [&[u8]; 4] = [
@@ -197,8 +221,8 @@ async fn invalid_utf8_and_http() {
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nxy",
     ];
     for request in raw {
-        let (code, _) = parse(&exchange(&server, request.to_vec()).await);
+        let (code, _) = parse_response(&send_raw_bytes(&server, request.to_vec()).await);
         assert_eq!(code, 400, "{}", String::from_utf8_lossy(request));
     }
-    serves(&server).await;
+    assert_still_serving(&server).await;
 }

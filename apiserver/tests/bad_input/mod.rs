@@ -22,15 +22,15 @@ const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
 
 /// A connection of an administrator.
-pub(crate) async fn connect(server: &Server) -> TlsStream<TcpStream> {
+pub(crate) async fn connect_as_admin(server: &Server) -> TlsStream<TcpStream> {
     let leaf = Leaf::client("admin", &["system:masters"]);
     let issued = server.server.pki().ca().issue(&leaf, jiff::Timestamp::now()).unwrap();
     https::connect(server, Some(&issued)).await.unwrap()
 }
 
 /// Sends raw bytes, and reads until the server closes the connection.
-async fn exchange(server: &Server, request: Vec<u8>) -> Vec<u8> {
-    let (mut reader, mut writer) = tokio::io::split(connect(server).await);
+async fn send_raw_bytes(server: &Server, request: Vec<u8>) -> Vec<u8> {
+    let (mut reader, mut writer) = tokio::io::split(connect_as_admin(server).await);
     // The server may respond and close before it has read the whole request.
     let sending = tokio::spawn(async move {
         let _ = writer.write_all(&request).await;
@@ -44,7 +44,7 @@ async fn exchange(server: &Server, request: Vec<u8>) -> Vec<u8> {
 }
 
 /// Code and body of a response.
-fn parse(answer: &[u8]) -> (u16, Value) {
+fn parse_response(answer: &[u8]) -> (u16, Value) {
     let text = String::from_utf8_lossy(answer);
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
@@ -54,7 +54,13 @@ fn parse(answer: &[u8]) -> (u16, Value) {
     (code, serde_json::from_str(body.get(start..end).unwrap_or_default()).unwrap_or_default())
 }
 
-async fn send(server: &Server, method: &str, uri: &str, media: &str, body: &[u8]) -> (u16, Value) {
+async fn send_request(
+    server: &Server,
+    method: &str,
+    uri: &str,
+    media: &str,
+    body: &[u8],
+) -> (u16, Value) {
     let mut request = format!(
         "{method} {uri} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: {media}\r\n\
          Content-Length: {}\r\n\r\n",
@@ -62,16 +68,16 @@ async fn send(server: &Server, method: &str, uri: &str, media: &str, body: &[u8]
     )
     .into_bytes();
     request.extend_from_slice(body);
-    parse(&exchange(server, request).await)
+    parse_response(&send_raw_bytes(server, request).await)
 }
 
-async fn get(server: &Server, uri: &str) -> (u16, Value) {
-    send(server, "GET", uri, JSON, b"").await
+async fn send_get(server: &Server, uri: &str) -> (u16, Value) {
+    send_request(server, "GET", uri, JSON, b"").await
 }
 
 /// Checks that a request is refused with this code and a `Status` with a message.
 #[track_caller]
-fn refused(what: &str, (code, body): &(u16, Value), expected: u16) {
+fn assert_refused(what: &str, (code, body): &(u16, Value), expected: u16) {
     assert_eq!(*code, expected, "{what}: {body}");
     assert_eq!(body["kind"], "Status", "{what}: {body}");
     assert_eq!(body["status"], "Failure", "{what}");
@@ -79,6 +85,6 @@ fn refused(what: &str, (code, body): &(u16, Value), expected: u16) {
     assert!(body["message"].as_str().is_some_and(|text| !text.is_empty()), "{what}");
 }
 
-async fn serves(server: &Server) {
-    assert_eq!(get(server, MAPS).await.0, 200, "the server stays available");
+async fn assert_still_serving(server: &Server) {
+    assert_eq!(send_get(server, MAPS).await.0, 200, "the server stays available");
 }

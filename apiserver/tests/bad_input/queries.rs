@@ -4,7 +4,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
-use super::{JSON, MAPS, PODS, exchange, get, parse, refused, send, serves};
+use super::{
+    JSON, MAPS, PODS, assert_refused, assert_still_serving, parse_response, send_get,
+    send_raw_bytes, send_request,
+};
 use crate::common::{configmap, deployment, pod, start};
 
 #[tokio::test]
@@ -15,7 +18,7 @@ async fn expensive_selectors() {
         map["metadata"]["labels"] = json!({"a": "b", "c": "d"});
         server.post(MAPS, map).await.expect(201);
     }
-    let list = |separator: &str, item: &dyn Fn(usize) -> String, length: usize| {
+    let join_up_to_length = |separator: &str, item: &dyn Fn(usize) -> String, length: usize| {
         let mut text = String::new();
         for number in 0.. {
             let next = item(number);
@@ -30,18 +33,24 @@ async fn expensive_selectors() {
         text
     };
     let long = 50_000;
-    let fine = [
-        format!("labelSelector={}", list(",", &|n| format!("!x{n}"), long)),
-        format!("labelSelector={}", list(",", &|n| format!("a!=x{n}"), long)),
-        format!("labelSelector=a%20in%20({})", list(",", &|n| format!("x{n}"), long)),
-        format!("labelSelector=a%20notin%20({})", list(",", &|n| format!("x{n}"), long)),
-        format!("fieldSelector={}", list(",", &|n| format!("metadata.name!=x{n}"), long)),
+    let valid_queries = [
+        format!("labelSelector={}", join_up_to_length(",", &|n| format!("!x{n}"), long)),
+        format!("labelSelector={}", join_up_to_length(",", &|n| format!("a!=x{n}"), long)),
+        format!("labelSelector=a%20in%20({})", join_up_to_length(",", &|n| format!("x{n}"), long)),
+        format!(
+            "labelSelector=a%20notin%20({})",
+            join_up_to_length(",", &|n| format!("x{n}"), long)
+        ),
+        format!(
+            "fieldSelector={}",
+            join_up_to_length(",", &|n| format!("metadata.name!=x{n}"), long)
+        ),
     ];
-    for query in fine {
-        let (code, body) = get(&server, &format!("{MAPS}?{query}")).await;
+    for query in valid_queries {
+        let (code, body) = send_get(&server, &format!("{MAPS}?{query}")).await;
         assert_eq!(code, 200, "{body}");
     }
-    let bad = [
+    let invalid_queries = [
         format!("labelSelector={}", "(".repeat(long)),
         format!("labelSelector=a%20in%20{}", "(".repeat(long)),
         format!("labelSelector={}", "%20".repeat(long / 3) + "="),
@@ -55,12 +64,16 @@ async fn expensive_selectors() {
         format!("fieldSelector={}=x", "a.".repeat(long / 2)),
         "fieldSelector=metadata.name".to_owned(),
     ];
-    for query in bad {
-        let brief = query.chars().take(40).collect::<String>();
-        refused(&brief, &get(&server, &format!("{MAPS}?{query}")).await, 400);
-        refused(&brief, &get(&server, &format!("{MAPS}?watch=1&{query}")).await, 400);
+    for query in invalid_queries {
+        let case_name = query.chars().take(40).collect::<String>();
+        assert_refused(&case_name, &send_get(&server, &format!("{MAPS}?{query}")).await, 400);
+        assert_refused(
+            &case_name,
+            &send_get(&server, &format!("{MAPS}?watch=1&{query}")).await,
+            400,
+        );
     }
-    serves(&server).await;
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
@@ -85,11 +98,11 @@ async fn negative_and_too_large_numbers() {
         (format!("{PODS}/p/log?sinceSeconds=-1"), 422),
         (format!("{PODS}/p/log?tailLines={huge}"), 400),
     ] {
-        let answer = get(&server, &uri).await;
+        let answer = send_get(&server, &uri).await;
         if code == 200 {
             assert_eq!(answer.0, 200, "{uri}: {}", answer.1);
         } else {
-            refused(&uri, &answer, code);
+            assert_refused(&uri, &answer, code);
         }
     }
     let mut negative = pod("n");
@@ -106,10 +119,10 @@ async fn negative_and_too_large_numbers() {
         ("replicas", "/apis/apps/v1/namespaces/default/deployments", replicas, 422),
         ("replicas beyond", "/apis/apps/v1/namespaces/default/deployments", float, 400),
     ] {
-        let answer = send(&server, "POST", uri, JSON, object.to_string().as_bytes()).await;
-        refused(what, &answer, code);
+        let answer = send_request(&server, "POST", uri, JSON, object.to_string().as_bytes()).await;
+        assert_refused(what, &answer, code);
     }
-    serves(&server).await;
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
@@ -118,10 +131,11 @@ async fn forged_continue_tokens() {
     for name in ["a", "b", "c"] {
         server.post(MAPS, configmap(name)).await.expect(201);
     }
-    let (_, page) = get(&server, &format!("{MAPS}?limit=1")).await;
-    let real = page["metadata"]["continue"].as_str().unwrap();
-    let decoded: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(real).unwrap()).unwrap();
-    let with = |key: &str, value: Value| {
+    let (_, page) = send_get(&server, &format!("{MAPS}?limit=1")).await;
+    let real_token = page["metadata"]["continue"].as_str().unwrap();
+    let decoded: Value =
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(real_token).unwrap()).unwrap();
+    let token_with = |key: &str, value: Value| {
         let mut token = decoded.clone();
         token[key] = value;
         URL_SAFE_NO_PAD.encode(token.to_string())
@@ -130,50 +144,51 @@ async fn forged_continue_tokens() {
     let forged = [
         "x".to_owned(),
         "%25%25".to_owned(),
-        real[..real.len() - 2].to_owned(),
+        real_token[..real_token.len() - 2].to_owned(),
         URL_SAFE_NO_PAD.encode("{}"),
         URL_SAFE_NO_PAD.encode([0xff, 0xfe]),
         deep,
-        with("v", json!("v0")),
-        with("rv", json!(0)),
-        with("rv", json!(-7)),
-        with("rv", json!(i64::MAX)),
-        with("rv", json!(1e300)),
-        with("rv", json!("1")),
-        with("start", json!("")),
-        with("start", json!("/core/secrets/kube-system/x")),
-        with("start", json!("../../secrets/x")),
-        with("start", json!(7)),
+        token_with("v", json!("v0")),
+        token_with("rv", json!(0)),
+        token_with("rv", json!(-7)),
+        token_with("rv", json!(i64::MAX)),
+        token_with("rv", json!(1e300)),
+        token_with("rv", json!("1")),
+        token_with("start", json!("")),
+        token_with("start", json!("/core/secrets/kube-system/x")),
+        token_with("start", json!("../../secrets/x")),
+        token_with("start", json!(7)),
     ];
     for token in forged {
-        let brief = token.chars().take(60).collect::<String>();
-        let answer = get(&server, &format!("{MAPS}?limit=1&continue={token}")).await;
-        refused(&brief, &answer, 400);
+        let case_name = token.chars().take(60).collect::<String>();
+        let answer = send_get(&server, &format!("{MAPS}?limit=1&continue={token}")).await;
+        assert_refused(&case_name, &answer, 400);
     }
     // A key outside the list gives no access to other objects.
-    let out = with("start", json!("\u{10ffff}"));
-    let (code, page) = get(&server, &format!("{MAPS}?limit=1&continue={out}")).await;
+    let beyond_the_end = token_with("start", json!("\u{10ffff}"));
+    let (code, page) =
+        send_get(&server, &format!("{MAPS}?limit=1&continue={beyond_the_end}")).await;
     assert_eq!((code, page["items"].as_array().map(Vec::len)), (200, Some(0)), "{page}");
-    let (code, page) = get(&server, &format!("{MAPS}?limit=1&continue={real}")).await;
+    let (code, page) = send_get(&server, &format!("{MAPS}?limit=1&continue={real_token}")).await;
     assert_eq!((code, page["items"][0]["metadata"]["name"].as_str()), (200, Some("b")));
 }
 
 #[tokio::test]
 async fn long_urls_and_headers() {
     let server = start().await;
-    let ask = async |uri: &str, headers: &str| {
+    let get_with_headers = async |uri: &str, headers: &str| {
         let request =
             format!("GET {uri} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n");
-        parse(&exchange(&server, request.into_bytes()).await)
+        parse_response(&send_raw_bytes(&server, request.into_bytes()).await)
     };
-    let selected =
+    let long_uri =
         |bytes: usize| format!("{MAPS}?labelSelector=a%3D{}&x={}", "b", "x".repeat(bytes));
-    assert_eq!(ask(&selected(65_000), "").await.0, 200);
-    let answer = ask(&selected(66_000), "").await;
-    refused("a URL", &answer, 414);
+    assert_eq!(get_with_headers(&long_uri(65_000), "").await.0, 200);
+    let answer = get_with_headers(&long_uri(66_000), "").await;
+    assert_refused("a URL", &answer, 414);
     assert_eq!(answer.1["reason"], "RequestURITooLong");
     let header = |bytes: usize| format!("X-Long: {}\r\n", "x".repeat(bytes));
-    assert_eq!(ask(MAPS, &header(900_000)).await.0, 200);
-    refused("headers", &ask(MAPS, &header(1_100_000)).await, 431);
-    serves(&server).await;
+    assert_eq!(get_with_headers(MAPS, &header(900_000)).await.0, 200);
+    assert_refused("headers", &get_with_headers(MAPS, &header(1_100_000)).await, 431);
+    assert_still_serving(&server).await;
 }

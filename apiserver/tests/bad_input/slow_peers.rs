@@ -7,38 +7,40 @@ use skiff_test_needs::scaled;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::{JSON, MAPS, connect, parse, refused, serves};
+use super::{JSON, MAPS, assert_refused, assert_still_serving, connect_as_admin, parse_response};
 use crate::common::{DEADLINE, configmap, start_with};
 
 #[tokio::test]
 async fn bodies_sent_byte_by_byte() {
     // It also applies to the requests of the server's start.
-    let short = scaled(Duration::from_secs(3));
+    let short_timeout = scaled(Duration::from_secs(3));
     let server =
-        start_with(|config| skiff_apiserver::Config { request_timeout: short, ..config }).await;
-    let (mut reader, mut writer) = tokio::io::split(connect(&server).await);
+        start_with(|config| skiff_apiserver::Config { request_timeout: short_timeout, ..config })
+            .await;
+    let (mut reader, mut writer) = tokio::io::split(connect_as_admin(&server).await);
     let head = format!(
         "POST {MAPS} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: {JSON}\r\nContent-Length: 1000000\r\n\r\n"
     );
     writer.write_all(head.as_bytes()).await.unwrap();
-    let drip = tokio::spawn(async move {
+    let slow_writer = tokio::spawn(async move {
         while writer.write_all(b" ").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
     let mut answer = Vec::new();
     let _ = timeout(scaled(DEADLINE), reader.read_to_end(&mut answer)).await.expect("an end");
-    refused("a dripping body", &parse(&answer), 504);
-    drip.abort();
-    serves(&server).await;
+    assert_refused("a dripping body", &parse_response(&answer), 504);
+    slow_writer.abort();
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
 async fn watches_without_a_reader() {
-    let short = Duration::from_millis(500);
+    let short_timeout = Duration::from_millis(500);
     let server =
-        start_with(|config| skiff_apiserver::Config { write_timeout: short, ..config }).await;
-    let mut stream = connect(&server).await;
+        start_with(|config| skiff_apiserver::Config { write_timeout: short_timeout, ..config })
+            .await;
+    let mut stream = connect_as_admin(&server).await;
     let request = format!("GET {MAPS}?watch=1 HTTP/1.1\r\nHost: x\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut first = [0; 15];
@@ -48,16 +50,16 @@ async fn watches_without_a_reader() {
     let mut map = configmap("loud");
     map["data"]["k"] = json!("x".repeat(900_000));
     server.post(MAPS, map.clone()).await.expect(201);
-    for turn in 0..15 {
-        map["data"]["turn"] = json!(turn.to_string());
+    for iteration in 0..15 {
+        map["data"]["turn"] = json!(iteration.to_string());
         server.put(&format!("{MAPS}/loud"), map.clone()).await.expect(200);
     }
-    tokio::time::sleep(scaled(short * 3)).await;
+    tokio::time::sleep(scaled(short_timeout * 3)).await;
     // The buffered data arrives, and then the stream ends.
-    let mut rest = Vec::new();
-    let _ = timeout(scaled(DEADLINE), stream.read_to_end(&mut rest))
+    let mut received = Vec::new();
+    let _ = timeout(scaled(DEADLINE), stream.read_to_end(&mut received))
         .await
         .expect("a closed connection");
-    assert!(rest.len() < 14_000_000, "the server went on sending: {}", rest.len());
-    serves(&server).await;
+    assert!(received.len() < 14_000_000, "the server went on sending: {}", received.len());
+    assert_still_serving(&server).await;
 }

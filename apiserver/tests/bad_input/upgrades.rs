@@ -11,14 +11,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use super::{PODS, exchange, parse, refused, serves};
+use super::{PODS, assert_refused, assert_still_serving, parse_response, send_raw_bytes};
 use crate::common::{Server, https, pod, start};
 
 /// A fake agent of the node `n1`, which has a pod. It gives every connection the same response
 /// and records what it receives.
-async fn agent(
+async fn start_fake_agent(
     server: &Server,
-    answer: &'static str,
+    response: &'static str,
 ) -> (Arc<std::sync::Mutex<Vec<u8>>>, SocketAddr) {
     let pki = server.server.pki();
     let leaf = Leaf::server("n1", vec!["n1".to_owned()], Vec::new());
@@ -26,21 +26,21 @@ async fn agent(
     let tls = https::acceptor(&issued, None);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let seen = Arc::new(std::sync::Mutex::new(Vec::new()));
-    let kept = Arc::clone(&seen);
+    let received = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let recorder = Arc::clone(&received);
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             let tls = tls.clone();
-            let kept = Arc::clone(&kept);
+            let recorder = Arc::clone(&recorder);
             tokio::spawn(async move {
                 let Ok(mut stream) = tls.accept(socket).await else { return };
                 let mut buffer = [0; 4096];
                 let mut answered = false;
                 while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-                    kept.lock().unwrap().extend_from_slice(&buffer[..count]);
+                    recorder.lock().unwrap().extend_from_slice(&buffer[..count]);
                     if !answered {
                         answered = true;
-                        stream.write_all(answer.as_bytes()).await.unwrap();
+                        stream.write_all(response.as_bytes()).await.unwrap();
                     }
                 }
             });
@@ -56,10 +56,10 @@ async fn agent(
     let mut bound = pod("p");
     bound["spec"]["nodeName"] = json!("n1");
     server.post(PODS, bound).await.expect(201);
-    (seen, address)
+    (received, address)
 }
 
-fn upgrade(uri: &str) -> String {
+fn websocket_upgrade_request(uri: &str) -> String {
     format!(
         "GET {uri} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
@@ -73,50 +73,57 @@ const EXEC: &str = "/api/v1/namespaces/default/pods/p/exec?command=true&stdout=1
 async fn data_after_a_refused_upgrade_is_not_a_request() {
     let server = start().await;
     let refusal = "HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno";
-    let (seen, _) = agent(&server, refusal).await;
+    let (received, _) = start_fake_agent(&server, refusal).await;
     // If the tunnel began before the agent accepts the upgrade, data that the client sends
     // early would reach the agent with the master's identity.
-    let behind = "POST /run/default/p/c?cmd=id HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n";
+    let early_request =
+        "POST /run/default/p/c?cmd=id HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n";
     let secrets = "GET /api/v1/secrets HTTP/1.1\r\nHost: x\r\n\r\n";
-    let answer = exchange(&server, (upgrade(EXEC) + behind + secrets).into_bytes()).await;
-    refused("the upgrade", &parse(&answer), 403);
+    let answer = send_raw_bytes(
+        &server,
+        (websocket_upgrade_request(EXEC) + early_request + secrets).into_bytes(),
+    )
+    .await;
+    assert_refused("the upgrade", &parse_response(&answer), 403);
     let answers = String::from_utf8_lossy(&answer);
     assert_eq!(answers.matches("HTTP/1.1 ").count(), 1, "{answers}");
-    let seen = String::from_utf8_lossy(&seen.lock().unwrap()).into_owned();
-    assert!(seen.contains("/exec/default/p/c"), "{seen}");
-    assert!(!seen.contains("/run/"), "{seen}");
+    let received = String::from_utf8_lossy(&received.lock().unwrap()).into_owned();
+    assert!(received.contains("/exec/default/p/c"), "{received}");
+    assert!(!received.contains("/run/"), "{received}");
     // A pod without a node and a missing pod fail without a connection to an agent.
     server.post(PODS, pod("unbound")).await.expect(201);
     for (name, code) in [("unbound", 400), ("missing", 404)] {
         let uri = format!("/api/v1/namespaces/default/pods/{name}/exec?command=true");
-        let answer =
-            exchange(&server, (upgrade(&uri) + "\r\n" + secrets + "GARBAGE\r\n\r\n").into_bytes())
-                .await;
-        refused(name, &parse(&answer), code);
+        let answer = send_raw_bytes(
+            &server,
+            (websocket_upgrade_request(&uri) + "\r\n" + secrets + "GARBAGE\r\n\r\n").into_bytes(),
+        )
+        .await;
+        assert_refused(name, &parse_response(&answer), code);
         assert_eq!(String::from_utf8_lossy(&answer).matches("HTTP/1.1 ").count(), 1, "{name}");
     }
-    serves(&server).await;
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
 async fn redirects_of_agents_are_not_followed() {
     let server = start().await;
-    let elsewhere = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let target = elsewhere.local_addr().unwrap();
+    let redirect_target = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let target = redirect_target.local_addr().unwrap();
     let redirect: &'static str = Box::leak(
         format!(
             "HTTP/1.1 302 Found\r\nLocation: https://{target}/exec\r\nContent-Length: 0\r\n\r\n"
         )
         .into_boxed_str(),
     );
-    agent(&server, redirect).await;
-    let answer = exchange(&server, upgrade(EXEC).into_bytes()).await;
-    refused("the redirect", &parse(&answer), 500);
+    start_fake_agent(&server, redirect).await;
+    let answer = send_raw_bytes(&server, websocket_upgrade_request(EXEC).into_bytes()).await;
+    assert_refused("the redirect", &parse_response(&answer), 500);
     let head = String::from_utf8_lossy(&answer).to_lowercase();
     assert!(!head.contains("\r\nlocation:"), "nobody is sent elsewhere: {head}");
-    let nobody = timeout(scaled(Duration::from_millis(200)), elsewhere.accept()).await;
-    assert!(nobody.is_err(), "the redirect was followed");
-    serves(&server).await;
+    let connection = timeout(scaled(Duration::from_millis(200)), redirect_target.accept()).await;
+    assert!(connection.is_err(), "the redirect was followed");
+    assert_still_serving(&server).await;
 }
 
 #[tokio::test]
@@ -125,11 +132,16 @@ async fn only_a_valid_watch_becomes_a_websocket() {
     for name in ["a", "b"] {
         server.post(PODS, pod(name)).await.expect(201);
     }
-    let watch = |query: &str| upgrade(&format!("{PODS}?watch=1&{query}")).into_bytes();
-    let answer = exchange(&server, watch("timeoutSeconds=1")).await;
-    assert_eq!(parse(&answer).0, 101);
+    let watch =
+        |query: &str| websocket_upgrade_request(&format!("{PODS}?watch=1&{query}")).into_bytes();
+    let answer = send_raw_bytes(&server, watch("timeoutSeconds=1")).await;
+    assert_eq!(parse_response(&answer).0, 101);
     // The head of a text frame has four bytes.
     let is_event = |bytes: &&[u8]| bytes[0] == 0x81 && bytes.ends_with(br#"{"type":"ADDED""#);
     assert_eq!(answer.windows(19).filter(is_event).count(), 2);
-    refused("the selector", &parse(&exchange(&server, watch("fieldSelector=x")).await), 400);
+    assert_refused(
+        "the selector",
+        &parse_response(&send_raw_bytes(&server, watch("fieldSelector=x")).await),
+        400,
+    );
 }

@@ -5,90 +5,125 @@ use serde_json::{Value, json};
 use skiff_api::catalogue;
 
 use super::findings::Findings;
-use super::samples::{Sample, all, title};
+use super::samples::{Sample, load_samples, version_and_kind};
 use crate::common::start;
 
 #[tokio::test]
 async fn objects_are_converted_between_api_versions() {
     let server = start().await;
     let mut findings = Findings::default();
-    let samples = all();
-    let views = catalogue::all().filter(|resource| resource.legacy.is_some());
-    for view in views.filter(|view| view.is_stored()) {
-        findings.about(title(view));
-        let stored = view.stored();
-        let sample = samples.iter().find(|s| std::ptr::eq(s.resource, stored)).unwrap();
-        let current = Sample::collection(stored);
-        let old = Sample::collection(view);
+    let samples = load_samples();
+    let legacy_versions = catalogue::all().filter(|resource| resource.legacy.is_some());
+    for legacy_version in legacy_versions.filter(|resource| resource.is_stored()) {
+        findings.set_kind(version_and_kind(legacy_version));
+        let stored = legacy_version.stored();
+        let sample = samples.iter().find(|sample| std::ptr::eq(sample.resource, stored)).unwrap();
+        let current_collection = Sample::collection_path(stored);
+        let old_collection = Sample::collection_path(legacy_version);
         let name = sample.name();
-        let made = findings.code("create", server.post(&current, sample.object.clone()).await, 201);
-        let shown = findings.code("get", server.get(&format!("{old}/{name}")).await, 200);
-        findings.same("apiVersion", shown["apiVersion"].clone(), json!(view.api_version()));
-        findings.same("uid", shown["metadata"]["uid"].clone(), made["metadata"]["uid"].clone());
-        let warned = view.legacy.unwrap().warning.is_some();
-        let list = server.get(&old).await;
-        findings.same("warning", !list.warnings().is_empty(), warned);
+        let original = findings.check_status(
+            "create",
+            server.post(&current_collection, sample.object.clone()).await,
+            201,
+        );
+        let in_old_version = findings.check_status(
+            "get",
+            server.get(&format!("{old_collection}/{name}")).await,
+            200,
+        );
+        findings.check_equal(
+            "apiVersion",
+            in_old_version["apiVersion"].clone(),
+            json!(legacy_version.api_version()),
+        );
+        findings.check_equal(
+            "uid",
+            in_old_version["metadata"]["uid"].clone(),
+            original["metadata"]["uid"].clone(),
+        );
+        let expects_warning = legacy_version.legacy.unwrap().warning.is_some();
+        let list = server.get(&old_collection).await;
+        findings.check_equal("warning", !list.warnings().is_empty(), expects_warning);
         let items = list.body["items"].as_array().map_or(0, Vec::len);
-        let every = server.get(&current).await.body["items"].as_array().map_or(0, Vec::len);
-        findings.same("list", items, every);
-        findings.same(
+        let current_count =
+            server.get(&current_collection).await.body["items"].as_array().map_or(0, Vec::len);
+        findings.check_equal("list", items, current_count);
+        findings.check_equal(
             "items",
             list.body["items"][0]["apiVersion"].clone(),
-            json!(view.api_version()),
+            json!(legacy_version.api_version()),
         );
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
-        let table = findings.code("table", server.get_as(&old, table).await, 200);
-        findings.same("table", table["rows"].as_array().map_or(0, Vec::len), items);
+        let table =
+            findings.check_status("table", server.get_as(&old_collection, table).await, 200);
+        findings.check_equal("table", table["rows"].as_array().map_or(0, Vec::len), items);
 
         // Create the same object again through the old version. Without this policy a Job
         // would wait for the garbage collector.
-        let now = json!({"propagationPolicy": "Background"});
-        let deleted = server.delete(&format!("{old}/{name}"), now.clone()).await;
-        findings.code("delete", deleted, 200);
-        let one = format!("{current}/{name}");
+        let background_deletion = json!({"propagationPolicy": "Background"});
+        let deleted =
+            server.delete(&format!("{old_collection}/{name}"), background_deletion.clone()).await;
+        findings.check_status("delete", deleted, 200);
+        let object_uri = format!("{current_collection}/{name}");
         // A definition goes after its objects.
-        while view.kind == "CustomResourceDefinition" && server.get(&one).await.code == 200 {
+        while legacy_version.kind == "CustomResourceDefinition"
+            && server.get(&object_uri).await.code == 200
+        {
             tokio::task::yield_now().await;
         }
-        findings.code("gone", server.get(&one).await, 404);
-        let mut again = shown.clone();
-        let labels = again["metadata"]["labels"].take();
-        again["metadata"] = json!({"name": name, "labels": labels});
-        again.as_object_mut().unwrap().remove("status");
-        if view.kind == "Job" {
+        findings.check_status("gone", server.get(&object_uri).await, 404);
+        let mut recreated = in_old_version.clone();
+        let labels = recreated["metadata"]["labels"].take();
+        recreated["metadata"] = json!({"name": name, "labels": labels});
+        recreated.as_object_mut().unwrap().remove("status");
+        if legacy_version.kind == "Job" {
             // The server generated these fields for the deleted Job.
-            again["spec"].as_object_mut().unwrap().remove("selector");
-            again["spec"]["template"]["metadata"] = json!({});
+            recreated["spec"].as_object_mut().unwrap().remove("selector");
+            recreated["spec"]["template"]["metadata"] = json!({});
         }
-        let from = server.store.revision();
-        let mut events = server.watch(&format!("{old}?watch=1&resourceVersion={from}")).await;
-        let created = server.post(&old, again).await;
+        let start_revision = server.store.revision();
+        let mut events = server
+            .watch(&format!("{old_collection}?watch=1&resourceVersion={start_revision}"))
+            .await;
+        let created = server.post(&old_collection, recreated).await;
         if created.code != 201 {
-            findings.note(format!("create through the view: {}", created.body));
+            findings.record_failure(format!("create through the view: {}", created.body));
             continue;
         }
-        let mut back =
-            findings.code("get back", server.get(&format!("{current}/{name}")).await, 200);
-        let mut first = made;
-        for object in [&mut back, &mut first] {
+        let mut round_tripped = findings.check_status(
+            "get back",
+            server.get(&format!("{current_collection}/{name}")).await,
+            200,
+        );
+        let mut first = original;
+        for object in [&mut round_tripped, &mut first] {
             object["metadata"] = Value::Null;
             object["status"] = Value::Null;
-            if view.kind == "Job" {
+            if legacy_version.kind == "Job" {
                 object["spec"]["selector"] = Value::Null;
                 object["spec"]["template"]["metadata"] = Value::Null;
             }
         }
-        findings.same("round trip", back, first);
+        findings.check_equal("round trip", round_tripped, first);
         let label = json!({"metadata": {"labels": {"by": "patch"}}});
-        let patched = server.patch(&format!("{old}/{name}"), "merge-patch", label.clone()).await;
-        let patched = findings.code("patch", patched, 200);
-        findings.holds("patch", &patched, &label);
-        let put = server.put(&format!("{old}/{name}"), patched).await;
-        findings.code("update", put, 200);
+        let patched =
+            server.patch(&format!("{old_collection}/{name}"), "merge-patch", label.clone()).await;
+        let patched = findings.check_status("patch", patched, 200);
+        findings.check_contains("patch", &patched, &label);
+        let put = server.put(&format!("{old_collection}/{name}"), patched).await;
+        findings.check_status("update", put, 200);
         let added = events.next().await.unwrap_or_default();
-        findings.same("watch", added["type"].clone(), json!("ADDED"));
-        findings.same("watch", added["object"]["apiVersion"].clone(), json!(view.api_version()));
-        findings.code("tidy up", server.delete(&format!("{old}/{name}"), now).await, 200);
+        findings.check_equal("watch", added["type"].clone(), json!("ADDED"));
+        findings.check_equal(
+            "watch",
+            added["object"]["apiVersion"].clone(),
+            json!(legacy_version.api_version()),
+        );
+        findings.check_status(
+            "tidy up",
+            server.delete(&format!("{old_collection}/{name}"), background_deletion).await,
+            200,
+        );
     }
-    findings.settle();
+    findings.assert_no_failures();
 }

@@ -3,10 +3,10 @@
 use axum::body::Body;
 use http::Method;
 
-use super::samples::{Sample, all, title};
+use super::samples::{Sample, load_samples, version_and_kind};
 use crate::common::start;
 
-const BODIES: [&str; 9] = [
+const WRONG_BODIES: [&str; 9] = [
     "[]",
     "1",
     "\"x\"",
@@ -18,10 +18,10 @@ const BODIES: [&str; 9] = [
     r#"{"status":1}"#,
 ];
 
-const OBJECTS: [&str; 3] =
+const OBJECT_MEDIA_TYPES: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
 
-const PATCHES: [&str; 4] = [
+const PATCH_MEDIA_TYPES: [&str; 4] = [
     "application/json-patch+json",
     "application/merge-patch+json",
     "application/strategic-merge-patch+json",
@@ -29,41 +29,49 @@ const PATCHES: [&str; 4] = [
 ];
 
 /// Subresources that forward their bodies.
-const STREAMS: [&str; 5] = ["log", "exec", "attach", "portforward", "proxy"];
+const STREAMING_SUBRESOURCES: [&str; 5] = ["log", "exec", "attach", "portforward", "proxy"];
 
 #[tokio::test]
 async fn bodies_of_the_wrong_type_are_refused() {
     let server = start().await;
     let mut sent = 0;
-    for sample in all() {
+    for sample in load_samples() {
         let resource = sample.resource;
-        let collection = Sample::collection(resource);
+        let collection = Sample::collection_path(resource);
         // Some objects cannot be created, because others that they need are missing.
         server.post(&collection, sample.object.clone()).await;
-        let one = format!("{collection}/{}", sample.name());
-        let served = resource.subresources.iter().filter(|sub| !STREAMS.contains(&sub.name));
+        let object_uri = format!("{collection}/{}", sample.name());
+        let served =
+            resource.subresources.iter().filter(|sub| !STREAMING_SUBRESOURCES.contains(&sub.name));
         let mut targets: Vec<(String, &str)> = served
-            .flat_map(|sub| sub.verbs.iter().map(|verb| (format!("{one}/{}", sub.name), *verb)))
+            .flat_map(|sub| {
+                sub.verbs.iter().map(|verb| (format!("{object_uri}/{}", sub.name), *verb))
+            })
             .collect();
         // Updates, patches and `DeleteOptions` of the objects themselves.
-        targets.extend([(one.clone(), "update"), (one.clone(), "patch"), (one, "delete")]);
+        targets.extend([
+            (object_uri.clone(), "update"),
+            (object_uri.clone(), "patch"),
+            (object_uri, "delete"),
+        ]);
         for (uri, verb) in targets {
             let (method, media): (_, &[&str]) = match verb {
-                "create" => (Method::POST, &OBJECTS),
-                "update" => (Method::PUT, &OBJECTS),
-                "delete" => (Method::DELETE, &OBJECTS),
-                "patch" => (Method::PATCH, &PATCHES),
+                "create" => (Method::POST, &OBJECT_MEDIA_TYPES),
+                "update" => (Method::PUT, &OBJECT_MEDIA_TYPES),
+                "delete" => (Method::DELETE, &OBJECT_MEDIA_TYPES),
+                "patch" => (Method::PATCH, &PATCH_MEDIA_TYPES),
                 _ => continue,
             };
             for media in media {
-                for body in BODIES {
+                for body in WRONG_BODIES {
                     let uri = format!("{uri}?fieldManager=x&dryRun=All");
                     let body = match media.ends_with("protobuf") {
                         // The body as the message in a protobuf envelope.
                         true => [b"k8s\0\x12", &[body.len() as u8][..], body.as_bytes()].concat(),
                         false => body.into(),
                     };
-                    let what = format!("{} {verb} {uri} {media} {body:?}", title(resource));
+                    let what =
+                        format!("{} {verb} {uri} {media} {body:?}", version_and_kind(resource));
                     let headers = [("content-type", *media)];
                     let answer =
                         server.send(method.clone(), &uri, &headers, Body::from(body)).await;

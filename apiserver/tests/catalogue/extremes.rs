@@ -11,45 +11,47 @@ use skiff_api::managed;
 use skiff_api::shape::{Shape, Struct};
 use skiff_test_needs::{cpu_time, search_size};
 
-use super::samples::{all, title};
+use super::samples::{load_samples, version_and_kind};
 
 /// Path of a field in an object, with `0` for the items of a list.
-type Place = Vec<&'static str>;
+type FieldPath = Vec<&'static str>;
 
 /// In debug builds an overflow fails the test.
 #[test]
 fn extreme_numbers_cause_no_overflow() {
     let now = Timestamp::now();
-    for sample in all() {
+    for sample in load_samples() {
         let shape = sample.resource.behaviour.shape().unwrap();
-        let old = prepared(sample.resource, sample.object.clone()).unwrap();
-        let places = places(shape, &|shape| {
+        let old = run_create_steps(sample.resource, sample.object.clone()).unwrap();
+        let number_fields = find_fields(shape, &|shape| {
             matches!(shape, Shape::Int32 | Shape::Int64 | Shape::IntOrString | Shape::Quantity)
         });
         for largest in [true, false] {
-            let with = |places: &[(Place, Shape)]| {
+            let with_extremes = |fields: &[(FieldPath, Shape)]| {
                 let mut object = sample.object.clone();
-                for (place, shape) in places {
-                    put(&mut object, place, extreme(*shape, largest));
+                for (path, shape) in fields {
+                    set_at_path(&mut object, path, extreme_number(*shape, largest));
                 }
                 object
             };
             // Pod templates have the same fields as a Pod, which is tested itself.
-            let own = places.iter().filter(|(place, _)| !place.contains(&"template"));
-            let each = own.map(|place| with(std::slice::from_ref(place)));
-            for object in each.chain([with(&places)]) {
-                let new = prepared(sample.resource, object).unwrap_or_else(|why| {
-                    panic!("{}: {why}", title(sample.resource));
+            let outside_templates =
+                number_fields.iter().filter(|(path, _)| !path.contains(&"template"));
+            let with_one_extreme =
+                outside_templates.map(|field| with_extremes(std::slice::from_ref(field)));
+            for object in with_one_extreme.chain([with_extremes(&number_fields)]) {
+                let new = run_create_steps(sample.resource, object).unwrap_or_else(|why| {
+                    panic!("{}: {why}", version_and_kind(sample.resource));
                 });
-                compared(sample.resource, &old, &new, now);
-                compared(sample.resource, &new, &old, now);
+                run_update_steps(sample.resource, &old, &new, now);
+                run_update_steps(sample.resource, &new, &old, now);
             }
         }
     }
 }
 
 /// Decodes, defaults and validates an object as for a create.
-fn prepared(resource: &'static Resource, mut object: Value) -> Result<Value, String> {
+fn run_create_steps(resource: &'static Resource, mut object: Value) -> Result<Value, String> {
     resource.decode(&mut object)?;
     resource.behaviour.default(&mut object);
     resource.behaviour.prepare_create(&mut object);
@@ -58,7 +60,7 @@ fn prepared(resource: &'static Resource, mut object: Value) -> Result<Value, Str
 }
 
 /// Compares two objects as for an update, and renders a table row.
-fn compared(resource: &'static Resource, old: &Value, new: &Value, now: Timestamp) {
+fn run_update_steps(resource: &'static Resource, old: &Value, new: &Value, now: Timestamp) {
     let behaviour = resource.behaviour;
     for part in [Part::Main, Part::Status, Part::Other("resize")] {
         let mut changed = new.clone();
@@ -69,7 +71,7 @@ fn compared(resource: &'static Resource, old: &Value, new: &Value, now: Timestam
     managed::compare(old, new, behaviour.shape().unwrap());
 }
 
-fn extreme(shape: Shape, largest: bool) -> Value {
+fn extreme_number(shape: Shape, largest: bool) -> Value {
     match (shape, largest) {
         (Shape::Int64, true) => i64::MAX.into(),
         (Shape::Int64, false) => i64::MIN.into(),
@@ -86,22 +88,25 @@ fn long_lists_are_validated_in_linear_time() {
     let entries = search_size(2_000, if cfg!(debug_assertions) { 20_000 } else { 50_000 });
     let kinds = ["Pod", "Service", "Job", "PersistentVolume", "PersistentVolumeClaim"];
     let mut seen = HashSet::new();
-    for sample in all().iter().filter(|sample| kinds.contains(&sample.resource.kind)) {
+    for sample in load_samples().iter().filter(|sample| kinds.contains(&sample.resource.kind)) {
         let shape = sample.resource.behaviour.shape().unwrap();
-        for (place, list) in places(shape, &|shape| matches!(shape, Shape::List(_))) {
+        for (path, list) in find_fields(shape, &|shape| matches!(shape, Shape::List(_))) {
             let Shape::List(item) = list else { continue };
             // Lists with the same name and type are tested once.
-            let name = format!("{:?} {item:?}", place.last());
-            if place[0] == "metadata" && sample.resource.kind != "Pod" || !seen.insert(name) {
+            let name = format!("{:?} {item:?}", path.last());
+            if path[0] == "metadata" && sample.resource.kind != "Pod" || !seen.insert(name) {
                 continue;
             }
-            let at = format!("{} {}", title(sample.resource), place.join("."));
+            let case_name = format!("{} {}", version_and_kind(sample.resource), path.join("."));
             let time_for = |entries| {
                 let mut object = sample.object.clone();
-                let items = (0..entries).map(|nth| entry(item.shape(), nth)).collect();
-                put(&mut object, &place, Value::Array(items));
+                let items = (0..entries).map(|nth| minimal_list_item(item.shape(), nth)).collect();
+                set_at_path(&mut object, &path, Value::Array(items));
                 let behaviour = sample.resource.behaviour;
-                sample.resource.decode(&mut object).unwrap_or_else(|why| panic!("{at}: {why}"));
+                sample
+                    .resource
+                    .decode(&mut object)
+                    .unwrap_or_else(|why| panic!("{case_name}: {why}"));
                 let start = cpu_time();
                 behaviour.default(&mut object);
                 behaviour.validate_create(&object);
@@ -113,28 +118,31 @@ fn long_lists_are_validated_in_linear_time() {
             let is_quick = |_| {
                 let tenth = time_for(entries / 10);
                 let whole = time_for(entries);
-                println!("{at}: checked in {whole:?}, a tenth in {tenth:?}");
+                println!("{case_name}: checked in {whole:?}, a tenth in {tenth:?}");
                 whole < Duration::from_millis(search_size(20, 500)) + 20 * tenth
             };
             // CPU time varies a little, too; quadratic time always fails.
-            assert!((0..3).any(is_quick), "{at} is checked too slowly");
+            assert!((0..3).any(is_quick), "{case_name} is checked too slowly");
         }
     }
 }
 
 /// The `nth` entry of a list: minimal and unique.
-fn entry(shape: Shape, nth: usize) -> Value {
+fn minimal_list_item(shape: Shape, nth: usize) -> Value {
     match shape {
         Shape::String => format!("a{nth}").into(),
         Shape::Int32 | Shape::Int64 | Shape::IntOrString => nth.into(),
         Shape::Struct(shape) => {
-            let plain = |shape| matches!(shape, Shape::String | Shape::Int32 | Shape::Int64);
-            let fields = shape.fields.iter().filter(|field| plain(field.shape()));
+            let is_string_or_integer =
+                |shape| matches!(shape, Shape::String | Shape::Int32 | Shape::Int64);
+            let fields = shape.fields.iter().filter(|field| is_string_or_integer(field.shape()));
             // A few fields are enough to make the entries unique.
-            let named = fields.filter(|field| {
+            let identifying = fields.filter(|field| {
                 field.required || matches!(field.name, "name" | "key" | "nodePort" | "operator")
             });
-            named.map(|field| (field.name.to_owned(), entry(field.shape(), nth))).collect()
+            identifying
+                .map(|field| (field.name.to_owned(), minimal_list_item(field.shape(), nth)))
+                .collect()
         }
         Shape::Map(_) => json!({}),
         _ => Value::Null,
@@ -142,44 +150,44 @@ fn entry(shape: Shape, nth: usize) -> Value {
 }
 
 /// The paths of all fields in a type whose shape is `wanted`.
-fn places(shape: &'static Struct, wanted: &dyn Fn(Shape) -> bool) -> Vec<(Place, Shape)> {
-    fn walk(
+fn find_fields(shape: &'static Struct, wanted: &dyn Fn(Shape) -> bool) -> Vec<(FieldPath, Shape)> {
+    fn collect_fields(
         shape: Shape,
-        place: &mut Place,
-        within: &mut Vec<&'static str>,
+        path: &mut FieldPath,
+        enclosing_types: &mut Vec<&'static str>,
         wanted: &dyn Fn(Shape) -> bool,
-        found: &mut Vec<(Place, Shape)>,
+        matches: &mut Vec<(FieldPath, Shape)>,
     ) {
         if wanted(shape) {
-            found.push((place.clone(), shape));
+            matches.push((path.clone(), shape));
         }
-        let (name, below) = match shape {
+        let (name, item_shape) = match shape {
             Shape::List(item) => ("0", item.shape()),
             Shape::Map(item) => ("key", item.shape()),
-            Shape::Struct(shape) if !within.contains(&shape.name) => {
-                within.push(shape.name);
+            Shape::Struct(shape) if !enclosing_types.contains(&shape.name) => {
+                enclosing_types.push(shape.name);
                 for field in shape.fields.iter().filter(|field| field.name != "managedFields") {
-                    place.push(field.name);
-                    walk(field.shape(), place, within, wanted, found);
-                    place.pop();
+                    path.push(field.name);
+                    collect_fields(field.shape(), path, enclosing_types, wanted, matches);
+                    path.pop();
                 }
-                within.pop();
+                enclosing_types.pop();
                 return;
             }
             _ => return,
         };
-        place.push(name);
-        walk(below, place, within, wanted, found);
-        place.pop();
+        path.push(name);
+        collect_fields(item_shape, path, enclosing_types, wanted, matches);
+        path.pop();
     }
-    let mut found = Vec::new();
-    walk(Shape::Struct(shape), &mut Vec::new(), &mut Vec::new(), wanted, &mut found);
-    found
+    let mut matches = Vec::new();
+    collect_fields(Shape::Struct(shape), &mut Vec::new(), &mut Vec::new(), wanted, &mut matches);
+    matches
 }
 
 /// Writes a value at a path, and creates missing objects and lists on it.
-fn put(object: &mut Value, place: &[&'static str], value: Value) {
-    let Some((first, rest)) = place.split_first() else {
+fn set_at_path(object: &mut Value, path: &[&'static str], value: Value) {
+    let Some((first, remaining_path)) = path.split_first() else {
         *object = value;
         return;
     };
@@ -191,11 +199,11 @@ fn put(object: &mut Value, place: &[&'static str], value: Value) {
         if items.is_empty() {
             items.push(json!({}));
         }
-        put(&mut items[0], rest, value);
+        set_at_path(&mut items[0], remaining_path, value);
     } else {
         if !object.is_object() {
             *object = Value::Object(Map::new());
         }
-        put(&mut object[*first], rest, value);
+        set_at_path(&mut object[*first], remaining_path, value);
     }
 }

@@ -10,45 +10,48 @@ use crate::common::Answer;
 #[derive(Default)]
 pub(crate) struct Findings {
     /// The kind that is being tested.
-    about: String,
+    current_kind: String,
     failures: Vec<String>,
 }
 
 impl Findings {
     /// Sets the kind for further failures.
-    pub(crate) fn about(&mut self, kind: impl Into<String>) {
-        self.about = kind.into();
+    pub(crate) fn set_kind(&mut self, kind: impl Into<String>) {
+        self.current_kind = kind.into();
     }
 
     /// Records a failure.
-    pub(crate) fn note(&mut self, failure: impl AsRef<str>) {
-        self.failures.push(format!("{}: {}", self.about, failure.as_ref()));
+    pub(crate) fn record_failure(&mut self, failure: impl AsRef<str>) {
+        self.failures.push(format!("{}: {}", self.current_kind, failure.as_ref()));
     }
 
-    pub(crate) fn same<T: PartialEq + Debug>(&mut self, step: &str, got: T, expected: T) {
+    pub(crate) fn check_equal<T: PartialEq + Debug>(&mut self, step: &str, got: T, expected: T) {
         if got != expected {
-            self.note(format!("{step}: {got:?}, expected {expected:?}"));
+            self.record_failure(format!("{step}: {got:?}, expected {expected:?}"));
         }
     }
 
     /// Checks the code of a response, and returns the body.
-    pub(crate) fn code(&mut self, step: &str, answer: Answer, code: u16) -> Value {
+    pub(crate) fn check_status(&mut self, step: &str, answer: Answer, code: u16) -> Value {
         if answer.code != code {
-            self.note(format!("{step}: {} instead of {code}: {}", answer.code, answer.body));
+            self.record_failure(format!(
+                "{step}: {} instead of {code}: {}",
+                answer.code, answer.body
+            ));
         }
         answer.body
     }
 
     /// Checks that `got` has all fields of `wanted`.
-    pub(crate) fn holds(&mut self, step: &str, got: &Value, wanted: &Value) {
-        if !contains(got, wanted) {
-            self.note(format!("{step}: {wanted} is not in {got}"));
+    pub(crate) fn check_contains(&mut self, step: &str, got: &Value, wanted: &Value) {
+        if !contains_fields(got, wanted) {
+            self.record_failure(format!("{step}: {wanted} is not in {got}"));
         }
     }
 
     /// Fails the test if any check has failed.
     #[track_caller]
-    pub(crate) fn settle(self) {
+    pub(crate) fn assert_no_failures(self) {
         let count = self.failures.len();
         assert!(count == 0, "{count} findings:\n{}", self.failures.join("\n"));
     }
@@ -56,16 +59,20 @@ impl Findings {
 
 /// Whether `got` has all fields of `wanted`. Lists are compared by position; null and an
 /// empty list count as absent.
-pub(crate) fn contains(got: &Value, wanted: &Value) -> bool {
+pub(crate) fn contains_fields(got: &Value, wanted: &Value) -> bool {
     match (got, wanted) {
         (Value::Object(got), Value::Object(wanted)) => {
             wanted.iter().all(|(key, value)| match got.get(key) {
-                Some(found) => contains(found, value),
+                Some(got_value) => contains_fields(got_value, value),
                 None => value.is_null() || value == &Value::Array(Vec::new()),
             })
         }
         (Value::Array(got), Value::Array(wanted)) => {
-            got.len() == wanted.len() && got.iter().zip(wanted).all(|(g, w)| contains(g, w))
+            got.len() == wanted.len()
+                && got
+                    .iter()
+                    .zip(wanted)
+                    .all(|(got_item, wanted_item)| contains_fields(got_item, wanted_item))
         }
         _ => got == wanted,
     }

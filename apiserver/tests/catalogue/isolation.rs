@@ -21,12 +21,12 @@ use super::samples::{self, Sample};
 use crate::common::{Server, start};
 
 /// Start of an annotation of the others' objects; their plural follows.
-const MARK: &str = "private to ";
-const MINE: &str = "/namespaces/mine";
+const PRIVATE_MARKER: &str = "private to ";
+const OWN_NAMESPACE_PATH: &str = "/namespaces/mine";
 /// The part of a path between version and resource.
-const PLACES: [&str; 3] = ["", "/namespaces/default", MINE];
+const SCOPES: [&str; 3] = ["", "/namespaces/default", OWN_NAMESPACE_PATH];
 /// Other spellings of it. They are parsed alike in all groups, so the core group is enough.
-const ODD_PLACES: [&str; 4] = [
+const UNUSUAL_SCOPES: [&str; 4] = [
     "/namespaces/mine/namespaces/default",
     "/namespaces/mine%2F..%2Fdefault",
     "/watch",
@@ -36,49 +36,49 @@ const SELF_REVIEWS: &str = "selfsubjectaccessreviews selfsubjectreviews selfsubj
 
 #[tokio::test]
 async fn the_owner_of_a_namespace_reaches_nothing_else() {
-    let reached = walk(UserInfo::new("owner", ["system:authenticated"])).await;
-    assert_eq!(reached.read, set(""));
-    assert_eq!(reached.written, set(SELF_REVIEWS));
-    assert_eq!(reached.stored, set(""));
-    assert!(reached.own > 100, "the binding has no effect");
+    let reached = probe_all_routes(UserInfo::new("owner", ["system:authenticated"])).await;
+    assert_eq!(reached.read, word_set(""));
+    assert_eq!(reached.written, word_set(SELF_REVIEWS));
+    assert_eq!(reached.stored, word_set(""));
+    assert!(reached.own_namespace_successes > 100, "the binding has no effect");
 }
 
 #[tokio::test]
 async fn a_node_reaches_only_what_all_nodes_need() {
     let node = UserInfo::new("system:node:n1", ["system:nodes", "system:authenticated"]);
-    let reached = walk(node).await;
+    let reached = probe_all_routes(node).await;
     let read = "certificatesigningrequests csidrivers endpointslices events namespaces \
                 networkpolicies nodes podidentities runtimeclasses services volumeattachments";
-    assert_eq!(reached.read, set(read));
+    assert_eq!(reached.read, word_set(read));
     let stored = "certificatesigningrequests events";
     let reviews = "localsubjectaccessreviews subjectaccessreviews tokenreviews";
-    assert_eq!(reached.written, set(&format!("{stored} {reviews} {SELF_REVIEWS}")));
-    assert_eq!(reached.stored, set(stored));
+    assert_eq!(reached.written, word_set(&format!("{stored} {reviews} {SELF_REVIEWS}")));
+    assert_eq!(reached.stored, word_set(stored));
 }
 
 #[tokio::test]
 async fn the_gateway_reaches_only_what_routing_needs() {
-    let reached = walk(UserInfo::new(gateway::USER, ["system:authenticated"])).await;
+    let reached = probe_all_routes(UserInfo::new(gateway::USER, ["system:authenticated"])).await;
     let read = "deployments/scale endpointslices events ingressclasses ingresses namespaces \
                 nodes podidentities services";
-    assert_eq!(reached.read, set(read));
-    assert_eq!(reached.written, set(&format!("events {SELF_REVIEWS}")));
-    assert_eq!(reached.stored, set("events"));
+    assert_eq!(reached.read, word_set(read));
+    assert_eq!(reached.written, word_set(&format!("events {SELF_REVIEWS}")));
+    assert_eq!(reached.stored, word_set("events"));
 }
 
 #[tokio::test]
 async fn the_mesh_reaches_only_what_routing_needs() {
-    let reached = walk(UserInfo::new(mesh::USER, ["system:authenticated"])).await;
+    let reached = probe_all_routes(UserInfo::new(mesh::USER, ["system:authenticated"])).await;
     let read = "customresourcedefinitions endpointslices events namespaces nodes podidentities \
                 servicecidrs services";
-    assert_eq!(reached.read, set(read));
-    assert_eq!(reached.written, set(&format!("events {SELF_REVIEWS}")));
-    assert_eq!(reached.stored, set("events"));
+    assert_eq!(reached.read, word_set(read));
+    assert_eq!(reached.written, word_set(&format!("events {SELF_REVIEWS}")));
+    assert_eq!(reached.stored, word_set("events"));
 }
 
 /// The resources that a user has reached outside the namespace `mine`.
 #[derive(Default)]
-struct Reached {
+struct AccessedResources {
     /// With objects in the answer to a read, or with their mark in any answer.
     read: BTreeSet<String>,
     /// With a successful write.
@@ -86,11 +86,11 @@ struct Reached {
     /// With a new, changed or deleted object in the store.
     stored: BTreeSet<String>,
     /// The number of successes inside that namespace.
-    own: usize,
+    own_namespace_successes: usize,
 }
 
 /// One resource in one version.
-struct Route {
+struct ResourceRoute {
     api_version: String,
     plural: &'static str,
     namespaced: bool,
@@ -99,35 +99,40 @@ struct Route {
     objects: [Value; 2],
 }
 
-async fn walk(user: UserInfo) -> Reached {
+async fn probe_all_routes(user: UserInfo) -> AccessedResources {
     let server = start().await;
-    let routes = populate(&server).await;
-    let marked = keys_with(&server, MARK);
-    let mut walk = Walk { server, user, reached: Reached::default() };
+    let routes = create_test_objects(&server).await;
+    let marked = keys_of_values_containing(&server, PRIVATE_MARKER);
+    let mut prober = AccessProber { server, user, reached: AccessedResources::default() };
     for route in &routes {
-        for place in PLACES.iter().chain(ODD_PLACES.iter().filter(|_| route.api_version == "v1")) {
-            walk.resource(route, place).await;
+        for scope in
+            SCOPES.iter().chain(UNUSUAL_SCOPES.iter().filter(|_| route.api_version == "v1"))
+        {
+            prober.probe_resource(route, scope).await;
         }
     }
-    walk.pages().await;
-    let lost = &marked - &keys_with(&walk.server, MARK);
-    let changed = ["touched", "deletionTimestamp"].map(|text| keys_with(&walk.server, text));
+    prober.check_non_resource_paths().await;
+    let lost = &marked - &keys_of_values_containing(&prober.server, PRIVATE_MARKER);
+    let changed = ["touched", "deletionTimestamp"]
+        .map(|text| keys_of_values_containing(&prober.server, text));
     for key in changed.iter().flatten().chain(&lost) {
         let (_, plural, namespace, _) = object_keys::split(key).unwrap();
-        walk.reached.stored.extend((namespace != "mine").then(|| plural.to_owned()));
+        if namespace != "mine" {
+            prober.reached.stored.insert(plural.to_owned());
+        }
     }
-    walk.reached
+    prober.reached
 }
 
-struct Walk {
+struct AccessProber {
     server: Server,
     user: UserInfo,
-    reached: Reached,
+    reached: AccessedResources,
 }
 
-impl Walk {
-    async fn resource(&mut self, route: &Route, place: &str) {
-        let Route { api_version, plural, objects: [old, new], .. } = route;
+impl AccessProber {
+    async fn probe_resource(&mut self, route: &ResourceRoute, scope: &str) {
+        let ResourceRoute { api_version, plural, objects: [old, new], .. } = route;
         let root = if api_version.contains('/') { "apis" } else { "api" };
         let name = old["metadata"]["name"].as_str().unwrap();
         let selected = format!("?fieldSelector=metadata.name%3D{name}");
@@ -136,17 +141,21 @@ impl Walk {
                 .map(|tail| (tail, plural.to_string())),
         );
         let subresources = route.subresources.iter();
-        targets.extend(subresources.map(|of| (format!("/{name}/{of}"), format!("{plural}/{of}"))));
+        targets.extend(subresources.map(|subresource| {
+            (format!("/{name}/{subresource}"), format!("{plural}/{subresource}"))
+        }));
         for (tail, resource) in targets {
-            let uri = format!("/{root}/{api_version}{place}/{plural}{tail}");
+            let uri = format!("/{root}/{api_version}{scope}/{plural}{tail}");
             let object = if tail.starts_with('/') { old } else { new };
-            for (method, media, body) in requests(&resource, object) {
+            for (method, media, body) in requests_for_all_verbs(&resource, object) {
                 if tail.starts_with('?') && !matches!(method, "GET" | "DELETE") {
                     continue;
                 }
-                let Some(answer) = self.send(method, &uri, media, body).await else { continue };
-                if route.namespaced && place.ends_with(MINE) {
-                    self.reached.own += 1;
+                let Some(answer) = self.send_and_record(method, &uri, media, body).await else {
+                    continue;
+                };
+                if route.namespaced && scope.ends_with(OWN_NAMESPACE_PATH) {
+                    self.reached.own_namespace_successes += 1;
                 } else if method != "GET" {
                     self.reached.written.insert(resource.clone());
                 } else if answer.contains("\"name\"") {
@@ -157,7 +166,7 @@ impl Walk {
     }
 
     /// Checks that non-resource paths are closed, unless they are for every user.
-    async fn pages(&mut self) {
+    async fn check_non_resource_paths(&mut self) {
         let index = self.server.get("/").await.expect(200);
         let listed = index["paths"].as_array().unwrap().iter().map(|path| path.as_str().unwrap());
         let member = format!("{}/1", members::MEMBERS_PATH);
@@ -186,14 +195,20 @@ impl Walk {
         for path in listed.filter(|path| !path.starts_with("/openapi")).chain(unlisted) {
             let is_public = path == "/ui/" || public.iter().any(|start| path.starts_with(start));
             for method in ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"] {
-                let answer = self.send(method, path, "json", "{}".into()).await;
+                let answer = self.send_and_record(method, path, "json", "{}".into()).await;
                 assert_eq!(answer.is_some(), is_public && method == "GET", "{method} {path}");
             }
         }
     }
 
     /// Notes the marks in an answer, and returns the text of a successful one.
-    async fn send(&mut self, method: &str, uri: &str, media: &str, body: String) -> Option<String> {
+    async fn send_and_record(
+        &mut self,
+        method: &str,
+        uri: &str,
+        media: &str,
+        body: String,
+    ) -> Option<String> {
         let request = Request::builder().method(method).uri(uri).extension(self.user.clone());
         let request = request.header("content-type", format!("application/{media}"));
         let request = match media {
@@ -206,7 +221,10 @@ impl Walk {
         while let Some(Some(frame)) = tokio::task::unconstrained(response.frame()).now_or_never() {
             text += &String::from_utf8_lossy(frame.unwrap().data_ref().unwrap());
         }
-        let plurals = text.split(MARK).skip(1).map(|rest| rest.split('.').next().unwrap());
+        let plurals = text
+            .split(PRIVATE_MARKER)
+            .skip(1)
+            .map(|after_marker| after_marker.split('.').next().unwrap());
         self.reached.read.extend(plurals.map(str::to_owned));
         // A stream that passes the guards fails at the missing agent.
         let status = response.status();
@@ -215,7 +233,10 @@ impl Walk {
 }
 
 /// Method, media type and body for each verb.
-fn requests(resource: &str, object: &Value) -> [(&'static str, &'static str, String); 8] {
+fn requests_for_all_verbs(
+    resource: &str,
+    object: &Value,
+) -> [(&'static str, &'static str, String); 8] {
     let metadata = &object["metadata"];
     let body = match resource.rsplit('/').next().unwrap() {
         "binding" | "bindings" => json!({"metadata": metadata, "target": {"name": "n1"}}),
@@ -241,16 +262,16 @@ fn requests(resource: &str, object: &Value) -> [(&'static str, &'static str, Str
 }
 
 /// Creates the others' objects and the namespace `mine`. Returns all routes.
-async fn populate(server: &Server) -> Vec<Route> {
+async fn create_test_objects(server: &Server) -> Vec<ResourceRoute> {
     let create = async |collection: &str, plural: &str, mut object: Value| {
-        object["metadata"]["annotations"]["mark"] = json!(format!("{MARK}{plural}."));
+        object["metadata"]["annotations"]["mark"] = json!(format!("{PRIVATE_MARKER}{plural}."));
         // Without its label no EndpointSlice gives a proxy an address to dial.
         object["metadata"]["labels"] = json!({});
         server.post(collection, object).await.expect(201);
     };
-    let samples = samples::all();
+    let samples = samples::load_samples();
     for Sample { resource, object, .. } in &samples {
-        create(&Sample::collection(resource), resource.plural, object.clone()).await;
+        create(&Sample::collection_path(resource), resource.plural, object.clone()).await;
     }
     let binding = json!({"metadata": {"name": "sample"}, "target": {"name": "sample"}});
     server.post("/api/v1/namespaces/default/bindings", binding).await.expect(201);
@@ -265,28 +286,32 @@ async fn populate(server: &Server) -> Vec<Route> {
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"kind": "User", "name": "owner"}],
     });
-    let bindings = format!("/apis/rbac.authorization.k8s.io/v1{MINE}/rolebindings");
+    let bindings = format!("/apis/rbac.authorization.k8s.io/v1{OWN_NAMESPACE_PATH}/rolebindings");
     server.post(&bindings, owner).await.expect(201);
-    routes(&samples)
+    all_routes(&samples)
 }
 
-fn routes(samples: &[Sample]) -> Vec<Route> {
+fn all_routes(samples: &[Sample]) -> Vec<ResourceRoute> {
     // Serves as every kind of review.
-    let asked = json!({"namespace": "default", "verb": "get", "resource": "pods"});
-    let spec =
-        json!({"user": "u", "token": "t", "namespace": "default", "resourceAttributes": asked});
-    let plain = || ["sample"; 2].map(|name| json!({"metadata": {"name": name}, "spec": spec}));
+    let attributes = json!({"namespace": "default", "verb": "get", "resource": "pods"});
+    let spec = json!({"user": "u", "token": "t", "namespace": "default", "resourceAttributes": attributes});
+    let generic_objects =
+        || ["sample"; 2].map(|name| json!({"metadata": {"name": name}, "spec": spec}));
     let built_in = catalogue::all().map(|resource| {
-        let sample = samples.iter().find(|it| std::ptr::eq(it.resource, resource.stored()));
-        let mut objects = sample.map_or_else(plain, |it| [it.object.clone(), it.further(0, "new")]);
+        let sample = samples.iter().find(|sample| std::ptr::eq(sample.resource, resource.stored()));
+        let mut objects = match sample {
+            Some(sample) => [sample.object.clone(), sample.additional_object(0, "new")],
+            None => generic_objects(),
+        };
         objects.iter_mut().for_each(|object| resource.encode(object));
-        let subresources = resource.subresources.iter().map(|it| it.name);
-        let own = resource.group.is_empty().then_some(["gateway", "meshcertificate", "scheduling"]);
-        Route {
+        let subresources = resource.subresources.iter().map(|subresource| subresource.name);
+        let skiff_subresources =
+            resource.group.is_empty().then_some(["gateway", "meshcertificate", "scheduling"]);
+        ResourceRoute {
             api_version: resource.api_version(),
             plural: resource.plural,
             namespaced: resource.namespaced,
-            subresources: subresources.chain(own.into_iter().flatten()).collect(),
+            subresources: subresources.chain(skiff_subresources.into_iter().flatten()).collect(),
             objects,
         }
     });
@@ -296,12 +321,12 @@ fn routes(samples: &[Sample]) -> Vec<Route> {
         ("metrics.k8s.io/v1beta1", "pods", true),
         ("network.skiff.dev/v1", "podidentities", true),
     ];
-    let others = others.map(|(api_version, plural, namespaced)| Route {
+    let others = others.map(|(api_version, plural, namespaced)| ResourceRoute {
         api_version: api_version.to_owned(),
         plural,
         namespaced,
         subresources: vec!["status"],
-        objects: plain(),
+        objects: generic_objects(),
     });
     let mut routes = Vec::from_iter(built_in.chain(others));
     for object in routes.iter_mut().flat_map(|route| &mut route.objects) {
@@ -311,13 +336,14 @@ fn routes(samples: &[Sample]) -> Vec<Route> {
     routes
 }
 
-fn keys_with(server: &Server, text: &str) -> BTreeSet<String> {
+fn keys_of_values_containing(server: &Server, text: &str) -> BTreeSet<String> {
     let snapshot = server.store.snapshot();
     let all = KeyRange::all();
-    let found = snapshot.range(&all).filter(|it| String::from_utf8_lossy(&it.value).contains(text));
-    found.map(|entry| entry.key.to_string()).collect()
+    let matching =
+        snapshot.range(&all).filter(|entry| String::from_utf8_lossy(&entry.value).contains(text));
+    matching.map(|entry| entry.key.to_string()).collect()
 }
 
-fn set(words: &str) -> BTreeSet<String> {
+fn word_set(words: &str) -> BTreeSet<String> {
     words.split_whitespace().map(str::to_owned).collect()
 }

@@ -6,13 +6,14 @@ use serde_json::{Value, json};
 use skiff_api::catalogue;
 
 use super::findings::Findings;
-use super::samples::{Sample, all, title};
+use super::samples::{Sample, load_samples, version_and_kind};
 use crate::common::start;
 
-fn manifests() -> Vec<Value> {
+fn load_manifests() -> Vec<Value> {
     // The certificate request is long, and comes from the samples.
-    let samples = all();
-    let request = samples.iter().find(|s| s.resource.kind == "CertificateSigningRequest").unwrap();
+    let samples = load_samples();
+    let request =
+        samples.iter().find(|sample| sample.resource.kind == "CertificateSigningRequest").unwrap();
     let request = request.object["spec"]["request"].as_str().unwrap();
     let text = include_str!("manifests.yaml").replace("REQUEST", request);
     let documents = serde_yaml::Deserializer::from_str(&text);
@@ -20,15 +21,15 @@ fn manifests() -> Vec<Value> {
 }
 
 /// A manifest without the values `false`, `0` and `""`, which need not be stored.
-fn without_empty(value: &Value) -> Value {
+fn without_empty_values(value: &Value) -> Value {
     let is_empty =
         |value: &Value| matches!(value.as_str(), Some("")) || *value == false || *value == 0;
     match value {
         Value::Object(map) => {
-            let said = map.iter().filter(|(_, value)| !is_empty(value));
-            said.map(|(key, value)| (key.clone(), without_empty(value))).collect()
+            let non_empty = map.iter().filter(|(_, value)| !is_empty(value));
+            non_empty.map(|(key, value)| (key.clone(), without_empty_values(value))).collect()
         }
-        Value::Array(items) => items.iter().map(without_empty).collect(),
+        Value::Array(items) => items.iter().map(without_empty_values).collect(),
         other => other.clone(),
     }
 }
@@ -37,45 +38,45 @@ fn without_empty(value: &Value) -> Value {
 async fn old_manifests_are_created_and_read_back() {
     let server = start().await;
     let mut findings = Findings::default();
-    for manifest in manifests() {
+    for manifest in load_manifests() {
         let version = manifest["apiVersion"].as_str().unwrap();
         let kind = manifest["kind"].as_str().unwrap();
         let (group, version) = version.split_once('/').unwrap();
         let Some(old) = catalogue::find_kind(group, version, kind) else {
-            findings.note(format!("{group}/{version} {kind} is not served"));
+            findings.record_failure(format!("{group}/{version} {kind} is not served"));
             continue;
         };
-        findings.about(title(old));
-        let said = without_empty(&manifest);
-        let collection = Sample::collection(old);
+        findings.set_kind(version_and_kind(old));
+        let expected_fields = without_empty_values(&manifest);
+        let collection = Sample::collection_path(old);
         let name = manifest["metadata"]["name"].as_str().unwrap();
-        let one = format!("{collection}/{name}");
+        let object_uri = format!("{collection}/{name}");
         let strict = format!("{collection}?fieldValidation=Strict");
-        let made = server.post(&strict, manifest.clone()).await;
-        if made.warnings().is_empty() {
-            findings.note("no warning");
+        let created = server.post(&strict, manifest.clone()).await;
+        if created.warnings().is_empty() {
+            findings.record_failure("no warning");
         }
-        if made.code != 201 {
-            findings.note(format!("create: {}", made.body));
+        if created.code != 201 {
+            findings.record_failure(format!("create: {}", created.body));
             continue;
         }
-        let read = findings.code("get", server.get(&one).await, 200);
-        findings.holds("get", &read, &said);
+        let read = findings.check_status("get", server.get(&object_uri).await, 200);
+        findings.check_contains("get", &read, &expected_fields);
         let current = old.stored();
-        let current = format!("{}/{name}", Sample::collection(current));
-        findings.code("get as the current kind", server.get(&current).await, 200);
+        let current = format!("{}/{name}", Sample::collection_path(current));
+        findings.check_status("get as the current kind", server.get(&current).await, 200);
 
         // Writing the object as it was read changes nothing.
-        let put = findings.code("put", server.put(&one, read.clone()).await, 200);
+        let put = findings.check_status("put", server.put(&object_uri, read.clone()).await, 200);
         let revision = |object: &Value| object["metadata"]["resourceVersion"].clone();
-        findings.same("revision after a put", revision(&put), revision(&read));
+        findings.check_equal("revision after a put", revision(&put), revision(&read));
         let headers = [("content-type", "application/apply-patch+yaml")];
-        let uri = format!("{one}?fieldManager=somebody&force=true");
+        let uri = format!("{object_uri}?fieldManager=somebody&force=true");
         let applied = server.send(Method::PATCH, &uri, &headers, manifest.to_string()).await;
-        let applied = findings.code("apply", applied, 200);
-        findings.holds("apply", &applied, &said);
+        let applied = findings.check_status("apply", applied, 200);
+        findings.check_contains("apply", &applied, &expected_fields);
     }
-    findings.settle();
+    findings.assert_no_failures();
 }
 
 #[tokio::test]

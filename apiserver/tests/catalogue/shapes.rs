@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skiff_api::catalogue;
 
 use super::findings::Findings;
-use super::samples::{Sample, all, title};
+use super::samples::{Sample, load_samples, version_and_kind};
 use crate::common::{Server, start};
 
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
@@ -17,78 +17,88 @@ const PARTIAL_LIST: &str = "application/json;as=PartialObjectMetadataList;v=v1;g
 async fn every_kind_has_a_table_and_partial_metadata() {
     let server = start().await;
     let mut findings = Findings::default();
-    for sample in all() {
-        findings.about(title(sample.resource));
-        let collection = Sample::collection(sample.resource);
+    for sample in load_samples() {
+        findings.set_kind(version_and_kind(sample.resource));
+        let collection = Sample::collection_path(sample.resource);
         for n in 0..3 {
-            let made = server.post(&collection, sample.further(n, "shape")).await;
-            findings.code("create", made, 201);
+            let created = server.post(&collection, sample.additional_object(n, "shape")).await;
+            findings.check_status("create", created, 201);
         }
-        tables(&server, &sample, &collection, &mut findings).await;
-        partial(&server, &sample, &collection, &mut findings).await;
-        pages(&server, &collection, &mut findings).await;
+        check_tables(&server, &sample, &collection, &mut findings).await;
+        check_partial_metadata(&server, &sample, &collection, &mut findings).await;
+        check_pagination(&server, &collection, &mut findings).await;
     }
-    findings.settle();
+    findings.assert_no_failures();
 }
 
-async fn tables(server: &Server, sample: &Sample, collection: &str, findings: &mut Findings) {
+async fn check_tables(server: &Server, sample: &Sample, collection: &str, findings: &mut Findings) {
     let selected = format!("{collection}?labelSelector=part%3Dshape");
-    let table = findings.code("table", server.get_as(&selected, TABLE).await, 200);
-    findings.same("table", table["kind"].clone(), json!("Table"));
+    let table = findings.check_status("table", server.get_as(&selected, TABLE).await, 200);
+    findings.check_equal("table", table["kind"].clone(), json!("Table"));
     let columns = table["columnDefinitions"].as_array().map_or(0, Vec::len);
     // Only Events begin with another column, their time.
-    let all = table["columnDefinitions"].as_array().into_iter().flatten();
-    let Some(at) = all.clone().position(|column| column["name"] == "Name") else {
-        return findings.note("no column Name");
+    let mut definitions = table["columnDefinitions"].as_array().into_iter().flatten();
+    let Some(name_column) = definitions.position(|column| column["name"] == "Name") else {
+        return findings.record_failure("no column Name");
     };
-    findings.same("first column", at == 0, sample.resource.kind != "Event");
+    findings.check_equal("first column", name_column == 0, sample.resource.kind != "Event");
     let rows: Vec<Value> = table["rows"].as_array().into_iter().flatten().cloned().collect();
-    findings.same("rows", rows.len(), 3);
+    findings.check_equal("rows", rows.len(), 3);
     for row in &rows {
-        findings.same("cells", row["cells"].as_array().map_or(0, Vec::len), columns);
-        findings.same("row", row["object"]["kind"].clone(), json!("PartialObjectMetadata"));
+        findings.check_equal("cells", row["cells"].as_array().map_or(0, Vec::len), columns);
+        findings.check_equal("row", row["object"]["kind"].clone(), json!("PartialObjectMetadata"));
     }
-    let name = sample.further(0, "")["metadata"]["name"].as_str().unwrap().to_owned();
-    let one = server.get_as(&format!("{collection}/{name}?includeObject=Object"), TABLE).await;
-    let one = findings.code("table of one", one, 200);
-    findings.same("table of one", one["rows"][0]["cells"][at].clone(), json!(name));
-    let object = &one["rows"][0]["object"];
-    findings.same("whole object", object["kind"].clone(), json!(sample.resource.kind));
+    let name = sample.additional_object(0, "")["metadata"]["name"].as_str().unwrap().to_owned();
+    let response = server.get_as(&format!("{collection}/{name}?includeObject=Object"), TABLE).await;
+    let single_table = findings.check_status("table of one", response, 200);
+    findings.check_equal(
+        "table of one",
+        single_table["rows"][0]["cells"][name_column].clone(),
+        json!(name),
+    );
+    let object = &single_table["rows"][0]["object"];
+    findings.check_equal("whole object", object["kind"].clone(), json!(sample.resource.kind));
     let watch = format!("{selected}&watch=1&resourceVersion=0&timeoutSeconds=1");
     let mut events = server.watch_as(&watch, TABLE).await;
     let first = events.next().await.unwrap_or_default();
-    findings.same("watched table", first["object"]["kind"].clone(), json!("Table"));
+    findings.check_equal("watched table", first["object"]["kind"].clone(), json!("Table"));
     let second = events.next().await.unwrap_or_default();
     let headings = second["object"]["columnDefinitions"].as_array().map_or(0, Vec::len);
-    findings.same("columns once", headings, 0);
+    findings.check_equal("columns once", headings, 0);
 }
 
-async fn partial(server: &Server, sample: &Sample, collection: &str, findings: &mut Findings) {
+async fn check_partial_metadata(
+    server: &Server,
+    sample: &Sample,
+    collection: &str,
+    findings: &mut Findings,
+) {
     let selected = format!("{collection}?labelSelector=part%3Dshape");
-    let list = findings.code("bare list", server.get_as(&selected, PARTIAL_LIST).await, 200);
-    findings.same("bare list", list["kind"].clone(), json!("PartialObjectMetadataList"));
+    let list =
+        findings.check_status("bare list", server.get_as(&selected, PARTIAL_LIST).await, 200);
+    findings.check_equal("bare list", list["kind"].clone(), json!("PartialObjectMetadataList"));
     let items: Vec<Value> = list["items"].as_array().into_iter().flatten().cloned().collect();
-    findings.same("bare items", items.len(), 3);
+    findings.check_equal("bare items", items.len(), 3);
     for item in &items {
         let mut keys: Vec<&str> =
             item.as_object().into_iter().flatten().map(|(key, _)| key.as_str()).collect();
         keys.sort_unstable();
-        findings.same("bare item", keys, vec!["apiVersion", "kind", "metadata"]);
+        findings.check_equal("bare item", keys, vec!["apiVersion", "kind", "metadata"]);
     }
-    let name = sample.further(1, "")["metadata"]["name"].as_str().unwrap().to_owned();
+    let name = sample.additional_object(1, "")["metadata"]["name"].as_str().unwrap().to_owned();
     let uri = format!("{collection}/{name}");
-    let one = findings.code("bare", server.get_as(&uri, PARTIAL).await, 200);
-    findings.same("bare", one["kind"].clone(), json!("PartialObjectMetadata"));
+    let metadata_only = findings.check_status("bare", server.get_as(&uri, PARTIAL).await, 200);
+    findings.check_equal("bare", metadata_only["kind"].clone(), json!("PartialObjectMetadata"));
     let annotate = json!({"metadata": {"annotations": {"a": "b"}}}).to_string();
     let headers = [("content-type", "application/merge-patch+json"), ("accept", PARTIAL)];
     let patched = server.send(Method::PATCH, &uri, &headers, Body::from(annotate)).await;
-    let patched = findings.code("bare patch", patched, 200);
-    findings.same("bare patch", patched["kind"].clone(), json!("PartialObjectMetadata"));
-    findings.same("bare patch", patched["metadata"]["annotations"]["a"].clone(), json!("b"));
+    let patched = findings.check_status("bare patch", patched, 200);
+    findings.check_equal("bare patch", patched["kind"].clone(), json!("PartialObjectMetadata"));
+    findings.check_equal("bare patch", patched["metadata"]["annotations"]["a"].clone(), json!("b"));
 }
 
 /// Lists three objects in pages of one.
-async fn pages(server: &Server, collection: &str, findings: &mut Findings) {
+async fn check_pagination(server: &Server, collection: &str, findings: &mut Findings) {
     let all = server.get(collection).await.body;
     let total = all["items"].as_array().map_or(0, Vec::len);
     let mut token = String::new();
@@ -96,51 +106,55 @@ async fn pages(server: &Server, collection: &str, findings: &mut Findings) {
     let mut version = Value::Null;
     loop {
         let uri = format!("{collection}?limit=1&continue={token}");
-        let page = findings.code("page", server.get(&uri).await, 200);
+        let page = findings.check_status("page", server.get(&uri).await, 200);
         items.extend(page["items"].as_array().into_iter().flatten().cloned());
         if version.is_null() {
             version = page["metadata"]["resourceVersion"].clone();
         }
-        findings.same(
+        findings.check_equal(
             "page's revision",
             page["metadata"]["resourceVersion"].clone(),
             version.clone(),
         );
-        let left = page["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
-        findings.same("remaining", left, (total - items.len()) as u64);
+        let remaining = page["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
+        findings.check_equal("remaining", remaining, (total - items.len()) as u64);
         match page["metadata"]["continue"].as_str() {
             Some(next) if !next.is_empty() => next.clone_into(&mut token),
             _ => break,
         }
         if items.len() > total {
-            return findings.note("pages never end");
+            return findings.record_failure("pages never end");
         }
     }
-    findings.same("all pages", json!(items), all["items"].clone());
+    findings.check_equal("all pages", json!(items), all["items"].clone());
 }
 
 #[tokio::test]
 async fn scales_have_their_own_columns() {
     let server = start().await;
     let mut findings = Findings::default();
-    for sample in all().iter().filter(|sample| sample.resource.scale.is_some()) {
-        findings.about(title(sample.resource));
-        let collection = Sample::collection(sample.resource);
-        findings.code("create", server.post(&collection, sample.object.clone()).await, 201);
+    for sample in load_samples().iter().filter(|sample| sample.resource.scale.is_some()) {
+        findings.set_kind(version_and_kind(sample.resource));
+        let collection = Sample::collection_path(sample.resource);
+        findings.check_status("create", server.post(&collection, sample.object.clone()).await, 201);
         let uri = format!("{collection}/{}/scale", sample.name());
-        let table = findings.code("table", server.get_as(&uri, TABLE).await, 200);
-        findings.same("column", table["columnDefinitions"][1]["name"].clone(), json!("Desired"));
-        findings.same("cell", table["rows"][0]["cells"][1].clone(), json!(1));
+        let table = findings.check_status("table", server.get_as(&uri, TABLE).await, 200);
+        findings.check_equal(
+            "column",
+            table["columnDefinitions"][1]["name"].clone(),
+            json!("Desired"),
+        );
+        findings.check_equal("cell", table["rows"][0]["cells"][1].clone(), json!(1));
     }
-    findings.settle();
+    findings.assert_no_failures();
 }
 
 #[tokio::test]
 async fn reviews_have_no_table() {
     let server = start().await;
     let review = json!({"spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
-    for resource in catalogue::all().filter(|r| !r.verbs.contains(&"get")) {
-        let uri = Sample::collection(resource);
+    for resource in catalogue::all().filter(|resource| !resource.verbs.contains(&"get")) {
+        let uri = Sample::collection_path(resource);
         let headers = [("content-type", "application/json"), ("accept", TABLE)];
         let answer = server.send(Method::POST, &uri, &headers, review.to_string()).await;
         assert_eq!(answer.code, 406, "{uri}: {}", answer.body);
@@ -155,23 +169,23 @@ async fn discovery_matches_the_served_verbs() {
     let server = start().await;
     let mut findings = Findings::default();
     for resource in catalogue::all() {
-        findings.about(title(resource));
+        findings.set_kind(version_and_kind(resource));
         let root = if resource.group.is_empty() { "/api" } else { "/apis" };
         let list = server.get(&format!("{root}/{}", resource.api_version())).await.body;
-        let of = |name: &str| {
+        let discovery_entry = |name: &str| {
             let mut all = list["resources"].as_array().unwrap().iter();
-            all.find(|r| r["name"] == name).cloned().unwrap_or_default()
+            all.find(|entry| entry["name"] == name).cloned().unwrap_or_default()
         };
-        let entry = of(resource.plural);
+        let entry = discovery_entry(resource.plural);
         let offered = if resource.is_dropped() { &[] } else { resource.verbs };
-        findings.same("verbs", entry["verbs"].clone(), json!(offered));
-        findings.same("namespaced", entry["namespaced"].clone(), json!(resource.namespaced));
-        findings.same("kind", entry["kind"].clone(), json!(resource.kind));
+        findings.check_equal("verbs", entry["verbs"].clone(), json!(offered));
+        findings.check_equal("namespaced", entry["namespaced"].clone(), json!(resource.namespaced));
+        findings.check_equal("kind", entry["kind"].clone(), json!(resource.kind));
         for sub in resource.subresources {
-            let entry = of(&format!("{}/{}", resource.plural, sub.name));
-            findings.same(sub.name, entry["verbs"].clone(), json!(sub.verbs));
+            let entry = discovery_entry(&format!("{}/{}", resource.plural, sub.name));
+            findings.check_equal(sub.name, entry["verbs"].clone(), json!(sub.verbs));
         }
-        let collection = Sample::collection(resource);
+        let collection = Sample::collection_path(resource);
         for (verb, method, uri) in [
             ("list", Method::GET, collection.clone()),
             ("watch", Method::GET, format!("{collection}?watch=1&timeoutSeconds=1")),
@@ -183,8 +197,8 @@ async fn discovery_matches_the_served_verbs() {
             let request = http::Request::builder().method(method).uri(&uri);
             let request = request.header(headers[0].0, headers[0].1).body(Body::from("{}"));
             let served = server.raw(request.unwrap()).await.status().as_u16() != 405;
-            findings.same(verb, served, resource.verbs.contains(&verb));
+            findings.check_equal(verb, served, resource.verbs.contains(&verb));
         }
     }
-    findings.settle();
+    findings.assert_no_failures();
 }

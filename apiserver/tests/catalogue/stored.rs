@@ -16,15 +16,15 @@ async fn only_new_mistakes_are_refused() {
     let server = start().await;
     let mut object = deployment("x");
     object["metadata"]["finalizers"] = json!(["a.b/c"]);
-    object["spec"]["template"]["spec"] = reading(&["settings"]);
+    object["spec"]["template"]["spec"] = pod_spec_with_env_from(&["settings"]);
     server.post(DEPLOYMENTS, object).await.expect(201);
-    rewrite(&server, "apps", "deployments", "settings", "Old_Name").await;
+    replace_in_stored_object(&server, "apps", "deployments", "settings", "Old_Name").await;
 
     let uri = format!("{DEPLOYMENTS}/x");
     for (names, code) in
         [(&["first", "Old_Name"][..], 200), (&["New_Name"], 422), (&["Old_Name", "Old_Name"], 422)]
     {
-        let patch = json!({"spec": {"template": {"spec": reading(names)}}});
+        let patch = json!({"spec": {"template": {"spec": pod_spec_with_env_from(names)}}});
         server.patch(&uri, "merge-patch", patch).await.expect(code);
     }
     for (part, field) in [("scale", "spec"), ("status", "status")] {
@@ -40,7 +40,7 @@ async fn only_new_mistakes_are_refused() {
 async fn only_controllers_create_pods_that_break_a_portability_rule() {
     let server = start().await;
     let mut object = pod("x");
-    object["spec"] = reading(&["Old_Name"]);
+    object["spec"] = pod_spec_with_env_from(&["Old_Name"]);
     server.post(PODS, object.clone()).await.expect(422);
     let user = UserInfo::new("system:kube-controller-manager", ["system:authenticated"]);
     let headers = [("content-type", "application/json")];
@@ -72,7 +72,7 @@ async fn only_a_workload_of_an_earlier_release_gets_pods_that_admission_makes_in
     };
     assert!(create().await.expect(422).to_string().contains("pod limits"));
     let created = owner["creationTimestamp"].as_str().unwrap();
-    rewrite(&server, "apps", "deployments", created, "2020-01-01T00:00:00Z").await;
+    replace_in_stored_object(&server, "apps", "deployments", created, "2020-01-01T00:00:00Z").await;
     create().await.expect(201);
 }
 
@@ -80,7 +80,7 @@ async fn only_a_workload_of_an_earlier_release_gets_pods_that_admission_makes_in
 async fn a_newer_default_is_no_change_of_an_immutable_field() {
     let server = start().await;
     server.post(PODS, pod("x")).await.expect(201);
-    rewrite(&server, "", "pods", "ClusterFirst", "").await;
+    replace_in_stored_object(&server, "", "pods", "ClusterFirst", "").await;
     let patch = json!({"metadata": {"labels": {"a": "b"}}});
     server.patch(&format!("{PODS}/x"), "merge-patch", patch).await.expect(200);
 }
@@ -103,8 +103,9 @@ async fn a_volume_records_its_last_change_of_phase() {
     let uri = "/api/v1/persistentvolumes";
     let long_ago = "2020-01-01T00:00:00Z";
     let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": 1}, "hostPath": {"path": "/x"}});
-    let made = server.post(uri, json!({"metadata": {"name": "x"}, "spec": spec})).await.expect(201);
-    assert_eq!(made["status"][TIME], made["metadata"]["creationTimestamp"]);
+    let created =
+        server.post(uri, json!({"metadata": {"name": "x"}, "spec": spec})).await.expect(201);
+    assert_eq!(created["status"][TIME], created["metadata"]["creationTimestamp"]);
     for (status, is_old) in [
         (json!({TIME: long_ago}), true),
         (json!({TIME: null}), true),
@@ -118,14 +119,20 @@ async fn a_volume_records_its_last_change_of_phase() {
 }
 
 /// A pod specification that reads these ConfigMaps.
-fn reading(names: &[&str]) -> Value {
+fn pod_spec_with_env_from(names: &[&str]) -> Value {
     let sources =
         Value::from_iter(names.iter().map(|name| json!({"configMapRef": {"name": name}})));
     json!({"containers": [{"name": "c", "image": "i", "envFrom": sources}]})
 }
 
 /// Replaces text in the stored object `x`, without validation.
-async fn rewrite(server: &Server, group: &str, plural: &str, from: &str, to: &str) {
+async fn replace_in_stored_object(
+    server: &Server,
+    group: &str,
+    plural: &str,
+    from: &str,
+    to: &str,
+) {
     let key = object_keys::object(group, plural, "default", "x");
     let entry = server.store.snapshot().get(&key).unwrap();
     let mut object: Value =
@@ -133,7 +140,7 @@ async fn rewrite(server: &Server, group: &str, plural: &str, from: &str, to: &st
     object["metadata"]["resourceVersion"] = json!("");
     let text = object.to_string();
     let field = r#""resourceVersion":""#;
-    let revision_at = text.find(field).map(|at| (at + field.len()) as u32);
+    let revision_at = text.find(field).map(|position| (position + field.len()) as u32);
     let draft = Draft { bytes: text.into(), revision_at, encrypted: false };
     server
         .store

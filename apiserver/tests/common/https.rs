@@ -29,7 +29,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::common::Server;
 
-type Answer = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 /// A server with a certificate of its own authority.
 pub struct Https {
@@ -48,26 +48,26 @@ impl Drop for Https {
     }
 }
 
-fn authority() -> CertificateAuthority {
-    let made = CertificateAuthority::generate(jiff::Timestamp::now()).unwrap();
-    CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap()
+fn new_certificate_authority() -> CertificateAuthority {
+    let generated = CertificateAuthority::generate(jiff::Timestamp::now()).unwrap();
+    CertificateAuthority::from_pem(&generated.certificate_pem, &generated.key_pem).unwrap()
 }
 
-/// TLS with a certificate. Clients may show one of `clients`.
-pub fn acceptor(issued: &Issued, clients: Option<&str>) -> TlsAcceptor {
+/// TLS with a certificate. Clients may show one of `client_ca_pem`.
+pub fn acceptor(issued: &Issued, client_ca_pem: Option<&str>) -> TlsAcceptor {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
     let builder = rustls::ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .unwrap();
-    let builder = match clients {
+    let builder = match client_ca_pem {
         None => builder.with_no_client_auth(),
         Some(pem) => {
             let mut roots = rustls::RootCertStore::empty();
             roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
-            let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-            builder.with_client_cert_verifier(clients.build().unwrap())
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+            builder.with_client_cert_verifier(verifier.build().unwrap())
         }
     };
     TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
@@ -91,19 +91,21 @@ pub async fn connect(
 }
 
 /// Starts a server for the names `hook.default.svc` and `localhost`.
-pub async fn serve(answer: impl Fn(Parts, Value) -> Answer + Send + Sync + 'static) -> Https {
+pub async fn serve(
+    answer: impl Fn(Parts, Value) -> ResponseFuture + Send + Sync + 'static,
+) -> Https {
     serve_to(None, answer).await
 }
 
-/// Starts a server that accepts only clients with a certificate of `clients`.
+/// Starts a server that accepts only clients with a certificate of `client_ca_pem`.
 pub async fn serve_to(
-    clients: Option<&str>,
-    answer: impl Fn(Parts, Value) -> Answer + Send + Sync + 'static,
+    client_ca_pem: Option<&str>,
+    answer: impl Fn(Parts, Value) -> ResponseFuture + Send + Sync + 'static,
 ) -> Https {
-    let ca = authority();
+    let ca = new_certificate_authority();
     let names = vec!["hook.default.svc".to_owned(), "localhost".to_owned()];
     let issued = ca.issue(&Leaf::server("hook", names, vec![]), jiff::Timestamp::now()).unwrap();
-    let tls = acceptor(&issued, clients);
+    let tls = acceptor(&issued, client_ca_pem);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let heard: Arc<Mutex<Vec<(Parts, Value)>>> = Arc::default();
@@ -113,13 +115,13 @@ pub async fn serve_to(
     let answer = Arc::new(answer);
     let task = tokio::spawn(async move {
         // They end with the server.
-        let mut open = JoinSet::new();
+        let mut connection_tasks = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
             let tls = tls.clone();
             let record = Arc::clone(&record);
             let answer = Arc::clone(&answer);
             let count = Arc::clone(&count);
-            open.spawn(async move {
+            connection_tasks.spawn(async move {
                 let Ok(stream) = tls.accept(stream).await else { return };
                 count.fetch_add(1, Ordering::SeqCst);
                 let service = service_fn(move |request: Request<Incoming>| {
@@ -183,12 +185,12 @@ pub async fn service(server: &Server, port: u16) -> tokio::task::JoinHandle<()> 
     let issued = ca.issue(&leaf, jiff::Timestamp::now()).unwrap();
     let tls = acceptor(&issued, Some(server.server.pki().ca_pem()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let agent = listener.local_addr().unwrap().port();
+    let agent_port = listener.local_addr().unwrap().port();
     let node = json!({
         "metadata": { "name": "n1" },
         "status": {
             "addresses": [{ "type": "InternalIP", "address": "127.0.0.1" }],
-            "daemonEndpoints": { "kubeletEndpoint": { "Port": agent } },
+            "daemonEndpoints": { "kubeletEndpoint": { "Port": agent_port } },
         },
     });
     server.post("/api/v1/nodes", node).await.expect(201);
@@ -206,13 +208,14 @@ pub async fn service(server: &Server, port: u16) -> tokio::task::JoinHandle<()> 
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     server.post(slices, slice).await.expect(201);
     tokio::spawn(async move {
-        let mut open = JoinSet::new();
+        let mut connection_tasks = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
             let tls = tls.clone();
-            open.spawn(async move {
+            connection_tasks.spawn(async move {
                 let Ok(stream) = tls.accept(stream).await else { return };
                 let http = hyper::server::conn::http1::Builder::new();
-                let served = http.serve_connection(TokioIo::new(stream), service_fn(connect_pod));
+                let served =
+                    http.serve_connection(TokioIo::new(stream), service_fn(tunnel_to_fake_pod));
                 let _ = served.with_upgrades().await;
             });
         }
@@ -220,7 +223,7 @@ pub async fn service(server: &Server, port: u16) -> tokio::task::JoinHandle<()> 
 }
 
 /// The agent's path `/podConnections/NAMESPACE/POD/PORT`, with loopback for the pod.
-async fn connect_pod(
+async fn tunnel_to_fake_pod(
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, std::convert::Infallible> {
     let path = request.uri().path().to_owned();

@@ -168,19 +168,19 @@ impl Server {
     }
 
     pub async fn watch_by(&self, user: UserInfo, uri: &str) -> Events {
-        self.events(Request::get(uri).extension(user)).await
+        self.open_watch(Request::get(uri).extension(user)).await
     }
 
     pub async fn watch_as(&self, uri: &str, accept: &str) -> Events {
-        self.events(Request::get(uri).header("accept", accept)).await
+        self.open_watch(Request::get(uri).header("accept", accept)).await
     }
 
-    async fn events(&self, request: http::request::Builder) -> Events {
+    async fn open_watch(&self, request: http::request::Builder) -> Events {
         let request = request.body(Body::empty()).unwrap();
         let uri = request.uri().clone();
         let response = self.raw(request).await;
         assert_eq!(response.status(), 200, "{uri}");
-        Events { body: response.into_body(), read: Vec::new() }
+        Events { body: response.into_body(), buffer: Vec::new() }
     }
 }
 
@@ -193,28 +193,32 @@ impl Answer {
     }
 
     pub fn warnings(&self) -> Vec<String> {
-        self.headers.get_all("warning").iter().map(|v| v.to_str().unwrap().to_owned()).collect()
+        self.headers
+            .get_all("warning")
+            .iter()
+            .map(|value| value.to_str().unwrap().to_owned())
+            .collect()
     }
 }
 
 /// The events of one watch.
 pub struct Events {
     body: Body,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Events {
     /// The next event; `None` when the stream has ended.
     pub async fn next(&mut self) -> Option<Value> {
         loop {
-            if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.read.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).unwrap());
             }
             let frame = tokio::time::timeout(scaled(DEADLINE), self.body.frame())
                 .await
                 .expect("an event in time")?;
-            self.read.extend_from_slice(&frame.unwrap().into_data().unwrap());
+            self.buffer.extend_from_slice(&frame.unwrap().into_data().unwrap());
         }
     }
 

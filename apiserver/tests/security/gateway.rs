@@ -5,7 +5,7 @@ use skiff_api::gateway::{GROUP, NGINX_DEFAULTS, POLICY_GROUP, USER};
 use skiff_api::meta;
 use skiff_apiserver::user::UserInfo;
 
-use super::{HERE, ask};
+use super::{DEFAULT_NAMESPACE, send_yaml_as};
 use crate::common::{self, Server};
 
 const SECRETS: &str = "/api/v1/secrets?fieldSelector=type!%3Dhelm.sh%2Frelease.v1";
@@ -13,21 +13,21 @@ const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses
 const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
 
 /// Group, kind, plural and scope.
-const KINDS: [(&str, &str, &str, &str); 4] = [
+const GATEWAY_KINDS: [(&str, &str, &str, &str); 4] = [
     (GROUP, "GatewayClass", "gatewayclasses", "Cluster"),
     (GROUP, "Gateway", "gateways", "Namespaced"),
     (GROUP, "ReferenceGrant", "referencegrants", "Namespaced"),
     (POLICY_GROUP, "TrafficPolicy", "trafficpolicies", "Namespaced"),
 ];
 
-fn account() -> UserInfo {
+fn gateway_user() -> UserInfo {
     UserInfo::new(USER, [])
 }
 
 /// A server with the gateway's kinds, the class `skiff`, and the Secrets `a` to `c`.
-async fn start() -> Server {
+async fn start_with_gateway_crds() -> Server {
     let server = common::start().await;
-    for (group, kind, plural, scope) in KINDS {
+    for (group, kind, plural, scope) in GATEWAY_KINDS {
         let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
         let definition = json!({
             "metadata": {
@@ -43,91 +43,104 @@ async fn start() -> Server {
         server.post(definitions, definition).await.expect(201);
     }
     let class = "spec: {controllerName: skiff.dev/gateway}";
-    create(&server, &format!("{GATEWAY_API}/gatewayclasses"), "skiff", class).await;
+    create_from_yaml(&server, &format!("{GATEWAY_API}/gatewayclasses"), "skiff", class).await;
     for name in ["a", "b", "c"] {
-        create(&server, &format!("{HERE}/secrets"), name, "data: {k: b2xk}").await;
+        create_from_yaml(&server, &format!("{DEFAULT_NAMESPACE}/secrets"), name, "data: {k: b2xk}")
+            .await;
     }
     server
 }
 
-async fn create(server: &Server, collection: &str, name: &str, yaml: &str) {
+async fn create_from_yaml(server: &Server, collection: &str, name: &str, yaml: &str) {
     let mut object: Value = serde_yaml::from_str(yaml).unwrap();
     object["metadata"]["name"] = json!(name);
-    if let Some((group, kind, ..)) = KINDS.iter().find(|it| collection.ends_with(it.2)) {
+    let custom_kind = GATEWAY_KINDS.iter().find(|(_, _, plural, _)| collection.ends_with(*plural));
+    if let Some((group, kind, ..)) = custom_kind {
         object["apiVersion"] = json!(format!("{group}/v1"));
         object["kind"] = json!(kind);
     }
     server.post(collection, object).await.expect(201);
 }
 
-fn ingress(class: &str, secret: &str) -> String {
+fn ingress_with_tls_secret(class: &str, secret: &str) -> String {
     format!(
         "spec: {{ingressClassName: {class}, rules: [{{host: a}}], tls: [{{secretName: {secret}}}]}}"
     )
 }
 
-async fn names(server: &Server, uri: &str) -> String {
-    let list = ask(server, &account(), "GET", uri, "").await.expect(200);
+async fn names_visible_to_gateway(server: &Server, uri: &str) -> String {
+    let list = send_yaml_as(server, &gateway_user(), "GET", uri, "").await.expect(200);
     Vec::from_iter(list["items"].as_array().unwrap().iter().map(meta::name)).join(" ")
 }
 
 #[tokio::test]
 async fn the_gateway_reads_only_what_its_routes_name() {
-    let server = start().await;
+    let server = start_with_gateway_crds().await;
     let token = "type: bootstrap.kubernetes.io/token";
-    create(&server, &format!("{HERE}/secrets"), "token", token).await;
+    create_from_yaml(&server, &format!("{DEFAULT_NAMESPACE}/secrets"), "token", token).await;
     for (class, secret) in [("skiff", "a"), ("traefik", "b"), ("skiff", "token")] {
-        create(&server, INGRESSES, secret, &ingress(class, secret)).await;
+        create_from_yaml(&server, INGRESSES, secret, &ingress_with_tls_secret(class, secret)).await;
     }
     let foreign = "{metadata: {annotations: {nginx.ingress.kubernetes.io/auth-secret: default/b}},
                     spec: {rules: [{host: a}]}}";
-    create(&server, &INGRESSES.replace("default", "kube-public"), "i", foreign).await;
+    create_from_yaml(&server, &INGRESSES.replace("default", "kube-public"), "i", foreign).await;
     let gateway = "spec: {gatewayClassName: skiff, listeners: [{tls: {certificateRefs: [
         {namespace: default, name: b}, {namespace: default, name: c}, {namespace: '', name: default/b}]}}]}";
-    create(&server, &format!("{GATEWAY_API}/namespaces/kube-public/gateways"), "g", gateway).await;
+    create_from_yaml(
+        &server,
+        &format!("{GATEWAY_API}/namespaces/kube-public/gateways"),
+        "g",
+        gateway,
+    )
+    .await;
     let grant =
         "spec: {from: [{group: gateway.networking.k8s.io, kind: Gateway, namespace: kube-public}],
                         to: [{group: '', kind: Secret, name: c}]}";
     for (namespace, expected) in [("kube-public", "a"), ("default", "a c")] {
         let grants = format!("{GATEWAY_API}/namespaces/{namespace}/referencegrants");
-        create(&server, &grants, "g", grant).await;
-        assert_eq!(names(&server, SECRETS).await, expected, "with a grant in {namespace}");
+        create_from_yaml(&server, &grants, "g", grant).await;
+        assert_eq!(
+            names_visible_to_gateway(&server, SECRETS).await,
+            expected,
+            "with a grant in {namespace}"
+        );
     }
     server.delete(&format!("{GATEWAY_API}/gatewayclasses/skiff"), Value::Null).await.expect(200);
-    assert_eq!(names(&server, SECRETS).await, "a");
+    assert_eq!(names_visible_to_gateway(&server, SECRETS).await, "a");
 
     for name in ["a", "m"] {
-        create(&server, &format!("{HERE}/configmaps"), name, "{}").await;
+        create_from_yaml(&server, &format!("{DEFAULT_NAMESPACE}/configmaps"), name, "{}").await;
     }
     let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
-    create(&server, &policies, "p", "spec: {grpcTranscoding: {configMapRef: {name: m}}}").await;
-    assert_eq!(names(&server, "/api/v1/configmaps").await, "m");
+    create_from_yaml(&server, &policies, "p", "spec: {grpcTranscoding: {configMapRef: {name: m}}}")
+        .await;
+    assert_eq!(names_visible_to_gateway(&server, "/api/v1/configmaps").await, "m");
 
     let pods = "/api/v1/namespaces/kube-system/pods?";
-    let own = "labelSelector=app.kubernetes.io%2Fname%3Dskiff-gateway";
-    assert_eq!(names(&server, &format!("{pods}{own}")).await, "");
-    for uri in [pods, &format!("{pods}labelSelector=&{own}"), "/api/v1/secrets"] {
-        ask(&server, &account(), "GET", uri, "").await.expect(403);
+    let gateway_selector = "labelSelector=app.kubernetes.io%2Fname%3Dskiff-gateway";
+    assert_eq!(names_visible_to_gateway(&server, &format!("{pods}{gateway_selector}")).await, "");
+    for uri in [pods, &format!("{pods}labelSelector=&{gateway_selector}"), "/api/v1/secrets"] {
+        send_yaml_as(&server, &gateway_user(), "GET", uri, "").await.expect(403);
     }
 }
 
 #[tokio::test]
 async fn settings_name_any_secret_but_the_ingress_ca() {
-    let server = start().await;
+    let server = start_with_gateway_crds().await;
     let system = "/api/v1/namespaces/kube-system";
     for name in ["skiff-ingress-ca", "skiff-ingress-hosts-0"] {
-        create(&server, &format!("{system}/secrets"), name, "{}").await;
+        create_from_yaml(&server, &format!("{system}/secrets"), name, "{}").await;
     }
-    let route = ingress("skiff", "skiff-ingress-ca");
-    create(&server, &INGRESSES.replace("default", "kube-system"), "i", &route).await;
-    let mut events = server.watch_by(account(), &format!("{SECRETS}&watch=1")).await;
+    let route = ingress_with_tls_secret("skiff", "skiff-ingress-ca");
+    create_from_yaml(&server, &INGRESSES.replace("default", "kube-system"), "i", &route).await;
+    let mut events = server.watch_by(gateway_user(), &format!("{SECRETS}&watch=1")).await;
     assert_eq!(events.brief().await, "ADDED skiff-ingress-hosts-0");
     let data =
         "data: {default-ssl-certificate: default/a, global-auth-ca-secret: skiff-ingress-ca}";
-    create(&server, &format!("{system}/configmaps"), "skiff-gateway", data).await;
+    create_from_yaml(&server, &format!("{system}/configmaps"), "skiff-gateway", data).await;
     assert_eq!(events.brief().await, "ADDED a");
-    assert_eq!(names(&server, SECRETS).await, "a skiff-ingress-hosts-0");
-    assert_eq!(names(&server, "/api/v1/configmaps").await, "skiff-gateway");
+    assert_eq!(names_visible_to_gateway(&server, SECRETS).await, "a skiff-ingress-hosts-0");
+    assert_eq!(names_visible_to_gateway(&server, "/api/v1/configmaps").await, "skiff-gateway");
 }
 
 #[tokio::test]
@@ -144,18 +157,20 @@ async fn only_a_new_cluster_has_the_defaults_of_ingress_nginx() {
 
 #[tokio::test]
 async fn a_watch_follows_references_and_contents() {
-    let server = start().await;
+    let server = start_with_gateway_crds().await;
     let watch = async |revision: &str| {
-        server.watch_by(account(), &format!("{SECRETS}&watch=1&resourceVersion={revision}")).await
+        server
+            .watch_by(gateway_user(), &format!("{SECRETS}&watch=1&resourceVersion={revision}"))
+            .await
     };
     let change =
         async |uri: String, patch| server.patch(&uri, "merge-patch", patch).await.expect(200);
     let mut events = watch("0").await;
-    create(&server, INGRESSES, "i", &ingress("skiff", "a")).await;
+    create_from_yaml(&server, INGRESSES, "i", &ingress_with_tls_secret("skiff", "a")).await;
     let added = events.next().await.unwrap();
     assert_eq!(added["object"]["data"]["k"], "b2xk");
     for name in ["b", "a"] {
-        change(format!("{HERE}/secrets/{name}"), json!({"data": {"k": "bmV3"}})).await;
+        change(format!("{DEFAULT_NAMESPACE}/secrets/{name}"), json!({"data": {"k": "bmV3"}})).await;
     }
     assert_eq!(events.brief().await, "MODIFIED a");
     change(format!("{INGRESSES}/i"), json!({"spec": {"tls": [{"secretName": "b"}]}})).await;
@@ -163,46 +178,51 @@ async fn a_watch_follows_references_and_contents() {
     let mut resumed = watch(meta::resource_version(&added["object"])).await;
     for events in [&mut events, &mut resumed] {
         assert_eq!(events.next().await.unwrap()["object"]["data"]["k"], "bmV3");
-        let gone = events.next().await.unwrap();
-        assert!(gone["type"] == "DELETED" && gone["object"]["data"].is_null(), "{gone}");
+        let deleted = events.next().await.unwrap();
+        assert!(deleted["type"] == "DELETED" && deleted["object"]["data"].is_null(), "{deleted}");
     }
-    server.delete(&format!("{HERE}/secrets/b"), Value::Null).await.expect(200);
+    server.delete(&format!("{DEFAULT_NAMESPACE}/secrets/b"), Value::Null).await.expect(200);
     assert_eq!(events.brief().await, "DELETED b");
-    create(&server, &format!("{HERE}/secrets"), "b", "{}").await;
+    create_from_yaml(&server, &format!("{DEFAULT_NAMESPACE}/secrets"), "b", "{}").await;
     assert_eq!(events.brief().await, "ADDED b");
     assert_eq!(watch("999999").await.next().await.unwrap()["object"]["code"], 410);
 }
 
 #[tokio::test]
 async fn a_watch_sends_nothing_after_the_end_of_its_pod() {
-    let server = start().await;
+    let server = start_with_gateway_crds().await;
     let pods = "/api/v1/namespaces/kube-system/pods";
-    create(&server, "/api/v1/namespaces/kube-system/serviceaccounts", "default", "{}").await;
+    create_from_yaml(&server, "/api/v1/namespaces/kube-system/serviceaccounts", "default", "{}")
+        .await;
     let pod = server.post(pods, common::pod("g")).await.expect(201);
-    let mut user = account();
+    let mut user = gateway_user();
     for (key, value) in [("name", "g"), ("uid", meta::uid(&pod))] {
         user.extra.insert(format!("authentication.kubernetes.io/pod-{key}"), vec![value.into()]);
     }
     let mut events = server.watch_by(user, &format!("{SECRETS}&watch=1")).await;
-    create(&server, INGRESSES, "i", &ingress("skiff", "a")).await;
+    create_from_yaml(&server, INGRESSES, "i", &ingress_with_tls_secret("skiff", "a")).await;
     assert_eq!(events.brief().await, "ADDED a");
     server.delete(&format!("{pods}/g"), Value::Null).await.expect(200);
     let replaced = json!({"data": {"k": "bmV3"}});
-    server.patch(&format!("{HERE}/secrets/a"), "merge-patch", replaced).await.expect(200);
+    server
+        .patch(&format!("{DEFAULT_NAMESPACE}/secrets/a"), "merge-patch", replaced)
+        .await
+        .expect(200);
     assert_eq!(events.next().await, None);
 }
 
 #[tokio::test]
 async fn the_gateway_writes_only_what_its_routes_ask_for() {
-    let server = start().await;
-    let services = format!("{HERE}/services");
+    let server = start_with_gateway_crds().await;
+    let services = format!("{DEFAULT_NAMESPACE}/services");
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
-    create(&server, INGRESSES, "i", &ingress("skiff", "a")).await;
+    create_from_yaml(&server, INGRESSES, "i", &ingress_with_tls_secret("skiff", "a")).await;
     let gateway = "spec: {gatewayClassName: skiff, addresses: [{value: 192.0.2.7}]}";
-    create(&server, &format!("{GATEWAY_API}/namespaces/default/gateways"), "g", gateway).await;
+    create_from_yaml(&server, &format!("{GATEWAY_API}/namespaces/default/gateways"), "g", gateway)
+        .await;
     let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
-    create(&server, &policies, "p", "spec: {scaleToZero: {deployment: sleepy}}").await;
+    create_from_yaml(&server, &policies, "p", "spec: {scaleToZero: {deployment: sleepy}}").await;
     for name in ["sleepy", "vault"] {
         server.post(deployments, common::deployment(name)).await.expect(201);
     }
@@ -233,7 +253,9 @@ async fn the_gateway_writes_only_what_its_routes_ask_for() {
         ("PATCH", deployments, "vault/scale", "spec: {replicas: 1}", 403),
     ];
     for (method, collection, name, body, code) in cases {
-        let answer = ask(&server, &account(), method, &format!("{collection}/{name}"), body).await;
+        let answer =
+            send_yaml_as(&server, &gateway_user(), method, &format!("{collection}/{name}"), body)
+                .await;
         assert_eq!(answer.code, code, "{method} {name} {body}: {}", answer.body);
     }
 }
@@ -245,14 +267,14 @@ async fn a_start_takes_wider_rules_from_the_gateway() {
     let desired = server.get(role).await.expect(200);
     let wide = json!({"rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["list"]}]});
     server.patch(role, "merge-patch", wide).await.expect(200);
-    ask(&server, &account(), "GET", "/api/v1/secrets", "").await.expect(403);
+    send_yaml_as(&server, &gateway_user(), "GET", "/api/v1/secrets", "").await.expect(403);
     let next = common::join_on(server.store.clone(), |config| config).await;
     assert_eq!(next.get(role).await.expect(200)["rules"], desired["rules"]);
 }
 
 #[tokio::test]
 async fn a_missing_target_gets_a_warning() {
-    let server = start().await;
+    let server = start_with_gateway_crds().await;
     let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
     let host = |host| json!({"spec": {"rules": [{"host": host}]}});
     let target = |kind, name| {
@@ -270,11 +292,11 @@ async fn a_missing_target_gets_a_warning() {
     ] {
         object["metadata"] = json!({"name": name});
         let answer = server.post(path, object).await;
-        let said = answer.warnings().concat();
+        let warnings = answer.warnings().concat();
         answer.expect(201);
         assert!(
-            said.contains(expected) && said.is_empty() == expected.is_empty(),
-            "{name}: {said}"
+            warnings.contains(expected) && warnings.is_empty() == expected.is_empty(),
+            "{name}: {warnings}"
         );
     }
 }

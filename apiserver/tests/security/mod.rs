@@ -20,14 +20,14 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
 use skiff_apiserver::{join, pki, user::UserInfo};
 
-const HERE: &str = "/api/v1/namespaces/default";
+const DEFAULT_NAMESPACE: &str = "/api/v1/namespaces/default";
 
-fn as_node(name: &str) -> UserInfo {
+fn node_user(name: &str) -> UserInfo {
     UserInfo::new(&format!("system:node:{name}"), ["system:nodes", "system:authenticated"])
 }
 
 /// Sends a request whose body, for PATCH a merge patch, is given in YAML.
-async fn ask(
+async fn send_yaml_as(
     server: &crate::common::Server,
     user: &UserInfo,
     method: &str,
@@ -42,7 +42,7 @@ async fn ask(
 }
 
 /// A client over TLS with a bearer token, or none.
-fn over_tls(server: &crate::common::Server, token: Option<&str>) -> Client {
+fn tls_client(server: &crate::common::Server, token: Option<&str>) -> Client {
     let url = format!("https://127.0.0.1:{}", server.server.local_addr().port());
     let mut config = Config::new(url.parse().unwrap());
     let ca = CertificateDer::from_pem_slice(server.server.pki().ca_pem().as_bytes()).unwrap();
@@ -51,14 +51,14 @@ fn over_tls(server: &crate::common::Server, token: Option<&str>) -> Client {
     Client::try_from(config).unwrap()
 }
 
-fn code<T: std::fmt::Debug>(answer: Result<T, kube::Error>) -> u16 {
+fn refusal_code<T: std::fmt::Debug>(answer: Result<T, kube::Error>) -> u16 {
     match answer {
         Err(kube::Error::Api(status)) => status.code,
         other => panic!("not refused: {other:?}"),
     }
 }
 
-async fn text(client: &Client, path: &str) -> Result<String, kube::Error> {
+async fn get_text(client: &Client, path: &str) -> Result<String, kube::Error> {
     client.request_text(http::Request::get(path).body(Vec::new()).unwrap()).await
 }
 
@@ -74,34 +74,40 @@ async fn the_admin_kubeconfig_has_all_permissions() {
 #[tokio::test]
 async fn anonymous_clients_read_only_health_and_version() {
     let server = crate::common::start().await;
-    let anonymous = over_tls(&server, None);
+    let anonymous = tls_client(&server, None);
     for path in ["/healthz", "/livez", "/readyz", "/version"] {
-        text(&anonymous, path).await.unwrap();
+        get_text(&anonymous, path).await.unwrap();
     }
     for path in ["/metrics", "/apis", "/openapi/v3", "/api/v1/pods", "/api/v1/namespaces/default"] {
-        assert_eq!(code(text(&anonymous, path).await), 403, "{path}");
+        assert_eq!(refusal_code(get_text(&anonymous, path).await), 403, "{path}");
     }
-    let bad = over_tls(&server, Some("abcdef.0123456789abcdef"));
-    assert_eq!(code(text(&bad, "/version").await), 401, "an invalid token is not anonymous");
+    let bad = tls_client(&server, Some("abcdef.0123456789abcdef"));
+    assert_eq!(
+        refusal_code(get_text(&bad, "/version").await),
+        401,
+        "an invalid token is not anonymous"
+    );
 }
 
 #[tokio::test]
 async fn a_foreign_certificate_is_401() {
     let server = crate::common::start().await;
     let now = jiff::Timestamp::now();
-    let made = pki::CertificateAuthority::generate(now).unwrap();
+    let generated = pki::CertificateAuthority::generate(now).unwrap();
     let foreign =
-        pki::CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap();
+        pki::CertificateAuthority::from_pem(&generated.certificate_pem, &generated.key_pem)
+            .unwrap();
     let masters = pki::Leaf::client("kubernetes-admin", &["system:masters"]);
     let identity = foreign.issue(&masters, now).unwrap();
     let url = format!("https://127.0.0.1:{}", server.server.local_addr().port());
-    let text_of = pki::kubeconfig::render(&url, server.server.pki().ca_pem(), "x", &identity);
-    let file = Kubeconfig::from_yaml(&text_of.unwrap()).unwrap();
+    let kubeconfig_text =
+        pki::kubeconfig::render(&url, server.server.pki().ca_pem(), "x", &identity);
+    let file = Kubeconfig::from_yaml(&kubeconfig_text.unwrap()).unwrap();
     let config = Config::from_custom_kubeconfig(file, &Default::default()).await.unwrap();
     let client = Client::try_from(config).unwrap();
     // The client may not send a certificate of an authority that the server does not list.
     // Then it is anonymous.
-    let refused = code(text(&client, "/api/v1/secrets").await);
+    let refused = refusal_code(get_text(&client, "/api/v1/secrets").await);
     assert!(matches!(refused, 401 | 403), "{refused}");
 }
 
@@ -112,16 +118,22 @@ async fn bootstrap_tokens_only_allow_certificate_requests() {
     let ca = CertificateDer::from_pem_slice(server.server.pki().ca_pem().as_bytes()).unwrap();
     let token = join::create_token(&admin, &pki::pin(&ca), Duration::from_secs(600)).await.unwrap();
     assert_eq!(join::list_tokens(&admin).await.unwrap().len(), 1);
-    let joining = over_tls(&server, Some(&format!("{}.{}", token.id, token.secret)));
+    let joining = tls_client(&server, Some(&format!("{}.{}", token.id, token.secret)));
 
-    assert_eq!(code(Api::<Node>::all(joining.clone()).list(&ListParams::default()).await), 403);
-    assert_eq!(code(Api::<Secret>::all(joining.clone()).list(&ListParams::default()).await), 403);
+    assert_eq!(
+        refusal_code(Api::<Node>::all(joining.clone()).list(&ListParams::default()).await),
+        403
+    );
+    assert_eq!(
+        refusal_code(Api::<Secret>::all(joining.clone()).list(&ListParams::default()).await),
+        403
+    );
     let requests: Api<CertificateSigningRequest> = Api::all(joining.clone());
     requests.list(&ListParams::default()).await.unwrap();
 
     assert!(join::delete_token(&admin, &token.to_string()).await.unwrap());
     assert!(!join::delete_token(&admin, &token.id).await.unwrap());
-    assert_eq!(code(requests.list(&ListParams::default()).await), 401);
+    assert_eq!(refusal_code(requests.list(&ListParams::default()).await), 401);
 }
 
 #[tokio::test]
@@ -136,18 +148,18 @@ async fn nodes_cannot_change_other_nodes() {
     let node = |name: &str| -> Node {
         serde_json::from_value(json!({ "metadata": { "name": name } })).unwrap()
     };
-    let one: Api<Node> = Api::all(client("n1"));
-    let two: Api<Node> = Api::all(client("n2"));
-    let made = one.create(&PostParams::default(), &node("n1")).await.unwrap();
-    assert_eq!(made.spec.unwrap().taints.unwrap()[0].key, "node.kubernetes.io/not-ready");
-    assert_eq!(code(one.create(&PostParams::default(), &node("n2")).await), 403);
-    let mut theirs = two.get("n1").await.unwrap();
-    theirs.metadata.labels.get_or_insert_default().insert("x".into(), "y".into());
-    assert_eq!(code(two.replace("n1", &PostParams::default(), &theirs).await), 403);
-    one.replace("n1", &PostParams::default(), &theirs).await.unwrap();
-    assert_eq!(code(two.delete("n1", &Default::default()).await), 403);
+    let as_n1: Api<Node> = Api::all(client("n1"));
+    let as_n2: Api<Node> = Api::all(client("n2"));
+    let created = as_n1.create(&PostParams::default(), &node("n1")).await.unwrap();
+    assert_eq!(created.spec.unwrap().taints.unwrap()[0].key, "node.kubernetes.io/not-ready");
+    assert_eq!(refusal_code(as_n1.create(&PostParams::default(), &node("n2")).await), 403);
+    let mut labelled_n1 = as_n2.get("n1").await.unwrap();
+    labelled_n1.metadata.labels.get_or_insert_default().insert("x".into(), "y".into());
+    assert_eq!(refusal_code(as_n2.replace("n1", &PostParams::default(), &labelled_n1).await), 403);
+    as_n1.replace("n1", &PostParams::default(), &labelled_n1).await.unwrap();
+    assert_eq!(refusal_code(as_n2.delete("n1", &Default::default()).await), 403);
     let namespaces: Api<Namespace> = Api::all(client("n1"));
-    assert_eq!(code(namespaces.delete("default", &Default::default()).await), 403);
+    assert_eq!(refusal_code(namespaces.delete("default", &Default::default()).await), 403);
 }
 
 #[tokio::test]
@@ -155,15 +167,15 @@ async fn nodes_read_only_secrets_of_their_pods() {
     let server = crate::common::start().await;
     for name in ["mine", "other"] {
         let secret = json!({"metadata": {"name": name}, "stringData": {"k": "v"}});
-        server.post(&format!("{HERE}/secrets"), secret).await.expect(201);
+        server.post(&format!("{DEFAULT_NAMESPACE}/secrets"), secret).await.expect(201);
     }
     let mut pod = crate::common::pod("p");
     pod["spec"]["volumes"] = json!([{"name": "v", "secret": {"secretName": "mine"}}]);
-    server.post(&format!("{HERE}/pods"), pod).await.expect(201);
+    server.post(&format!("{DEFAULT_NAMESPACE}/pods"), pod).await.expect(201);
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
-    server.post(&format!("{HERE}/pods/p/binding"), binding).await.expect(201);
+    server.post(&format!("{DEFAULT_NAMESPACE}/pods/p/binding"), binding).await.expect(201);
 
-    let n1 = as_node("n1");
+    let n1 = node_user("n1");
     #[rustfmt::skip]
     let cases = [
         ("GET", "/secrets/mine", 200),
@@ -188,7 +200,7 @@ async fn nodes_read_only_secrets_of_their_pods() {
     ];
     for (method, path, code) in cases {
         let method: http::Method = method.parse().unwrap();
-        let uri = format!("{HERE}{path}");
+        let uri = format!("{DEFAULT_NAMESPACE}{path}");
         let answer = server.send_as(n1.clone(), method.clone(), &uri, &[], Body::empty()).await;
         assert_eq!(answer.code, code, "{method} {path}: {}", answer.body);
     }
@@ -199,26 +211,29 @@ async fn nodes_read_only_secrets_of_their_pods() {
         assert_eq!(answer.code, 403, "{uri}");
     }
     // A second selector must not widen the authorized one.
-    let twice = "fieldSelector=metadata.name%3Dmine&fieldSelector=metadata.name%3Dother";
-    let uri = format!("{HERE}/secrets?{twice}");
+    let two_selectors = "fieldSelector=metadata.name%3Dmine&fieldSelector=metadata.name%3Dother";
+    let uri = format!("{DEFAULT_NAMESPACE}/secrets?{two_selectors}");
     let list = server.send_as(n1.clone(), http::Method::GET, &uri, &[], Body::empty()).await;
     assert!(!list.expect(200).to_string().contains("\"other\""));
     let uri = "/api/v1/watch/namespaces/default/secrets/mine\
                ?fieldSelector=metadata.name%3Dother&timeoutSeconds=1";
-    let seen = server.send_as(n1, http::Method::GET, uri, &[], Body::empty()).await;
-    assert_eq!((seen.code, seen.body), (200, json!("")));
-    let uri = format!("{HERE}/secrets/mine");
-    let stranger = as_node("n2");
-    let answer = server.send_as(stranger, http::Method::GET, &uri, &[], Body::empty()).await;
+    let response = server.send_as(n1, http::Method::GET, uri, &[], Body::empty()).await;
+    assert_eq!((response.code, response.body), (200, json!("")));
+    let uri = format!("{DEFAULT_NAMESPACE}/secrets/mine");
+    let other_node = node_user("n2");
+    let answer = server.send_as(other_node, http::Method::GET, &uri, &[], Body::empty()).await;
     answer.expect(403);
 
     // An open watch ends with the right.
-    let watch = format!("{HERE}/secrets?watch=1&fieldSelector=metadata.name%3Dmine");
-    let mut events = server.watch_by(as_node("n1"), &watch).await;
+    let watch = format!("{DEFAULT_NAMESPACE}/secrets?watch=1&fieldSelector=metadata.name%3Dmine");
+    let mut events = server.watch_by(node_user("n1"), &watch).await;
     assert_eq!(events.brief().await, "ADDED mine");
     server.patch(&uri, "merge-patch", json!({"stringData": {"k": "second"}})).await.expect(200);
     assert_eq!(events.brief().await, "MODIFIED mine");
-    server.delete(&format!("{HERE}/pods/p"), json!({"gracePeriodSeconds": 0})).await.expect(200);
+    server
+        .delete(&format!("{DEFAULT_NAMESPACE}/pods/p"), json!({"gracePeriodSeconds": 0}))
+        .await
+        .expect(200);
     server.patch(&uri, "merge-patch", json!({"stringData": {"k": "third"}})).await.expect(200);
     assert_eq!(events.next().await.unwrap()["object"]["code"], 403);
     assert_eq!(events.next().await, None);
@@ -227,14 +242,14 @@ async fn nodes_read_only_secrets_of_their_pods() {
 #[tokio::test]
 async fn nodes_act_only_for_their_own_pods() {
     let server = crate::common::start().await;
-    server.post(&format!("{HERE}/pods"), crate::common::pod("p")).await.expect(201);
+    server.post(&format!("{DEFAULT_NAMESPACE}/pods"), crate::common::pod("p")).await.expect(201);
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
-    server.post(&format!("{HERE}/pods/p/binding"), binding).await.expect(201);
-    let pod = server.get(&format!("{HERE}/pods/p")).await.expect(200);
+    server.post(&format!("{DEFAULT_NAMESPACE}/pods/p/binding"), binding).await.expect(201);
+    let pod = server.get(&format!("{DEFAULT_NAMESPACE}/pods/p")).await.expect(200);
     let post = async |node: &str, path: &str, body: serde_json::Value| {
-        let uri = format!("{HERE}{path}");
-        let kind = [("content-type", "application/json")];
-        server.send_as(as_node(node), http::Method::POST, &uri, &kind, body.to_string()).await
+        let uri = format!("{DEFAULT_NAMESPACE}{path}");
+        let headers = [("content-type", "application/json")];
+        server.send_as(node_user(node), http::Method::POST, &uri, &headers, body.to_string()).await
     };
 
     // A node gets only tokens that are bound to its own pods.
@@ -253,34 +268,50 @@ async fn nodes_act_only_for_their_own_pods() {
     let mut mirror = crate::common::pod("m");
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
     mirror["spec"]["nodeName"] = json!("n1");
-    let mut curious = mirror.clone();
+    let mut mirror_with_secret = mirror.clone();
     let from = json!({"secretKeyRef": {"name": "s", "key": "k"}});
-    curious["spec"]["containers"][0]["env"] = json!([{"name": "E", "valueFrom": from}]);
+    mirror_with_secret["spec"]["containers"][0]["env"] = json!([{"name": "E", "valueFrom": from}]);
     let unowned = post("n1", "/pods", mirror.clone()).await.expect(403).to_string();
     assert!(unowned.contains("must register"), "{unowned}");
     server.post("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await.expect(201);
-    post("n1", "/pods", curious).await.expect(403);
+    post("n1", "/pods", mirror_with_secret).await.expect(403);
     post("n2", "/pods", mirror.clone()).await.expect(403);
     post("n1", "/pods", mirror).await.expect(201);
-    let kind = [("content-type", "application/merge-patch+json")];
-    let plain = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": null}}});
-    let uri = format!("{HERE}/pods/m/status");
-    let answer =
-        server.send_as(as_node("n1"), http::Method::PATCH, &uri, &kind, plain.to_string()).await;
+    let headers = [("content-type", "application/merge-patch+json")];
+    let remove_mirror_annotation =
+        json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": null}}});
+    let uri = format!("{DEFAULT_NAMESPACE}/pods/m/status");
+    let answer = server
+        .send_as(
+            node_user("n1"),
+            http::Method::PATCH,
+            &uri,
+            &headers,
+            remove_mirror_annotation.to_string(),
+        )
+        .await;
     answer.expect(422);
 
     // The eviction of a ready pod writes to its budget.
     let ready = "status: {phase: Running, conditions: [{type: Ready, status: 'True'}]}";
-    ask(&server, &as_node("n1"), "PATCH", &format!("{HERE}/pods/p/status"), ready)
-        .await
-        .expect(200);
+    send_yaml_as(
+        &server,
+        &node_user("n1"),
+        "PATCH",
+        &format!("{DEFAULT_NAMESPACE}/pods/p/status"),
+        ready,
+    )
+    .await
+    .expect(200);
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let budget = json!({"metadata": {"name": "b"}, "spec": {"minAvailable": 0, "selector": {}}});
     server.post(budgets, budget).await.expect(201);
     let admin = UserInfo::new("admin", ["system:masters"]);
-    let allows = "status: {observedGeneration: 1, disruptionsAllowed: 1, currentHealthy: 1, \
+    let allow_one_disruption = "status: {observedGeneration: 1, disruptionsAllowed: 1, currentHealthy: 1, \
                   desiredHealthy: 0, expectedPods: 1}";
-    ask(&server, &admin, "PATCH", &format!("{budgets}/b/status"), allows).await.expect(200);
+    send_yaml_as(&server, &admin, "PATCH", &format!("{budgets}/b/status"), allow_one_disruption)
+        .await
+        .expect(200);
     let eviction = || json!({"metadata": {"name": "p"}});
     post("n2", "/pods/p/eviction", eviction()).await.expect(403);
     post("n1", "/pods/p/eviction", eviction()).await.expect(201);
@@ -291,7 +322,7 @@ async fn nodes_act_only_for_their_own_pods() {
 #[tokio::test]
 async fn read_permissions_do_not_allow_exec() {
     let server = crate::common::start().await;
-    server.post(&format!("{HERE}/pods"), crate::common::pod("p")).await.expect(201);
+    server.post(&format!("{DEFAULT_NAMESPACE}/pods"), crate::common::pod("p")).await.expect(201);
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let rules = json!([{"apiGroups": [""], "resources": ["pods", "pods/exec"], "verbs": ["get"]}]);
     let role = json!({"metadata": {"name": "reader"}, "rules": rules});
@@ -304,7 +335,7 @@ async fn read_permissions_do_not_allow_exec() {
     server.post(&format!("{rbac}/rolebindings"), binding).await.expect(201);
     let jane = UserInfo::new("jane", ["system:authenticated"]);
     for (path, code) in [("/pods/p", 200), ("/pods/p/exec?command=id", 403)] {
-        let uri = format!("{HERE}{path}");
+        let uri = format!("{DEFAULT_NAMESPACE}{path}");
         let answer =
             server.send_as(jane.clone(), http::Method::GET, &uri, &[], Body::empty()).await;
         assert_eq!(answer.code, code, "{path}: {}", answer.body);

@@ -27,7 +27,7 @@ pub use crate::compat::join::*;
 /// Default lifetime of a token.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
 
-const PREFIX: &str = "bootstrap-token-";
+const SECRET_NAME_PREFIX: &str = "bootstrap-token-";
 const ID_LENGTH: usize = 6;
 const SECRET_LENGTH: usize = 16;
 const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
@@ -88,8 +88,8 @@ pub async fn create_token_for(
 ) -> Result<JoinToken, kube::Error> {
     let token = JoinToken {
         ca_pin: ca_pin.to_owned(),
-        id: random(ID_LENGTH),
-        secret: random(SECRET_LENGTH),
+        id: random_alphanumeric(ID_LENGTH),
+        secret: random_alphanumeric(SECRET_LENGTH),
     };
     save_token(client, &token, purpose, ttl).await?;
     Ok(token)
@@ -106,10 +106,10 @@ pub async fn save_token(
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     // A token that would expire after the year 9999 never does.
     let expires = skiff_clock::now().checked_add(ttl).ok().filter(|_| !ttl.is_zero());
-    let secret = secret(token, purpose, expires);
+    let secret = build_token_secret(token, purpose, expires);
     match secrets.create(&PostParams::default(), &secret).await {
         Err(kube::Error::Api(status)) if status.is_already_exists() => {
-            let name = format!("{PREFIX}{}", token.id);
+            let name = format!("{SECRET_NAME_PREFIX}{}", token.id);
             secrets.replace(&name, &PostParams::default(), &secret).await.map(drop)
         }
         created => created.map(drop),
@@ -118,15 +118,17 @@ pub async fn save_token(
 
 /// Reads the parts `ID.SECRET` of a token.
 pub fn parse_secret(text: &str) -> Option<(String, String)> {
-    bootstrap_token::split(text).map(|(id, secret)| (id.to_owned(), secret.to_owned()))
+    bootstrap_token::split_id_and_secret(text)
+        .map(|(id, secret)| (id.to_owned(), secret.to_owned()))
 }
 
 /// All tokens, expired ones included, by id.
 pub async fn list_tokens(client: &Client) -> Result<Vec<TokenInfo>, kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     let fields = format!("type={SECRET_TYPE}");
-    let found = secrets.list(&ListParams::default().fields(&fields)).await?;
-    let mut tokens: Vec<TokenInfo> = found.into_iter().filter_map(|secret| info(&secret)).collect();
+    let token_secrets = secrets.list(&ListParams::default().fields(&fields)).await?;
+    let mut tokens: Vec<TokenInfo> =
+        token_secrets.into_iter().filter_map(|secret| token_info_from_secret(&secret)).collect();
     tokens.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(tokens)
 }
@@ -134,7 +136,7 @@ pub async fn list_tokens(client: &Client) -> Result<Vec<TokenInfo>, kube::Error>
 /// Deletes a token, given by id or as a whole. Returns whether it existed.
 pub async fn delete_token(client: &Client, token: &str) -> Result<bool, kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    let name = format!("{PREFIX}{}", id_of(token));
+    let name = format!("{SECRET_NAME_PREFIX}{}", id_of(token));
     match secrets.delete(&name, &DeleteParams::default()).await {
         Ok(_) => Ok(true),
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(false),
@@ -151,7 +153,7 @@ pub fn id_of(token: &str) -> &str {
     }
 }
 
-fn secret(token: &JoinToken, purpose: Purpose, expires: Option<Timestamp>) -> Secret {
+fn build_token_secret(token: &JoinToken, purpose: Purpose, expires: Option<Timestamp>) -> Secret {
     let mut data = BTreeMap::new();
     let mut put = |key: &str, value: &str| {
         data.insert(key.to_owned(), ByteString(value.as_bytes().to_vec()));
@@ -174,7 +176,7 @@ fn secret(token: &JoinToken, purpose: Purpose, expires: Option<Timestamp>) -> Se
     }
     Secret {
         metadata: ObjectMeta {
-            name: Some(format!("{PREFIX}{}", token.id)),
+            name: Some(format!("{SECRET_NAME_PREFIX}{}", token.id)),
             namespace: Some(NAMESPACE.to_owned()),
             ..ObjectMeta::default()
         },
@@ -184,8 +186,8 @@ fn secret(token: &JoinToken, purpose: Purpose, expires: Option<Timestamp>) -> Se
     }
 }
 
-fn info(secret: &Secret) -> Option<TokenInfo> {
-    let id = secret.metadata.name.as_deref()?.strip_prefix(PREFIX)?.to_owned();
+fn token_info_from_secret(secret: &Secret) -> Option<TokenInfo> {
+    let id = secret.metadata.name.as_deref()?.strip_prefix(SECRET_NAME_PREFIX)?.to_owned();
     let field = |key: &str| {
         let bytes = &secret.data.as_ref()?.get(key)?.0;
         String::from_utf8(bytes.clone()).ok()
@@ -198,9 +200,9 @@ fn info(secret: &Secret) -> Option<TokenInfo> {
 }
 
 /// Random lower-case letters and digits.
-fn random(length: usize) -> String {
-    let mut random = rand::rng();
-    (0..length).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())])).collect()
+fn random_alphanumeric(length: usize) -> String {
+    let mut rng = rand::rng();
+    (0..length).map(|_| char::from(ALPHABET[rng.random_range(0..ALPHABET.len())])).collect()
 }
 
 #[cfg(test)]
@@ -209,15 +211,18 @@ mod tests {
 
     #[test]
     fn the_secret_is_an_upstream_bootstrap_token() {
-        let token =
-            JoinToken { ca_pin: "ab".into(), id: random(ID_LENGTH), secret: random(SECRET_LENGTH) };
+        let token = JoinToken {
+            ca_pin: "ab".into(),
+            id: random_alphanumeric(ID_LENGTH),
+            secret: random_alphanumeric(SECRET_LENGTH),
+        };
         let expires = "2026-01-01T00:00:00.5Z".parse().unwrap();
-        let secret = secret(&token, Purpose::Master, Some(expires));
+        let secret = build_token_secret(&token, Purpose::Master, Some(expires));
         assert_eq!(secret.type_.as_deref(), Some(SECRET_TYPE));
         let data = secret.data.as_ref().unwrap();
         assert_eq!(data["expiration"].0, b"2026-01-01T00:00:00Z");
         assert_eq!(data["token-secret"].0, token.secret.as_bytes());
-        let info = info(&secret).unwrap();
+        let info = token_info_from_secret(&secret).unwrap();
         assert_eq!(info.id, token.id);
         assert_eq!(info.expires.unwrap().to_string(), "2026-01-01T00:00:00Z");
     }

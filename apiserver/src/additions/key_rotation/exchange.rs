@@ -18,12 +18,15 @@ pub(super) struct OneTimeKey {
 }
 
 /// Encrypts `key` for the owner of the public key `recipient`.
-pub(super) fn wrap(key: &[u8; 32], recipient: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn wrap_key(key: &[u8; 32], recipient: &[u8]) -> Option<Vec<u8>> {
     let sender = OneTimeKey::generate()?;
     let public = sender.public.clone();
     let mut body = key.to_vec();
     let parties = Aad::from([&public, recipient].concat());
-    sender.agree(recipient)?.seal_in_place_append_tag(nonce(), parties, &mut body).ok()?;
+    sender
+        .derive_shared_key(recipient)?
+        .seal_in_place_append_tag(constant_nonce(), parties, &mut body)
+        .ok()?;
     Some([public, body].concat())
 }
 
@@ -34,23 +37,30 @@ impl OneTimeKey {
     }
 
     /// Decrypts the result of [`wrap`].
-    pub(super) fn open(self, wrapped: &[u8]) -> Option<[u8; 32]> {
+    pub(super) fn unwrap_key(self, wrapped: &[u8]) -> Option<[u8; 32]> {
         let (sender, body) = wrapped.split_at_checked(self.public.len())?;
         let parties = Aad::from([sender, &self.public].concat());
         let mut body = body.to_vec();
-        self.agree(sender)?.open_in_place(nonce(), parties, &mut body).ok()?.try_into().ok()
+        self.derive_shared_key(sender)?
+            .open_in_place(constant_nonce(), parties, &mut body)
+            .ok()?
+            .try_into()
+            .ok()
     }
 
-    fn agree(self, other: &[u8]) -> Option<LessSafeKey> {
+    fn derive_shared_key(self, peer_public_key: &[u8]) -> Option<LessSafeKey> {
         let extract = |shared: &[u8]| Salt::new(HKDF_SHA256, b"skiff key rotation").extract(shared);
-        let secret =
-            agree_ephemeral(self.private, &UnparsedPublicKey::new(&X25519, other), extract);
+        let secret = agree_ephemeral(
+            self.private,
+            &UnparsedPublicKey::new(&X25519, peer_public_key),
+            extract,
+        );
         Some(LessSafeKey::new(secret.ok()?.expand(&[], &AES_256_GCM).ok()?.into()))
     }
 }
 
 /// A constant is unique, because each agreed key encrypts once.
-fn nonce() -> Nonce {
+fn constant_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }
 
@@ -61,9 +71,9 @@ mod tests {
     #[test]
     fn only_the_recipient_gets_the_key() {
         let [recipient, other] = [(); 2].map(|()| OneTimeKey::generate().unwrap());
-        let wrapped = wrap(&[7; 32], &recipient.public).unwrap();
-        assert_eq!(other.open(&wrapped), None);
-        assert_eq!(recipient.open(&wrapped), Some([7; 32]));
-        assert_eq!(wrap(&[7; 32], b"short"), None);
+        let wrapped = wrap_key(&[7; 32], &recipient.public).unwrap();
+        assert_eq!(other.unwrap_key(&wrapped), None);
+        assert_eq!(recipient.unwrap_key(&wrapped), Some([7; 32]));
+        assert_eq!(wrap_key(&[7; 32], b"short"), None);
     }
 }

@@ -11,27 +11,27 @@ use skiff_client::chain;
 use skiff_store::{Store, StoreError, key_id};
 
 use super::exchange::OneTimeKey;
-use super::record::{self, Observed, Rotation, Step};
+use super::record::{self, ObservedRotation, Rotation, Step};
 use crate::pki::{self, PkiError, encryption_key};
 
 /// Pause after a failed step. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);
 
-pub(crate) struct Master {
+pub(crate) struct RotationParticipant {
     store: Store,
     /// Directory of the keys.
-    dir: PathBuf,
+    pki_dir: PathBuf,
     address: SocketAddr,
     one_time_key: Option<OneTimeKey>,
     /// The last key saved, in case its file is lost before the switch.
-    saved: Option<[u8; 32]>,
+    saved_key: Option<[u8; 32]>,
     /// The last step taken, with its rotation's id. Its report may need several attempts.
-    taken: Option<(u64, Step)>,
+    last_step: Option<(u64, Step)>,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Error {
+enum RotationStepError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -40,26 +40,26 @@ enum Error {
     KeyLost { path: PathBuf, id: String },
 }
 
-impl Master {
+impl RotationParticipant {
     pub(crate) fn new(store: Store, data_dir: &Path, address: SocketAddr) -> Self {
         Self {
             store,
-            dir: pki::dir(data_dir),
+            pki_dir: pki::dir(data_dir),
             address,
             one_time_key: None,
-            saved: None,
-            taken: None,
+            saved_key: None,
+            last_step: None,
         }
     }
 
     /// Follows the record until the store closes.
     pub(crate) async fn run(mut self) {
-        let mut members = self.store.members_changed();
+        let mut members_changed_rx = self.store.members_changed();
         let mut pause = FIRST_PAUSE;
         loop {
             let revision = self.store.revision();
             let is_rotating = self.store.snapshot().get(record::KEY).is_some();
-            if is_rotating && let Err(error) = self.pass().await {
+            if is_rotating && let Err(error) = self.take_next_step().await {
                 tracing::warn!(
                     error = chain(&error),
                     "the key rotation is held up, will try again"
@@ -70,34 +70,39 @@ impl Master {
             }
             pause = FIRST_PAUSE;
             tokio::select! {
-                changed = record::changed(&self.store, revision) => if changed.is_err() { return },
+                changed = record::wait_for_record_change(&self.store, revision) => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
                 // The rotation may have waited for a member that is removed now.
-                Ok(()) = members.changed() => {}
+                Ok(()) = members_changed_rx.changed() => {}
             }
         }
     }
 
     /// Takes and reports one step. Its own write, or the one that wins, causes the next pass.
-    async fn pass(&mut self) -> Result<(), Error> {
+    async fn take_next_step(&mut self) -> Result<(), RotationStepError> {
         let store = self.store.clone();
-        let observed = Observed::read(&store).await?;
+        let observed = ObservedRotation::read_latest(&store).await?;
         let Some(mut rotation) = observed.rotation.clone() else { return Ok(()) };
-        let own = match observed.members.is_empty() {
+        let master_id = match observed.members.is_empty() {
             true => self.address.to_string(),
             false => store.stats().member.to_string(),
         };
-        if let Some(step) = rotation.plan_step(&own, &observed.members) {
-            let taken = Some((rotation.id, step));
-            if self.taken == taken || self.apply_step(step, &rotation, &own).await? {
-                self.taken = taken;
-                let part = rotation.part(&own);
+        if let Some(step) = rotation.plan_step(&master_id, &observed.members) {
+            let this_step = Some((rotation.id, step));
+            if self.last_step == this_step || self.apply_step(step, &rotation, &master_id).await? {
+                self.last_step = this_step;
+                let part = rotation.ensure_master_entry(&master_id);
                 part.step = step;
                 part.public_key =
                     self.one_time_key.as_ref().map_or(Vec::new(), |key| key.public.clone());
-                observed.replace(Some(rotation)).await?;
+                observed.replace_if_unchanged(Some(rotation)).await?;
             }
-        } else if rotation.missing(Step::Reencrypted, &observed.members).is_none() {
-            observed.replace(None).await?;
+        } else if rotation.describe_missing_masters(Step::Reencrypted, &observed.members).is_none()
+        {
+            observed.replace_if_unchanged(None).await?;
         }
         Ok(())
     }
@@ -107,23 +112,24 @@ impl Master {
         &mut self,
         step: Step,
         rotation: &Rotation,
-        own: &str,
-    ) -> Result<bool, Error> {
+        master_id: &str,
+    ) -> Result<bool, RotationStepError> {
         match step {
             Step::Answered => self.one_time_key = OneTimeKey::generate(),
             Step::Saved => {
-                let wrapped = rotation.masters.get(own).and_then(|part| part.wrapped_key.as_ref());
-                let key = self.one_time_key.take().and_then(|private| private.open(wrapped?));
+                let wrapped =
+                    rotation.masters.get(master_id).and_then(|part| part.wrapped_key.as_ref());
+                let key = self.one_time_key.take().and_then(|private| private.unwrap_key(wrapped?));
                 let Some(key) = key else { return Ok(false) };
-                encryption_key::add(&self.dir, &key)?;
+                encryption_key::add_key_to_history(&self.pki_dir, &key)?;
                 self.store.add_key(&key)?;
-                self.saved = Some(key);
+                self.saved_key = Some(key);
             }
             Step::Switched => {
                 let id = rotation.decided.as_deref().unwrap_or_default();
                 let members = self.store.members().len();
                 let masters = if members == 0 { rotation.count } else { members };
-                self.switch(id, masters).await?;
+                self.switch_to_key(id, masters).await?;
             }
             Step::Reencrypted => self.store.reencrypt().await?,
         }
@@ -132,19 +138,19 @@ impl Master {
     }
 
     /// Encrypts with the key `id` from now on. Fails if it is lost and other masters may use it.
-    async fn switch(&mut self, id: &str, masters: usize) -> Result<(), Error> {
-        if let Some(key) = self.saved.filter(|key| key_id(key) == id) {
-            encryption_key::add(&self.dir, &key)?;
+    async fn switch_to_key(&mut self, id: &str, masters: usize) -> Result<(), RotationStepError> {
+        if let Some(key) = self.saved_key.filter(|key| key_id(key) == id) {
+            encryption_key::add_key_to_history(&self.pki_dir, &key)?;
         }
-        let switched = encryption_key::switch(&self.dir, id)?;
+        let switched = encryption_key::switch_current_key(&self.pki_dir, id)?;
         if let Some(key) = switched {
             self.store.use_key(&key).await?;
-        } else if masters == 1 || encryption_key::is_former(&self.dir, id)? {
+        } else if masters == 1 || encryption_key::is_replaced_key(&self.pki_dir, id)? {
             // A restored backup brings the record of a rotation of its time, which has to end.
             tracing::warn!(id, "the rotation's key is outdated or unknown, the current one stays");
         } else {
-            let path = self.dir.join(encryption_key::HISTORY);
-            return Err(Error::KeyLost { path, id: id.to_owned() });
+            let path = self.pki_dir.join(encryption_key::HISTORY);
+            return Err(RotationStepError::KeyLost { path, id: id.to_owned() });
         }
         Ok(())
     }
@@ -162,7 +168,8 @@ mod tests {
         let old = pki::encryption_key(data.path()).unwrap();
         let new = [2_u8; 32];
         let store = Store::open(StoreConfig::new(data.path().join("store"), old)).await.unwrap();
-        let mut master = Master::new(store.clone(), data.path(), "127.0.0.1:1".parse().unwrap());
+        let mut master =
+            RotationParticipant::new(store.clone(), data.path(), "127.0.0.1:1".parse().unwrap());
         for (name, saved, decided, masters, goes_on, current) in [
             ("the history is lost", None, new, 3, false, old),
             ("restored with older keys", None, new, 1, true, old),
@@ -170,8 +177,12 @@ mod tests {
             ("the key is still in memory", Some(new), new, 3, true, new),
             ("restored with newer keys", None, old, 3, true, new),
         ] {
-            master.saved = saved;
-            assert_eq!(master.switch(&key_id(&decided), masters).await.is_ok(), goes_on, "{name}");
+            master.saved_key = saved;
+            assert_eq!(
+                master.switch_to_key(&key_id(&decided), masters).await.is_ok(),
+                goes_on,
+                "{name}"
+            );
             assert_eq!(store.key_id(), key_id(&current), "{name}");
             assert_eq!(pki::encryption_key(data.path()).unwrap(), current, "{name}");
         }

@@ -31,18 +31,18 @@ use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::request::response::json_response;
-use record::{Observed, Rotation, Step};
+use record::{ObservedRotation, Rotation, Step};
 
 /// Path of the key. RBAC allows it as a non-resource URL.
 pub const PATH: &str = "/skiff/v1/key";
 
 /// Election time-outs within which the next master has to report its step: 10 s on fast disks.
-const STEP_TIMEOUTS: u32 = 10;
+const ELECTION_TIMEOUTS_PER_STEP: u32 = 10;
 /// Time for all masters to finish.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time for more masters on an etcd to answer than the request has counted.
-const UNCOUNTED: Duration = Duration::from_secs(1);
+const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 
 /// State of the cluster's encryption key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -56,34 +56,36 @@ pub struct KeyStatus {
 }
 
 /// Answers a request for [`PATH`].
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     method: &Method,
     query: &str,
     store: &Store,
 ) -> Result<Response<Body>, ApiError> {
-    let option = |name| form_urlencoded::parse(query.as_bytes()).find(|pair| pair.0 == name);
+    let query_parameter =
+        |name| form_urlencoded::parse(query.as_bytes()).find(|pair| pair.0 == name);
     match *method {
         Method::GET => {}
         Method::POST => {
-            let count = option("masters").and_then(|pair| pair.1.parse().ok());
-            rotate(store, count.unwrap_or(0)).await?;
+            let master_count = query_parameter("masters").and_then(|(_, value)| value.parse().ok());
+            coordinate_rotation(store, master_count.unwrap_or(0)).await?;
         }
         _ => return Err(ApiError::method_not_allowed()),
     }
-    let status = status(store, option("wait").map_or(Duration::ZERO, |_| FINISH_TIMEOUT)).await?;
+    let timeout = if query_parameter("wait").is_some() { FINISH_TIMEOUT } else { Duration::ZERO };
+    let status = wait_for_key_status(store, timeout).await?;
     Ok(json_response(StatusCode::OK, Body::from(serde_json::json!(status).to_string())))
 }
 
 /// The status once no decided rotation is left, or after `timeout`.
-async fn status(store: &Store, timeout: Duration) -> Result<KeyStatus, ApiError> {
+async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStatus, ApiError> {
     let deadline = skiff_clock::after(Instant::now(), timeout);
     loop {
-        let observed = Observed::read(store).await?;
+        let observed = ObservedRotation::read_latest(store).await?;
         let Some(rotation @ Rotation { decided: Some(key), .. }) = &observed.rotation else {
             return Ok(KeyStatus { key: store.key_id(), waiting_for: None });
         };
-        if tokio::time::timeout_at(deadline, observed.changed()).await.is_err() {
-            let missing = |step| rotation.missing(step, &observed.members);
+        if tokio::time::timeout_at(deadline, observed.wait_for_change()).await.is_err() {
+            let missing = |step| rotation.describe_missing_masters(step, &observed.members);
             let waiting_for = missing(Step::Switched).or_else(|| missing(Step::Reencrypted));
             return Ok(KeyStatus { key: key.clone(), waiting_for });
         }
@@ -91,7 +93,7 @@ async fn status(store: &Store, timeout: Duration) -> Result<KeyStatus, ApiError>
 }
 
 /// Takes a rotation as far as its decision. `count` is the number of masters on an etcd.
-async fn rotate(store: &Store, count: usize) -> Result<(), ApiError> {
+async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError> {
     let is_on_etcd = store.members().is_empty();
     if is_on_etcd && count == 0 {
         return Err(ApiError::bad_request(
@@ -99,39 +101,47 @@ async fn rotate(store: &Store, count: usize) -> Result<(), ApiError> {
              number with --masters",
         ));
     }
-    let id = begin(store, count).await?;
+    let id = create_rotation_record(store, count).await?;
     if is_on_etcd {
-        tokio::time::sleep(UNCOUNTED).await;
+        tokio::time::sleep(WAIT_FOR_UNCOUNTED_MASTERS).await;
     }
     let key: [u8; 32] = rand::random();
-    advance(store, id, Step::Answered, |rotation| {
+    update_record_after_step(store, id, Step::Answered, |rotation| {
         for part in rotation.masters.values_mut() {
-            part.wrapped_key = exchange::wrap(&key, &part.public_key);
+            part.wrapped_key = exchange::wrap_key(&key, &part.public_key);
         }
     })
     .await?;
-    advance(store, id, Step::Saved, |rotation| rotation.decided = Some(key_id(&key))).await
+    update_record_after_step(store, id, Step::Saved, |rotation| {
+        rotation.decided = Some(key_id(&key))
+    })
+    .await
 }
 
 /// Creates the record, and returns its id. An undecided rotation is replaced, because its
 /// coordinator may be dead. A decided one has to finish first.
-async fn begin(store: &Store, count: usize) -> Result<u64, ApiError> {
+async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiError> {
     let id = rand::random();
     loop {
-        let observed = Observed::read(store).await?;
+        let observed = ObservedRotation::read_latest(store).await?;
         match observed.rotation.clone().filter(|earlier| earlier.decided.is_some()) {
             None => {
-                if observed.replace(Some(Rotation { id, count, ..Rotation::default() })).await? {
+                if observed
+                    .replace_if_unchanged(Some(Rotation { id, count, ..Rotation::default() }))
+                    .await?
+                {
                     return Ok(id);
                 }
             }
             // A master on an etcd is gone for good.
             Some(earlier) if count < earlier.count => {
-                observed.replace(Some(Rotation { count, ..earlier })).await?;
+                observed.replace_if_unchanged(Some(Rotation { count, ..earlier })).await?;
             }
             Some(_) => {
-                if let Some(missing) = status(store, step_timeout(store)).await?.waiting_for {
-                    return Err(refusal(format!(
+                if let Some(missing) =
+                    wait_for_key_status(store, step_timeout(store)).await?.waiting_for
+                {
+                    return Err(conflict_error(format!(
                         "the previous rotation still waits for {missing}; start every master, or \
                          remove those that are lost"
                     )));
@@ -142,27 +152,31 @@ async fn begin(store: &Store, count: usize) -> Result<u64, ApiError> {
 }
 
 /// Changes the record once all masters have taken `step`. Ends the rotation if they do not.
-async fn advance(
+async fn update_record_after_step(
     store: &Store,
     id: u64,
     step: Step,
     change: impl Fn(&mut Rotation),
 ) -> Result<(), ApiError> {
     loop {
-        let observed = Observed::read(store).await?;
-        let Some(mut rotation) = observed.rotation.clone().filter(|found| found.id == id) else {
-            return Err(refusal("another rotation has replaced this one; see `skiff key status`"));
+        let observed = ObservedRotation::read_latest(store).await?;
+        let Some(mut rotation) = observed.rotation.clone().filter(|rotation| rotation.id == id)
+        else {
+            return Err(conflict_error(
+                "another rotation has replaced this one; see `skiff key status`",
+            ));
         };
-        let Some(missing) = rotation.missing(step, &observed.members) else {
+        let Some(missing) = rotation.describe_missing_masters(step, &observed.members) else {
             change(&mut rotation);
-            if observed.replace(Some(rotation)).await? {
+            if observed.replace_if_unchanged(Some(rotation)).await? {
                 return Ok(());
             }
             continue;
         };
-        let is_late = tokio::time::timeout(step_timeout(store), observed.changed()).await.is_err();
-        if is_late && observed.replace(None).await? {
-            return Err(refusal(format!(
+        let is_late =
+            tokio::time::timeout(step_timeout(store), observed.wait_for_change()).await.is_err();
+        if is_late && observed.replace_if_unchanged(None).await? {
+            return Err(conflict_error(format!(
                 "the key is unchanged, because {missing} did not answer; every master must run a \
                  release that has `skiff key`: start, upgrade or remove the others, and try again"
             )));
@@ -171,9 +185,9 @@ async fn advance(
 }
 
 fn step_timeout(store: &Store) -> Duration {
-    store.election_timeout().saturating_mul(STEP_TIMEOUTS)
+    store.election_timeout().saturating_mul(ELECTION_TIMEOUTS_PER_STEP)
 }
 
-fn refusal(message: impl Into<String>) -> ApiError {
+fn conflict_error(message: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "Conflict", message)
 }

@@ -43,58 +43,63 @@ pub(super) enum Step {
 }
 
 /// Names of the store's members by id; empty on etcd.
-pub(super) type Members = BTreeMap<String, String>;
+pub(super) type MemberNames = BTreeMap<String, String>;
 
 impl Rotation {
     /// The masters that have not taken `step`, in words; `None` if all have.
-    pub(super) fn missing(&self, step: Step, members: &Members) -> Option<String> {
+    pub(super) fn describe_missing_masters(
+        &self,
+        step: Step,
+        members: &MemberNames,
+    ) -> Option<String> {
         let has_taken = |id: &String| self.masters.get(id).is_some_and(|part| part.step >= step);
         if members.is_empty() {
             let taken = self.masters.keys().filter(|id| has_taken(id)).count();
-            let all = self.count;
-            return (taken < all).then(|| format!("{} of {all} masters", all - taken));
+            let total = self.count;
+            return (taken < total).then(|| format!("{} of {total} masters", total - taken));
         }
         let missing = members.iter().filter(|(id, _)| !has_taken(id));
         let names = Vec::from_iter(missing.map(|(id, name)| format!("master {id} ({name})")));
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    /// The step that the master `own` can take now.
-    pub(super) fn plan_step(&self, own: &str, members: &Members) -> Option<Step> {
-        let part = self.masters.get(own);
+    /// The step that the master `master_id` can take now.
+    pub(super) fn plan_step(&self, master_id: &str, members: &MemberNames) -> Option<Step> {
+        let part = self.masters.get(master_id);
         match (self.decided.is_some(), part.map(|part| part.step)) {
             (false, None) => Some(Step::Answered),
             (false, Some(Step::Answered)) => part?.wrapped_key.as_ref().map(|_| Step::Saved),
             // A master without a part got the key when it joined.
             (true, None | Some(Step::Answered | Step::Saved)) => Some(Step::Switched),
             // Until all have switched, values under the former key may arrive.
-            (true, Some(Step::Switched)) => {
-                self.missing(Step::Switched, members).is_none().then_some(Step::Reencrypted)
-            }
+            (true, Some(Step::Switched)) => self
+                .describe_missing_masters(Step::Switched, members)
+                .is_none()
+                .then_some(Step::Reencrypted),
             (false, Some(_)) | (true, Some(Step::Reencrypted)) => None,
         }
     }
 
-    /// The part of the master `own`. An unexpected master counts from now on.
-    pub(super) fn part(&mut self, own: &str) -> &mut Part {
-        if self.count > 0 && !self.masters.contains_key(own) {
+    /// The part of the master `master_id`. An unexpected master counts from now on.
+    pub(super) fn ensure_master_entry(&mut self, master_id: &str) -> &mut Part {
+        if self.count > 0 && !self.masters.contains_key(master_id) {
             self.count = self.count.max(self.masters.len() + 1);
         }
-        self.masters.entry(own.to_owned()).or_default()
+        self.masters.entry(master_id.to_owned()).or_default()
     }
 }
 
 /// The newest record, and the members at its time or later.
-pub(super) struct Observed<'a> {
+pub(super) struct ObservedRotation<'a> {
     pub(super) rotation: Option<Rotation>,
-    pub(super) members: Members,
+    pub(super) members: MemberNames,
     store: &'a Store,
     revision: Revision,
     unchanged: Compare,
 }
 
-impl<'a> Observed<'a> {
-    pub(super) async fn read(store: &'a Store) -> Result<Self, StoreError> {
+impl<'a> ObservedRotation<'a> {
+    pub(super) async fn read_latest(store: &'a Store) -> Result<Self, StoreError> {
         let snapshot = store.snapshot_latest().await?;
         let entry = snapshot.get(KEY);
         let rotation = entry.as_ref().map(|entry| serde_json::from_slice(&entry.value)).transpose();
@@ -112,11 +117,17 @@ impl<'a> Observed<'a> {
     }
 
     /// Replaces or deletes the record. Returns false if another master was faster.
-    pub(super) async fn replace(&self, rotation: Option<Rotation>) -> Result<bool, StoreError> {
-        let write = rotation.map_or(Write::Delete(KEY.into()), |rotation| {
-            let bytes = serde_json::json!(rotation).to_string().into();
-            Write::Put(KEY.into(), Draft { bytes, revision_at: None, encrypted: false })
-        });
+    pub(super) async fn replace_if_unchanged(
+        &self,
+        rotation: Option<Rotation>,
+    ) -> Result<bool, StoreError> {
+        let write = match rotation {
+            Some(rotation) => {
+                let bytes = serde_json::json!(rotation).to_string().into();
+                Write::Put(KEY.into(), Draft { bytes, revision_at: None, encrypted: false })
+            }
+            None => Write::Delete(KEY.into()),
+        };
         match self.store.commit(Txn::default().when(self.unchanged.clone()).write(write)).await {
             Ok(_) => Ok(true),
             Err(StoreError::Conflict { .. }) => Ok(false),
@@ -125,14 +136,17 @@ impl<'a> Observed<'a> {
     }
 
     /// Waits until the record may have changed.
-    pub(super) async fn changed(&self) {
+    pub(super) async fn wait_for_change(&self) {
         // The next read reports the error.
-        let _ = changed(self.store, self.revision).await;
+        let _ = wait_for_record_change(self.store, self.revision).await;
     }
 }
 
 /// Waits until the record may have changed after `revision`.
-pub(super) async fn changed(store: &Store, revision: Revision) -> Result<(), StoreError> {
+pub(super) async fn wait_for_record_change(
+    store: &Store,
+    revision: Revision,
+) -> Result<(), StoreError> {
     match async { store.watch(KeyRange::one(KEY), revision)?.next().await }.await {
         Ok(_) | Err(StoreError::Compacted { .. }) => Ok(()),
         Err(error) => Err(error),
@@ -146,7 +160,7 @@ mod tests {
 
     #[test]
     fn no_master_runs_ahead_of_the_others() {
-        let members = Members::from(["1", "2"].map(|id| (id.to_owned(), String::new())));
+        let members = MemberNames::from(["1", "2"].map(|id| (id.to_owned(), String::new())));
         let cases = [
             ("a new record", false, [None, None], Some(Answered)),
             ("no key is offered", false, [Some(Answered), Some(Answered)], None),
@@ -162,18 +176,21 @@ mod tests {
             let mut rotation =
                 Rotation { count: 2, decided: decided.then(String::new), ..Rotation::default() };
             for (id, step) in members.keys().zip(steps) {
-                step.into_iter().for_each(|step| rotation.part(id).step = step);
+                step.into_iter().for_each(|step| rotation.ensure_master_entry(id).step = step);
             }
             assert_eq!(rotation.plan_step("1", &members), expected, "{name}");
-            assert_eq!(rotation.plan_step("1", &Members::new()), expected, "{name}, on etcd");
+            assert_eq!(rotation.plan_step("1", &MemberNames::new()), expected, "{name}, on etcd");
         }
     }
 
     #[test]
     fn an_uncounted_master_is_waited_for() {
         let mut rotation = Rotation { count: 1, ..Rotation::default() };
-        rotation.part("a").step = Saved;
-        rotation.part("b").step = Answered;
-        assert_eq!(rotation.missing(Saved, &Members::new()).unwrap(), "1 of 2 masters");
+        rotation.ensure_master_entry("a").step = Saved;
+        rotation.ensure_master_entry("b").step = Answered;
+        assert_eq!(
+            rotation.describe_missing_masters(Saved, &MemberNames::new()).unwrap(),
+            "1 of 2 masters"
+        );
     }
 }

@@ -20,7 +20,7 @@ use skiff_observability::trace::{Answers, Elsewhere, PodQuestion, Questions};
 use skiff_observability::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
 
-use super::{Call, Observability, logs};
+use super::{Observability, ObservationRequest, logs};
 use crate::registry::Registry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
@@ -30,39 +30,39 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time-out for streams and the export, which ask in the background.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Greatest length of an agent's answer in bytes.
-const MAX_ANSWER: usize = 8 << 20;
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// Greatest number of pods in one request, whose path has their UIDs.
-const MAX_PODS: usize = 800;
+const MAX_PODS_PER_REQUEST: usize = 800;
 /// Greatest number of logs for one trace.
 const MAX_LOGS: usize = 10;
 /// Greatest number of namespaces that are searched for a missing object, and that are named.
-const MAX_SEARCHED: usize = 2000;
-const MAX_HOMES: usize = 3;
+const MAX_SEARCHED_NAMESPACES: usize = 2000;
+const MAX_REPORTED_NAMESPACES: usize = 3;
 
 /// The reason why a question to an agent has no answer.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AskError {
+pub(super) enum AgentRequestError {
     #[error("{0} has no agent of this version of Skiff")]
     NoAgent(String),
     #[error("{0}")]
     Refused(String),
     #[error("the agent of {0} does not answer")]
-    Silent(String),
+    NoResponse(String),
     #[error("{0}")]
     Body(Box<dyn std::error::Error + Send + Sync>),
     #[error("{0} answers wrongly: {1}")]
     Json(String, #[source] serde_json::Error),
 }
 
-impl AskError {
+impl AgentRequestError {
     /// The same reason for another observer.
-    fn repeat(&self) -> Self {
+    fn copy_for_observer(&self) -> Self {
         Self::Refused(self.to_string())
     }
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Asker<'a> {
+pub(super) struct FactCollector<'a> {
     state: &'a Observability,
     /// `None` for the export, which gets no packet counts, logs or other namespaces.
     user: Option<&'a UserInfo>,
@@ -73,22 +73,22 @@ pub(super) struct Asker<'a> {
     client: Option<&'a kube::Client>,
 }
 
-impl<'a> Asker<'a> {
-    pub(super) fn of_call(call: Call<'a>) -> Self {
+impl<'a> FactCollector<'a> {
+    pub(super) fn for_request(request: ObservationRequest<'a>) -> Self {
         Self {
-            state: call.state,
-            user: Some(call.user),
+            state: request.state,
+            user: Some(request.user),
             timeout: SHORT_TIMEOUT,
             is_stream: false,
             client: None,
         }
     }
 
-    pub(super) fn of_stream(state: &'a Observability, user: &'a UserInfo) -> Self {
+    pub(super) fn for_stream(state: &'a Observability, user: &'a UserInfo) -> Self {
         Self { state, user: Some(user), timeout: LONG_TIMEOUT, is_stream: true, client: None }
     }
 
-    pub(super) fn of_export(state: &'a Observability) -> Self {
+    pub(super) fn for_export(state: &'a Observability) -> Self {
         Self { state, user: None, timeout: LONG_TIMEOUT, is_stream: false, client: None }
     }
 
@@ -96,14 +96,18 @@ impl<'a> Asker<'a> {
         Self { client: Some(client), ..self }
     }
 
-    pub(super) fn all(self, namespace: &'a str, questions: Questions) -> BoxFuture<'a, Answers> {
+    pub(super) fn answer_questions(
+        self,
+        namespace: &'a str,
+        questions: Questions,
+    ) -> BoxFuture<'a, Answers> {
         Box::pin(async move {
             let (explanations, reports, facts, logs, elsewhere) = tokio::join!(
-                self.scheduler(namespace, &questions.pods),
-                self.reports(&questions.nodes, questions.revisions),
-                self.facts(&questions.facts),
-                self.logs(namespace, &questions.logs),
-                timeout(self.timeout, self.elsewhere(namespace, &questions.missing)),
+                self.scheduler_explanations(namespace, &questions.pods),
+                self.fetch_traffic_reports(&questions.nodes, questions.revisions),
+                self.fetch_pod_facts(&questions.facts),
+                self.read_log_tails(namespace, &questions.logs),
+                timeout(self.timeout, self.find_in_other_namespaces(namespace, &questions.missing)),
             );
             let objects = &self.state.registry.admission.objects;
             let dns = objects.get_shared("", "services", "kube-system", "kube-dns");
@@ -115,7 +119,7 @@ impl<'a> Asker<'a> {
     }
 
     /// The scheduler's reasons by pod UID, as far as it answers in time.
-    pub(super) async fn scheduler(
+    pub(super) async fn scheduler_explanations(
         self,
         namespace: &str,
         pods: &[PodQuestion],
@@ -125,11 +129,11 @@ impl<'a> Asker<'a> {
         let ask = async {
             for pod in pods {
                 let answer =
-                    state.scheduling.explain(&state.registry, namespace, &pod.name, true).await;
+                    state.scheduling.explain_pod(&state.registry, namespace, &pod.name, true).await;
                 // The refusals of each node are large, and not part of a trace.
-                answers.extend(
-                    answer.map(|why| (pod.uid.clone(), Explanation { refused: Vec::new(), ..why })),
-                );
+                answers.extend(answer.map(|explanation| {
+                    (pod.uid.clone(), Explanation { refused: Vec::new(), ..explanation })
+                }));
             }
         };
         let _ = timeout(self.timeout, ask).await;
@@ -137,101 +141,125 @@ impl<'a> Asker<'a> {
     }
 
     /// The reports of nodes, which wait a moment for the `wanted` revisions.
-    async fn reports(self, nodes: &[String], wanted: Revisions) -> Reports {
-        let asked = join_all(nodes.iter().map(|node| async move {
-            (node.clone(), self.report(node, wanted).await.map_err(|error| error.to_string()))
+    async fn fetch_traffic_reports(self, nodes: &[String], wanted: Revisions) -> Reports {
+        let requests = join_all(nodes.iter().map(|node| async move {
+            (
+                node.clone(),
+                self.fetch_traffic_report(node, wanted).await.map_err(|error| error.to_string()),
+            )
         }));
-        asked.await.into_iter().collect()
+        requests.await.into_iter().collect()
     }
 
-    async fn report(self, node: &str, wanted: Revisions) -> Result<Report, AskError> {
-        let agents = self.agents();
+    async fn fetch_traffic_report(
+        self,
+        node: &str,
+        wanted: Revisions,
+    ) -> Result<Report, AgentRequestError> {
+        let agents = self.agent_client();
         if !self.is_stream {
-            return agents.report(node, wanted, self.user.is_some()).await;
+            return agents.get_traffic_report(node, wanted, self.user.is_some()).await;
         }
-        let send = |node: String, all: Vec<Revisions>| {
-            let newest = all.into_iter().fold(Revisions::default(), |one, other| Revisions {
-                services: one.services.max(other.services),
-                slices: one.slices.max(other.slices),
-            });
-            async move { agents.report(&node, newest, true).await }.boxed()
+        let send = |node: String, all_wanted: Vec<Revisions>| {
+            let newest =
+                all_wanted.into_iter().fold(Revisions::default(), |newest, next| Revisions {
+                    services: newest.services.max(next.services),
+                    slices: newest.slices.max(next.slices),
+                });
+            async move { agents.get_traffic_report(&node, newest, true).await }.boxed()
         };
-        let answer = self.state.shared.reports.ask(node, wanted, send).await;
-        (*answer).as_ref().cloned().map_err(AskError::repeat)
+        let answer = self.state.shared_questions.reports.ask_in_batch(node, wanted, send).await;
+        (*answer).as_ref().cloned().map_err(AgentRequestError::copy_for_observer)
     }
 
-    pub(super) async fn facts(self, wanted: &Wanted) -> Facts {
-        let asked = join_all(wanted.iter().map(|(node, pods)| async move {
-            let facts = self.node_facts(node, pods.keys().cloned().collect()).await;
+    pub(super) async fn fetch_pod_facts(self, wanted: &Wanted) -> Facts {
+        let requests = join_all(wanted.iter().map(|(node, pods)| async move {
+            let facts = self.fetch_pod_facts_from_node(node, pods.keys().cloned().collect()).await;
             (node.clone(), facts.map_err(|error| error.to_string()))
         }));
-        Facts::answering(wanted, asked.await.into_iter().collect())
+        Facts::answering(wanted, requests.await.into_iter().collect())
     }
 
-    async fn node_facts(self, node: &str, uids: Vec<String>) -> Result<NodeFacts, AskError> {
-        let agents = self.agents();
+    async fn fetch_pod_facts_from_node(
+        self,
+        node: &str,
+        uids: Vec<String>,
+    ) -> Result<NodeFacts, AgentRequestError> {
+        let agents = self.agent_client();
         if !self.is_stream {
-            return agents.facts(node, uids).await;
+            return agents.get_pod_facts(node, uids).await;
         }
-        let send = |node: String, all: Vec<Vec<String>>| {
-            let distinct: BTreeSet<String> = all.into_iter().flatten().collect();
-            async move { agents.facts(&node, distinct.into_iter().collect()).await }.boxed()
+        let send = |node: String, uid_lists: Vec<Vec<String>>| {
+            let distinct: BTreeSet<String> = uid_lists.into_iter().flatten().collect();
+            async move { agents.get_pod_facts(&node, distinct.into_iter().collect()).await }.boxed()
         };
-        let answer = self.state.shared.facts.ask(node, uids.clone(), send).await;
-        let all = (*answer).as_ref().map_err(AskError::repeat)?;
-        let own = uids.into_iter().filter_map(|uid| all.get(&uid).map(|one| (uid, one.clone())));
-        Ok(own.collect())
+        let answer = self.state.shared_questions.facts.ask_in_batch(node, uids.clone(), send).await;
+        let batch_facts = (*answer).as_ref().map_err(AgentRequestError::copy_for_observer)?;
+        let requested_facts = uids
+            .into_iter()
+            .filter_map(|uid| batch_facts.get(&uid).map(|facts| (uid, facts.clone())));
+        Ok(requested_facts.collect())
     }
 
-    fn agents(self) -> Agents {
-        Agents { registry: Arc::clone(&self.state.registry), timeout: self.timeout }
+    fn agent_client(self) -> AgentClient {
+        AgentClient { registry: Arc::clone(&self.state.registry), timeout: self.timeout }
     }
 
-    async fn logs(
+    async fn read_log_tails(
         self,
         namespace: &str,
         wanted: &[(String, String, bool)],
     ) -> BTreeMap<(String, String), String> {
-        let asked =
+        let reads =
             join_all(wanted.iter().take(MAX_LOGS).map(|(pod, container, previous)| async move {
-                let read = Box::pin(self.log(namespace, pod, container, *previous));
+                let read = Box::pin(self.read_log_tail(namespace, pod, container, *previous));
                 let tail = timeout(self.timeout, read).await.ok()??;
                 Some(((pod.clone(), container.clone()), tail))
             }));
-        asked.await.into_iter().flatten().collect()
+        reads.await.into_iter().flatten().collect()
     }
 
     /// The end of a log, if the user may read that of this pod.
-    async fn log(
+    async fn read_log_tail(
         self,
         namespace: &str,
         pod: &str,
         container: &str,
         previous: bool,
     ) -> Option<String> {
-        let query = format!("container={container}&previous={previous}&{}", logs::QUERY);
+        let query = format!("container={container}&previous={previous}&{}", logs::LOG_QUERY);
         let request =
             http::Request::get(format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}"));
         let request = request.header("user-agent", "skiff-trace").body(Vec::new().into()).ok()?;
-        let response =
-            self.client?.send(request).await.ok().filter(|it| it.status().is_success())?;
-        let mut body = Limited::new(response.into_body(), MAX_ANSWER);
-        let mut tail = logs::Tail::default();
+        let response = self
+            .client?
+            .send(request)
+            .await
+            .ok()
+            .filter(|response| response.status().is_success())?;
+        let mut body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+        let mut tail = logs::LogTail::default();
         loop {
-            let Some(frame) = body.frame().await else { return Some(tail.text()) };
+            let Some(frame) = body.frame().await else { return Some(tail.to_text()) };
             tail.push(&frame.ok()?.into_data().unwrap_or_default());
         }
     }
 
     /// Finds missing objects in the other namespaces in which the user may list their kind.
-    async fn elsewhere(self, own: &str, missing: &[(Kind, String)]) -> Elsewhere {
+    async fn find_in_other_namespaces(
+        self,
+        trace_namespace: &str,
+        missing: &[(Kind, String)],
+    ) -> Elsewhere {
         let mut found = Elsewhere::new();
         for (kind, name) in missing {
-            for namespace in self.homes(*kind, name) {
-                if namespace != own && self.may_list(*kind, &namespace).await {
-                    let homes = found.entry((*kind, name.clone())).or_default();
-                    if !homes.contains(&namespace) && homes.len() < MAX_HOMES {
-                        homes.push(namespace);
+            for namespace in self.namespaces_with_object(*kind, name) {
+                if namespace != trace_namespace && self.may_list(*kind, &namespace).await {
+                    let namespaces = found.entry((*kind, name.clone())).or_default();
+                    if !namespaces.contains(&namespace)
+                        && namespaces.len() < MAX_REPORTED_NAMESPACES
+                    {
+                        namespaces.push(namespace);
                     }
                 }
             }
@@ -240,15 +268,16 @@ impl<'a> Asker<'a> {
         found
     }
 
-    fn homes(self, kind: Kind, name: &str) -> Vec<String> {
+    fn namespaces_with_object(self, kind: Kind, name: &str) -> Vec<String> {
         let snapshot = self.state.registry.store.snapshot();
-        let all = object_keys::range("", "namespaces", "");
-        let homes = snapshot.range(&all).take(MAX_SEARCHED).filter_map(|entry| {
-            let (.., namespace) = object_keys::split(&entry.key)?;
-            let key = object_keys::object(kind.group(), kind.plural(), namespace, name);
-            snapshot.get(&key).map(|_| namespace.to_owned())
-        });
-        homes.collect()
+        let namespace_keys = object_keys::range("", "namespaces", "");
+        let namespaces =
+            snapshot.range(&namespace_keys).take(MAX_SEARCHED_NAMESPACES).filter_map(|entry| {
+                let (.., namespace) = object_keys::split(&entry.key)?;
+                let key = object_keys::object(kind.group(), kind.plural(), namespace, name);
+                snapshot.get(&key).map(|_| namespace.to_owned())
+            });
+        namespaces.collect()
     }
 
     async fn may_list(self, kind: Kind, namespace: &str) -> bool {
@@ -256,55 +285,72 @@ impl<'a> Asker<'a> {
         self.state.authorize(user, "list", kind, "", namespace).await.is_ok()
     }
 
-    pub(super) fn object(self, kind: Kind, namespace: &str, name: &str) -> Option<Value> {
+    pub(super) fn read_stored_object(
+        self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Value> {
         let key = object_keys::object(kind.group(), kind.plural(), namespace, name);
         serde_json::from_slice(&self.state.registry.store.snapshot().get(&key)?.value).ok()
     }
 }
 
 /// Requests to the agents of nodes.
-struct Agents {
+struct AgentClient {
     registry: Arc<Registry>,
     timeout: Duration,
 }
 
-impl Agents {
-    async fn report(
+impl AgentClient {
+    async fn get_traffic_report(
         &self,
         node: &str,
         wanted: Revisions,
         packets: bool,
-    ) -> Result<Report, AskError> {
+    ) -> Result<Report, AgentRequestError> {
         let Revisions { services, slices } = wanted;
         let path = format!("/serviceTraffic?services={services}&slices={slices}&packets={packets}");
-        let mut report: Report = self.json(node, &path).await?;
+        let mut report: Report = self.get_json(node, &path).await?;
         report.received = jiff::Timestamp::now();
         Ok(report)
     }
 
-    async fn facts(&self, node: &str, uids: Vec<String>) -> Result<NodeFacts, AskError> {
-        let paths = uids.chunks(MAX_PODS).map(|uids| format!("/podFacts?uids={}", uids.join(",")));
+    async fn get_pod_facts(
+        &self,
+        node: &str,
+        uids: Vec<String>,
+    ) -> Result<NodeFacts, AgentRequestError> {
+        let paths = uids
+            .chunks(MAX_PODS_PER_REQUEST)
+            .map(|uids| format!("/podFacts?uids={}", uids.join(",")));
         let paths: Vec<String> = paths.collect();
-        let asked: Vec<_> = paths.iter().map(|path| self.json::<NodeFacts>(node, path)).collect();
-        Ok(try_join_all(asked).await?.into_iter().flatten().collect())
+        let requests: Vec<_> =
+            paths.iter().map(|path| self.get_json::<NodeFacts>(node, path)).collect();
+        Ok(try_join_all(requests).await?.into_iter().flatten().collect())
     }
 
-    async fn json<T: DeserializeOwned>(&self, node: &str, path: &str) -> Result<T, AskError> {
-        let body = self.get(node, path).await?;
-        serde_json::from_slice(&body).map_err(|error| AskError::Json(node.to_owned(), error))
+    async fn get_json<T: DeserializeOwned>(
+        &self,
+        node: &str,
+        path: &str,
+    ) -> Result<T, AgentRequestError> {
+        let body = self.get_bytes(node, path).await?;
+        serde_json::from_slice(&body)
+            .map_err(|error| AgentRequestError::Json(node.to_owned(), error))
     }
 
-    async fn get(&self, node: &str, path: &str) -> Result<Bytes, AskError> {
+    async fn get_bytes(&self, node: &str, path: &str) -> Result<Bytes, AgentRequestError> {
         let read = async {
             let response = self.registry.streams.get_from_agent(node, path).await;
             let response = response.map_err(|error| match u16::from(error.code) {
-                404 => AskError::NoAgent(node.to_owned()),
-                _ => AskError::Refused(error.message),
+                404 => AgentRequestError::NoAgent(node.to_owned()),
+                _ => AgentRequestError::Refused(error.message),
             })?;
-            let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-            Ok(body.map_err(AskError::Body)?.to_bytes())
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+            Ok(body.map_err(AgentRequestError::Body)?.to_bytes())
         };
-        let silent = |_| Err(AskError::Silent(node.to_owned()));
-        timeout(self.timeout, Box::pin(read)).await.unwrap_or_else(silent)
+        let timed_out = |_| Err(AgentRequestError::NoResponse(node.to_owned()));
+        timeout(self.timeout, Box::pin(read)).await.unwrap_or_else(timed_out)
     }
 }

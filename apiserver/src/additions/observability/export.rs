@@ -18,18 +18,18 @@ use skiff_observability::otlp;
 use skiff_observability::trace::{Diagnosis, Stage, State as StepState, Step};
 
 use super::Observability;
-use super::ask::Asker;
-use super::mirror::{Mirror, Selection};
-use super::trace::{MAX_PODS, Subject};
+use super::ask::FactCollector;
+use super::mirror::{ObjectSelection, StoreMirror};
+use super::trace::{MAX_PODS, TraceSubject};
 use crate::error::ApiError;
 
 /// Time between two exports while objects change.
-const PAUSE: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const EXPORT_PAUSE: Duration = Duration::from_secs(1);
+const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of spans at which a request is sent without waiting for more.
-const BATCH: usize = 500;
+const BATCH_SIZE: usize = 500;
 /// Number of exported spans that are remembered for a workload besides its current ones.
-const REMEMBERED: usize = 1000;
+const MAX_REMEMBERED_OLD_SPANS: usize = 1000;
 
 /// Number of further traces for rules that nodes have not reported yet. No object
 /// changes when they come into force.
@@ -41,26 +41,29 @@ pub(crate) async fn run(state: Arc<Observability>, endpoint: Uri) {
         Ok(client) => client,
         Err(error) => return tracing::error!(error = chain(&error), "cannot use --otlp-endpoint"),
     };
-    let mut collector = Collector { client, is_failing: false };
-    while let Err(error) = export(&state, &mut collector).await {
+    let mut collector = OtlpClient { client, is_failing: false };
+    while let Err(error) = export_until_error(&state, &mut collector).await {
         tracing::warn!(error = error.message, "the export of spans starts again");
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(EXPORT_PAUSE).await;
     }
 }
 
-async fn export(state: &Observability, collector: &mut Collector) -> Result<(), ApiError> {
+async fn export_until_error(
+    state: &Observability,
+    collector: &mut OtlpClient,
+) -> Result<(), ApiError> {
     let since = Timestamp::now();
     // Spans leave the cluster, so they must not tell what Secrets and ConfigMaps contain.
     let kinds = Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Secret | Kind::ConfigMap));
-    let selection = Selection { kinds: kinds.copied().collect(), namespace: String::new() };
-    let mut mirror = Mirror::open(&state.registry, selection, 0, None).await?;
+    let selection = ObjectSelection { kinds: kinds.copied().collect(), namespace: String::new() };
+    let mut mirror = StoreMirror::load(&state.registry, selection, 0, None).await?;
     let mut exported = BTreeMap::<Key, BTreeSet<String>>::new();
     let mut retries = BTreeMap::<Key, u8>::new();
     loop {
         mirror.changed.clear();
         tokio::select! {
-            advanced = mirror.advance() => advanced?,
-            () = tokio::time::sleep(PAUSE), if !retries.is_empty() => {}
+            advanced = mirror.apply_next_changes() => advanced?,
+            () = tokio::time::sleep(EXPORT_PAUSE), if !retries.is_empty() => {}
         }
         let cluster = &mirror.cluster;
         exported.retain(|key, _| cluster.revision(key).is_some());
@@ -69,45 +72,46 @@ async fn export(state: &Observability, collector: &mut Collector) -> Result<(), 
         affected.extend(changed.map(|key| (key, RULE_RETRIES)));
         let mut batch = Vec::new();
         for (key, retries_left) in affected {
-            let subject = Subject { key, max_pods: MAX_PODS, may_explain: true };
-            let asker = Asker::of_export(state);
-            let Some(Diagnosis { trace, .. }) = subject.once(asker, &mirror).await else {
+            let subject = TraceSubject { key, max_pods: MAX_PODS, may_explain: true };
+            let fact_collector = FactCollector::for_export(state);
+            let Some(Diagnosis { trace, .. }) = subject.trace_once(fact_collector, &mirror).await
+            else {
                 continue;
             };
-            let is_late =
+            let is_waiting_for_rule =
                 |step: &Step| step.stage == Stage::Rule && step.state == StepState::Waiting;
-            if retries_left > 0 && trace.steps.iter().any(is_late) {
+            if retries_left > 0 && trace.steps.iter().any(is_waiting_for_rule) {
                 retries.insert(subject.key.clone(), retries_left - 1);
             }
             let spans = otlp::spans(&trace, &subject.key.namespace, since, Timestamp::now());
-            let known = exported.entry(subject.key).or_default();
-            if known.len() > spans.len() + REMEMBERED {
-                known.retain(|id| spans.contains_key(id));
+            let exported_ids = exported.entry(subject.key).or_default();
+            if exported_ids.len() > spans.len() + MAX_REMEMBERED_OLD_SPANS {
+                exported_ids.retain(|id| spans.contains_key(id));
             }
             batch.extend(
-                spans.into_iter().filter_map(|(id, span)| known.insert(id).then_some(span)),
+                spans.into_iter().filter_map(|(id, span)| exported_ids.insert(id).then_some(span)),
             );
-            if batch.len() >= BATCH {
-                collector.send(std::mem::take(&mut batch)).await;
+            if batch.len() >= BATCH_SIZE {
+                collector.send_spans(std::mem::take(&mut batch)).await;
             }
         }
-        collector.send(batch).await;
-        tokio::time::sleep(PAUSE).await;
+        collector.send_spans(batch).await;
+        tokio::time::sleep(EXPORT_PAUSE).await;
     }
 }
 
-struct Collector {
+struct OtlpClient {
     client: kube::Client,
     /// Only the first failure in a row is logged.
     is_failing: bool,
 }
 
-impl Collector {
-    async fn send(&mut self, spans: Vec<Value>) {
+impl OtlpClient {
+    async fn send_spans(&mut self, spans: Vec<Value>) {
         if spans.is_empty() {
             return;
         }
-        let result = self.post(otlp::request(&spans)).await;
+        let result = self.post_to_collector(otlp::request(&spans)).await;
         if let (Err(error), false) = (&result, self.is_failing) {
             let error = chain(&**error);
             tracing::warn!(error, "spans are dropped; check the collector at --otlp-endpoint");
@@ -115,10 +119,10 @@ impl Collector {
         self.is_failing = result.is_err();
     }
 
-    async fn post(&self, body: String) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn post_to_collector(&self, body: String) -> Result<(), Box<dyn Error + Send + Sync>> {
         let request = Request::post("/v1/traces").header(header::CONTENT_TYPE, "application/json");
         let request = request.body(body.into_bytes().into())?;
-        let sent = tokio::time::timeout(TIMEOUT, self.client.send(request)).await;
+        let sent = tokio::time::timeout(COLLECTOR_TIMEOUT, self.client.send(request)).await;
         let status = sent.map_err(|_| "no answer in time")??.status();
         if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
     }

@@ -5,51 +5,51 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::COUNT_PERIOD;
+use super::PACKET_POLL_PERIOD;
 
 /// The part of a log that an agent sends. Its `limitBytes` cuts off the end, which matters most,
 /// so that limit is high and [`Tail`] drops the rest.
-pub(super) const QUERY: &str = "tailLines=200&limitBytes=4194304";
+pub(super) const LOG_QUERY: &str = "tailLines=200&limitBytes=4194304";
 /// Bytes that are kept of each line, and of all lines.
-const MAX_LINE: usize = 1000;
-const MAX_TAIL: usize = 32 << 10;
+const MAX_LINE_BYTES: usize = 1000;
+const MAX_TAIL_BYTES: usize = 32 << 10;
 
 /// The end of a log, with long lines cut short.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(super) struct LogTail {
     bytes: Vec<u8>,
     column: usize,
 }
 
-impl Tail {
+impl LogTail {
     pub(super) fn push(&mut self, chunk: &[u8]) {
         for &byte in chunk {
             self.column = if byte == b'\n' { 0 } else { self.column + 1 };
-            if self.column <= MAX_LINE {
+            if self.column <= MAX_LINE_BYTES {
                 self.bytes.push(byte);
             }
         }
-        self.bytes.drain(..self.bytes.len().saturating_sub(MAX_TAIL));
+        self.bytes.drain(..self.bytes.len().saturating_sub(MAX_TAIL_BYTES));
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         String::from_utf8_lossy(&self.bytes).into_owned()
     }
 }
 
 /// A pod, a container, and whether the log is that of its previous run.
-type Log = (String, String, bool);
+type LogId = (String, String, bool);
 /// The ends of logs by pod and container.
-type Tails = BTreeMap<(String, String), String>;
+type LogTails = BTreeMap<(String, String), String>;
 
 /// Decides in which of its rounds an open trace reads each log.
 ///
 /// It reads a log when its pod changes. No object changes when a waiting container prints more, so
 /// logs that may grow or did not arrive are read again, after a pause that doubles each time.
 #[derive(Default)]
-pub(super) struct Schedule(HashMap<(String, String), LastRead>);
+pub(super) struct LogReadSchedule(HashMap<(String, String), LastLogRead>);
 
-struct LastRead {
+struct LastLogRead {
     /// That of the pod.
     revision: Option<u64>,
     time: Instant,
@@ -57,33 +57,39 @@ struct LastRead {
     is_in_this_round: bool,
 }
 
-impl LastRead {
+impl LastLogRead {
     /// Whether this round is the nearest to the end of the pause, or a later one.
-    fn has_paused(&self) -> bool {
-        self.time.elapsed().saturating_add(COUNT_PERIOD / 2) >= self.pause
+    fn is_pause_over(&self) -> bool {
+        self.time.elapsed().saturating_add(PACKET_POLL_PERIOD / 2) >= self.pause
     }
 }
 
-impl Schedule {
+impl LogReadSchedule {
     /// Begins a round, and chooses the `wanted` logs that it reads. `revision` gives that of a pod.
-    pub(super) fn begin(
+    pub(super) fn begin_round(
         &mut self,
-        wanted: &[Log],
+        wanted: &[LogId],
         revision: &dyn Fn(&str) -> Option<u64>,
-        known: &Tails,
-    ) -> Vec<Log> {
+        known: &LogTails,
+    ) -> Vec<LogId> {
         let mut earlier = std::mem::take(&mut self.0);
         let mut chosen = Vec::new();
         for log @ (pod, container, previous) in wanted {
             let name = (pod.clone(), container.clone());
             let revision = revision(pod);
             let is_final = *previous && known.contains_key(&name);
-            let now =
-                |pause| LastRead { revision, time: Instant::now(), pause, is_in_this_round: true };
+            let read_now = |pause| LastLogRead {
+                revision,
+                time: Instant::now(),
+                pause,
+                is_in_this_round: true,
+            };
             let read = match earlier.remove(&name).filter(|last| last.revision == revision) {
-                None => now(COUNT_PERIOD),
-                Some(last) if !is_final && last.has_paused() => now(last.pause.saturating_mul(2)),
-                Some(last) => LastRead { is_in_this_round: false, ..last },
+                None => read_now(PACKET_POLL_PERIOD),
+                Some(last) if !is_final && last.is_pause_over() => {
+                    read_now(last.pause.saturating_mul(2))
+                }
+                Some(last) => LastLogRead { is_in_this_round: false, ..last },
             };
             if read.is_in_this_round {
                 chosen.push(log.clone());
@@ -94,7 +100,7 @@ impl Schedule {
     }
 
     /// The `known` logs that are still wanted, and that this round has not tried to read.
-    pub(super) fn unread(&self, mut known: Tails) -> Tails {
+    pub(super) fn logs_to_carry_over(&self, mut known: LogTails) -> LogTails {
         known.retain(|name, _| self.0.get(name).is_some_and(|last| !last.is_in_this_round));
         known
     }
@@ -106,18 +112,18 @@ mod tests {
 
     #[test]
     fn a_long_line_hides_no_other() {
-        let mut tail = Tail::default();
+        let mut tail = LogTail::default();
         for chunk in
-            ["old\n".repeat(MAX_TAIL), "error\n".into(), "x".repeat(1 << 20), "\nend".into()]
+            ["old\n".repeat(MAX_TAIL_BYTES), "error\n".into(), "x".repeat(1 << 20), "\nend".into()]
         {
             tail.push(chunk.as_bytes());
         }
-        let text = tail.text();
-        assert_eq!(text.len(), MAX_TAIL);
-        assert!(text.ends_with(&format!("old\nerror\n{}\nend", "x".repeat(MAX_LINE))));
+        let text = tail.to_text();
+        assert_eq!(text.len(), MAX_TAIL_BYTES);
+        assert!(text.ends_with(&format!("old\nerror\n{}\nend", "x".repeat(MAX_LINE_BYTES))));
     }
 
-    fn logs(pods: &[&str], previous: bool) -> (Vec<Log>, Tails) {
+    fn wanted_and_known_logs(pods: &[&str], previous: bool) -> (Vec<LogId>, LogTails) {
         let names = pods.iter().map(|pod| ((*pod).to_owned(), "c".to_owned()));
         let wanted = names.clone().map(|(pod, container)| (pod, container, previous)).collect();
         (wanted, names.map(|name| (name, String::new())).collect())
@@ -126,14 +132,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_log_that_may_grow_is_read_again_and_ever_more_rarely() {
         for (previous, expected) in [(true, vec![0]), (false, vec![0, 3, 9, 21, 45, 93])] {
-            let (wanted, known) = logs(&["a"], previous);
-            let mut schedule = Schedule::default();
+            let (wanted, known) = wanted_and_known_logs(&["a"], previous);
+            let mut schedule = LogReadSchedule::default();
             let mut reads = Vec::new();
             for second in (0..100).step_by(3) {
-                if !schedule.begin(&wanted, &|_| Some(1), &known).is_empty() {
+                if !schedule.begin_round(&wanted, &|_| Some(1), &known).is_empty() {
                     reads.push(second);
                 }
-                tokio::time::advance(COUNT_PERIOD).await;
+                tokio::time::advance(PACKET_POLL_PERIOD).await;
             }
             assert_eq!(reads, expected);
         }
@@ -141,11 +147,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_change_of_one_pod_leaves_the_logs_of_the_others() {
-        let (wanted, known) = logs(&["a", "b", "c"], false);
-        let mut schedule = Schedule::default();
-        assert_eq!(schedule.begin(&wanted, &|_| Some(1), &Tails::new()), wanted);
+        let (wanted, known) = wanted_and_known_logs(&["a", "b", "c"], false);
+        let mut schedule = LogReadSchedule::default();
+        assert_eq!(schedule.begin_round(&wanted, &|_| Some(1), &LogTails::new()), wanted);
         let revision = |pod: &str| Some(if pod == "a" { 2 } else { 1 });
-        assert_eq!(schedule.begin(&wanted[..2], &revision, &known), wanted[..1]);
-        assert_eq!(schedule.unread(known), logs(&["b"], false).1);
+        assert_eq!(schedule.begin_round(&wanted[..2], &revision, &known), wanted[..1]);
+        assert_eq!(schedule.logs_to_carry_over(known), wanted_and_known_logs(&["b"], false).1);
     }
 }

@@ -22,121 +22,141 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::{Call, Observability};
+use super::{Observability, ObservationRequest};
 use crate::error::{ApiError, internal};
-use crate::request::response::json;
+use crate::request::response::ok_json_response;
 use crate::stored::Objects;
 
 /// Time-out for one process.
-const TIMEOUT: Duration = Duration::from_secs(5);
-const NODES_AT_ONCE: usize = 64;
+const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_NODES: usize = 64;
 /// Period in which an open tap looks for processes that have started.
-const RESCAN: Duration = Duration::from_secs(2);
+const RESCAN_PERIOD: Duration = Duration::from_secs(2);
 const MAX_LINE_BYTES: usize = 128 << 10;
 
 /// One question to all processes.
-struct Question {
+struct MeshProxyQuery {
     state: Arc<Observability>,
     tls: Arc<rustls::ClientConfig>,
     path: String,
 }
 
 /// A pod of the mesh.
-struct Process {
+struct MeshProxyPod {
     pod: String,
     /// It is being deleted and has no successor, so it may have closed its port.
-    is_ending: bool,
+    is_terminating: bool,
 }
 
-pub(super) async fn stats(call: Call<'_>) -> Result<Response<Body>, ApiError> {
-    let namespace = call.parameter("namespace");
-    call.require(Kind::Pod, &namespace, false).await?;
-    let window = match call.parameter("window").as_str() {
+pub(super) async fn serve_stats(
+    request: ObservationRequest<'_>,
+) -> Result<Response<Body>, ApiError> {
+    let namespace = request.query_parameter("namespace");
+    request.require_read_access(Kind::Pod, &namespace, false).await?;
+    let window = match request.query_parameter("window").as_str() {
         "" => Some(DEFAULT_WINDOW_SECONDS),
         text => text.parse().ok().filter(|seconds| (10..=MAX_WINDOW_SECONDS).contains(seconds)),
     };
     let window = window.ok_or_else(|| {
         ApiError::bad_request(format!("the window must be 10 to {MAX_WINDOW_SECONDS} seconds"))
     })?;
-    let _place = call.place(false, 1).await?;
-    let question = Question::new(call, &format!("/stats?window={window}&"))?;
-    let ask = |(node, Process { pod, is_ending }): (String, Process)| {
-        async { (question.series(&node, pod).await, node) }.map(move |it| (it, is_ending))
+    let _permit = request.acquire_permit(false, 1).await?;
+    let query = MeshProxyQuery::new(request, &format!("/stats?window={window}&"))?;
+    let fetch_from_node = |(node, MeshProxyPod { pod, is_terminating }): (String, MeshProxyPod)| {
+        async { (query.fetch_series(&node, pod).await, node) }
+            .map(move |(result, node)| (result, node, is_terminating))
     };
-    let mut answers = stream::iter(processes(call.state)?).map(ask).buffer_unordered(NODES_AT_ONCE);
-    let mut all = Vec::new();
+    let proxy_pods = mesh_proxy_pods(request.state)?;
+    let mut results =
+        stream::iter(proxy_pods).map(fetch_from_node).buffer_unordered(MAX_CONCURRENT_NODES);
+    let mut all_series = Vec::new();
     let mut warnings = Vec::new();
-    while let Some(((answer, node), is_ending)) = answers.next().await {
-        match answer {
-            Ok(series) => all.extend(series),
-            Err(_) if is_ending => {}
-            Err(error) => warnings.push(missing(&node, &error)),
+    while let Some((result, node, is_terminating)) = results.next().await {
+        match result {
+            Ok(series) => all_series.extend(series),
+            Err(_) if is_terminating => {}
+            Err(error) => warnings.push(missing_traffic_warning(&node, &error)),
         }
     }
     warnings.sort();
-    json(&Summary { warnings, ..Summary::of(&all, &namespace) })
+    ok_json_response(&Summary { warnings, ..Summary::of(&all_series, &namespace) })
 }
 
-pub(super) async fn tap(call: Call<'_>) -> Result<Response<Body>, ApiError> {
-    call.state.authorize(call.user, "get", Kind::Pod, "tap", &call.parameter("namespace")).await?;
-    processes(call.state)?;
-    let place = call.place(true, 1).await?;
-    let question = Question::new(call, "/tap?")?;
-    Ok(call.stream(|lines_tx| question.tap_all(lines_tx).inspect(|_| drop(place)).boxed()))
+pub(super) async fn serve_tap(request: ObservationRequest<'_>) -> Result<Response<Body>, ApiError> {
+    request
+        .state
+        .authorize(request.user, "get", Kind::Pod, "tap", &request.query_parameter("namespace"))
+        .await?;
+    mesh_proxy_pods(request.state)?;
+    let permit = request.acquire_permit(true, 1).await?;
+    let query = MeshProxyQuery::new(request, "/tap?")?;
+    Ok(request.respond_with_lines(|lines_tx| {
+        query.tap_all_nodes(lines_tx).inspect(|_| drop(permit)).boxed()
+    }))
 }
 
 /// A running pod of the mesh for each node. The pods of one node share its port.
-fn processes(state: &Observability) -> Result<BTreeMap<String, Process>, ApiError> {
+fn mesh_proxy_pods(state: &Observability) -> Result<BTreeMap<String, MeshProxyPod>, ApiError> {
     let mut pods = Objects::new(state.registry.store.clone()).list("", "pods", NAMESPACE);
-    pods.retain(|it| {
-        it["spec"]["serviceAccountName"] == NAME && it["status"]["phase"] == "Running"
+    pods.retain(|pod| {
+        pod["spec"]["serviceAccountName"] == NAME && pod["status"]["phase"] == "Running"
     });
     if pods.is_empty() {
         let text = "the mesh is not running; start it with: skiffctl mesh enable NAMESPACE";
         return Err(ApiError::new(StatusCode::NOT_FOUND, "NotFound", text));
     }
-    let mut all = BTreeMap::new();
-    for it in &pods {
-        let [node, pod] = [&it["spec"]["nodeName"], &it["metadata"]["name"]]
-            .map(|name| name.as_str().unwrap_or_default().to_owned());
-        let is_ending = !it["metadata"]["deletionTimestamp"].is_null();
-        if !is_ending || !all.contains_key(&node) {
-            all.insert(node, Process { pod, is_ending });
+    let mut pods_by_node = BTreeMap::new();
+    for pod in &pods {
+        let node = pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned();
+        let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let is_terminating = !pod["metadata"]["deletionTimestamp"].is_null();
+        // Prefer a pod that is not terminating.
+        if !is_terminating || !pods_by_node.contains_key(&node) {
+            pods_by_node.insert(node, MeshProxyPod { pod: name, is_terminating });
         }
     }
-    Ok(all)
+    Ok(pods_by_node)
 }
 
-fn missing(node: &str, error: &ApiError) -> String {
+fn missing_traffic_warning(node: &str, error: &ApiError) -> String {
     format!("the traffic of node {node} is missing: {}", error.internal_cause())
 }
 
-impl Question {
+impl MeshProxyQuery {
     /// Passes the user's query on. The process reads its first namespace, as the check of rights does.
-    fn new(call: Call<'_>, start: &str) -> Result<Self, ApiError> {
-        let tls = call.state.pki.mesh_client_config().map_err(internal)?;
-        Ok(Self { state: Arc::clone(call.state), tls, path: [start, call.query].concat() })
+    fn new(request: ObservationRequest<'_>, path_prefix: &str) -> Result<Self, ApiError> {
+        let tls = request.state.pki.mesh_client_config().map_err(internal)?;
+        Ok(Self {
+            state: Arc::clone(request.state),
+            tls,
+            path: [path_prefix, request.query].concat(),
+        })
     }
 
-    async fn series(&self, node: &str, pod: String) -> Result<Vec<Series>, ApiError> {
-        let reading = crate::extensions::service_client::read(self.send(node, &pod).await?);
-        let body = timeout(TIMEOUT, reading).await.map_err(internal)?.map_err(internal)?;
+    async fn fetch_series(&self, node: &str, pod: String) -> Result<Vec<Series>, ApiError> {
+        let reading = crate::extensions::service_client::read_limited_body(
+            self.send_to_proxy(node, &pod).await?,
+        );
+        let body = timeout(PROXY_TIMEOUT, reading).await.map_err(internal)?.map_err(internal)?;
         serde_json::from_slice(&body).map_err(internal)
     }
 
-    async fn tap_all(self, lines_tx: mpsc::Sender<String>) -> Option<()> {
+    async fn tap_all_nodes(self, lines_tx: mpsc::Sender<String>) -> Option<()> {
         let mut taps = FuturesUnordered::new();
-        let mut rescan = tokio::time::interval(RESCAN);
+        let mut rescan = tokio::time::interval(RESCAN_PERIOD);
         let mut tapped = BTreeSet::new();
         let mut failing = BTreeSet::new();
         loop {
             tokio::select! {
-                _ = rescan.tick() => for (node, Process { pod, is_ending }) in processes(&self.state).ok()? {
-                    if tapped.insert(node.clone()) {
-                        let is_reported = failing.remove(&node) || is_ending;
-                        taps.push(self.tap_node(node, pod, is_reported, &lines_tx));
+                _ = rescan.tick() => {
+                    for (node, proxy_pod) in mesh_proxy_pods(&self.state).ok()? {
+                        let MeshProxyPod { pod, is_terminating } = proxy_pod;
+                        if tapped.insert(node.clone()) {
+                            let is_reported = failing.remove(&node) || is_terminating;
+                            taps.push(self.tap_node(node, pod, is_reported, &lines_tx));
+                        }
                     }
-                },
+                }
                 Some(node) = taps.next() => failing.extend(tapped.take(&node)),
             }
         }
@@ -151,7 +171,7 @@ impl Question {
         lines_tx: &mpsc::Sender<String>,
     ) -> String {
         let relay = async {
-            let chunks = Body::new(self.send(&node, &pod).await?).into_data_stream();
+            let chunks = Body::new(self.send_to_proxy(&node, &pod).await?).into_data_stream();
             is_reported = false;
             let reader = StreamReader::new(chunks.map_err(std::io::Error::other));
             let mut lines =
@@ -164,13 +184,13 @@ impl Question {
         if let Err(error) = relay.await
             && !is_reported
         {
-            let warning = serde_json::json!(Line::Warning(missing(&node, &error)));
+            let warning = serde_json::json!(Line::Warning(missing_traffic_warning(&node, &error)));
             let _ = lines_tx.send(warning.to_string()).await;
         }
         node
     }
 
-    async fn send(&self, node: &str, pod: &str) -> Result<Incoming, ApiError> {
+    async fn send_to_proxy(&self, node: &str, pod: &str) -> Result<Incoming, ApiError> {
         let sending = async {
             let stream =
                 self.state.registry.streams.dial_pod(node, NAMESPACE, pod, ADMIN_PORT).await?;
@@ -181,7 +201,7 @@ impl Question {
             skiff_http::send_once(stream, request.map_err(internal)?).await.map_err(internal)
         };
         let response =
-            timeout(TIMEOUT, sending).await.map_err(|_| internal("no answer in time"))??;
+            timeout(PROXY_TIMEOUT, sending).await.map_err(|_| internal("no answer in time"))??;
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
             status => Err(internal(format!("its process answers {status}"))),

@@ -9,36 +9,36 @@ use skiff_observability::kind::Kind;
 use skiff_panics::{Work, spawn_blocking};
 use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
 
-use super::places::{self, Place};
+use super::places::{self, ObserverPermit};
 use crate::error::{ApiError, internal};
 use crate::registry::Registry;
 use crate::stored::object_keys;
 
 /// Number of recent revisions in which a trace looks for milestones.
-pub(super) const REPLAYED: u64 = 20_000;
+pub(super) const REPLAYED_REVISIONS: u64 = 20_000;
 /// Least time for which changes are collected into one update.
 const MIN_PAUSE: Duration = Duration::from_millis(25);
 /// An observer pauses this many times as long as its last update took.
 const PAUSE_FACTOR: u32 = 10;
 /// Number of objects from which their memory is returned to the system.
-const LARGE: usize = 500;
+const MIN_OBJECTS_FOR_TRIM: usize = 500;
 
 /// The objects that an observer may read.
-pub(super) struct Selection {
+pub(super) struct ObjectSelection {
     pub(super) kinds: Vec<Kind>,
     /// Empty for all namespaces.
     pub(super) namespace: String,
 }
 
-impl Selection {
+impl ObjectSelection {
     /// The weight of its mirror among the places.
-    pub(super) fn weight(&self, registry: &Registry) -> usize {
+    pub(super) fn mirror_weight(&self, registry: &Registry) -> usize {
         let snapshot = registry.store.snapshot();
-        let entries = self.ranges().into_iter().flat_map(|range| snapshot.range(&range));
-        places::weigh(&mut entries.map(|entry| entry.value.len()))
+        let entries = self.store_key_ranges().into_iter().flat_map(|range| snapshot.range(&range));
+        places::weight_of_objects(&mut entries.map(|entry| entry.value.len()))
     }
 
-    fn ranges(&self) -> Vec<KeyRange> {
+    fn store_key_ranges(&self) -> Vec<KeyRange> {
         let ranges = self.kinds.iter().map(|kind| {
             let namespace = if kind.is_namespaced() { &self.namespace } else { "" };
             object_keys::range(kind.group(), kind.plural(), namespace)
@@ -47,74 +47,77 @@ impl Selection {
     }
 }
 
-pub(super) struct Mirror {
+pub(super) struct StoreMirror {
     pub(super) cluster: Cluster,
     /// Objects that were added, changed or removed; the observer empties it.
     pub(super) changed: BTreeSet<Key>,
-    selection: Selection,
+    selection: ObjectSelection,
     registry: Arc<Registry>,
     watch: Watch,
     /// Events that were received and are not applied yet.
     pending: Vec<Arc<Event>>,
     pause: Duration,
     /// Held here, because loading goes on if the client leaves.
-    _place: Option<Place>,
+    _permit: Option<ObserverPermit>,
 }
 
-impl Drop for Mirror {
+impl Drop for StoreMirror {
     fn drop(&mut self) {
-        if std::mem::take(&mut self.cluster).size() >= LARGE {
+        if std::mem::take(&mut self.cluster).size() >= MIN_OBJECTS_FOR_TRIM {
             skiff_malloc::trim();
         }
     }
 }
 
-impl Mirror {
-    /// Reads the objects, with their versions in the last `replayed` revisions.
-    pub(super) async fn open(
+impl StoreMirror {
+    /// Reads the objects, with their versions in the last `replayed_revisions` revisions.
+    pub(super) async fn load(
         registry: &Arc<Registry>,
-        selection: Selection,
-        replayed: u64,
-        place: Option<Place>,
+        selection: ObjectSelection,
+        replayed_revisions: u64,
+        permit: Option<ObserverPermit>,
     ) -> Result<Self, ApiError> {
         let newest = registry.store.snapshot_latest().await?;
         let registry = Arc::clone(registry);
-        let load = move || {
+        let load_objects = move || {
             let store = &registry.store;
-            let start =
-                Revision(newest.revision().0.saturating_sub(replayed)).max(store.stats().compacted);
-            let past = store.watch(KeyRange::all(), start);
+            let start = Revision(newest.revision().0.saturating_sub(replayed_revisions))
+                .max(store.stats().compacted);
+            let history = store.watch(KeyRange::all(), start);
             let mut mirror = Self {
                 cluster: Cluster::of(&selection.kinds),
                 changed: BTreeSet::new(),
-                watch: store.watch_ranges(selection.ranges(), newest.revision())?,
+                watch: store.watch_ranges(selection.store_key_ranges(), newest.revision())?,
                 selection,
                 registry,
                 pending: Vec::new(),
                 pause: MIN_PAUSE,
-                _place: place,
+                _permit: permit,
             };
             // The history may move on meanwhile. Then times come from the objects.
-            if past.and_then(|past| mirror.replay(past, newest.revision())).is_err() {
+            if history
+                .and_then(|history| mirror.replay_history(history, newest.revision()))
+                .is_err()
+            {
                 mirror.cluster = Cluster::of(&mirror.selection.kinds);
             }
-            for range in mirror.selection.ranges() {
-                newest.range(&range).for_each(|entry| mirror.put(entry));
+            for range in mirror.selection.store_key_ranges() {
+                newest.range(&range).for_each(|entry| mirror.put_entry(entry));
             }
             Ok(mirror)
         };
-        spawn_blocking(Work::Request, "a trace", load).await.map_err(internal)?
+        spawn_blocking(Work::Request, "a trace", load_objects).await.map_err(internal)?
     }
 
     /// Waits for changes and applies them. Cancel-safe.
-    pub(super) async fn advance(&mut self) -> Result<(), StoreError> {
+    pub(super) async fn apply_next_changes(&mut self) -> Result<(), StoreError> {
         if self.pending.is_empty() {
             self.pending = self.watch.next().await?;
         }
         tokio::time::sleep(self.pause).await;
         let newest = self.registry.store.revision();
         while !self.pending.is_empty() {
-            std::mem::take(&mut self.pending).iter().for_each(|event| self.apply(event));
+            std::mem::take(&mut self.pending).iter().for_each(|event| self.apply_event(event));
             if self.watch.revision() < newest {
                 self.pending = self.watch.try_next()?;
                 tokio::task::yield_now().await;
@@ -124,41 +127,46 @@ impl Mirror {
     }
 
     /// Limits the observer's share of a core, given the start of its last update.
-    pub(super) fn pace(&mut self, began: Instant) {
-        self.pause =
-            began.elapsed().saturating_mul(PAUSE_FACTOR).clamp(MIN_PAUSE, super::COUNT_PERIOD / 2);
+    pub(super) fn adjust_pause(&mut self, began: Instant) {
+        self.pause = began
+            .elapsed()
+            .saturating_mul(PAUSE_FACTOR)
+            .clamp(MIN_PAUSE, super::PACKET_POLL_PERIOD / 2);
     }
 
-    fn replay(&mut self, mut past: Watch, end: Revision) -> Result<(), StoreError> {
-        while past.revision() < end {
-            let events = past.try_next()?;
+    fn replay_history(&mut self, mut history: Watch, end: Revision) -> Result<(), StoreError> {
+        while history.revision() < end {
+            let events = history.try_next()?;
             if events.is_empty() {
                 break;
             }
-            events.iter().filter(|event| event.revision <= end).for_each(|event| self.apply(event));
+            events
+                .iter()
+                .filter(|event| event.revision <= end)
+                .for_each(|event| self.apply_event(event));
         }
         Ok(())
     }
 
-    fn apply(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &Event) {
         if let Some(entry) = &event.entry {
-            event.previous.iter().chain([entry]).for_each(|version| self.put(version));
-        } else if let Some(key) = self.key(event.key()) {
+            event.previous.iter().chain([entry]).for_each(|version| self.put_entry(version));
+        } else if let Some(key) = self.selected_object_key(event.key()) {
             self.cluster.remove(&key);
             self.changed.insert(key);
         }
     }
 
-    fn put(&mut self, entry: &Entry) {
-        let Some(key) = self.key(&entry.key) else { return };
+    fn put_entry(&mut self, entry: &Entry) {
+        let Some(key) = self.selected_object_key(&entry.key) else { return };
         if self.cluster.revision(&key) >= Some(entry.modified.0) {
             return;
         }
         let marks = &self.registry.marks;
         let version = Version {
             json: &entry.value,
-            created: marks.of(entry.created),
-            modified: marks.of(entry.modified),
+            created: marks.look_up_revision(entry.created),
+            modified: marks.look_up_revision(entry.modified),
         };
         if let Err(error) = self.cluster.put(&key, version) {
             tracing::debug!(key = %entry.key, %error, "object is left out of traces");
@@ -167,9 +175,9 @@ impl Mirror {
     }
 
     /// The key of an object in the selection.
-    fn key(&self, stored: &str) -> Option<Key> {
-        let (group, plural, namespace, name) = object_keys::split(stored)?;
-        let Selection { kinds, namespace: wanted } = &self.selection;
+    fn selected_object_key(&self, store_key: &str) -> Option<Key> {
+        let (group, plural, namespace, name) = object_keys::split(store_key)?;
+        let ObjectSelection { kinds, namespace: wanted } = &self.selection;
         if !namespace.is_empty() && !wanted.is_empty() && wanted != namespace {
             return None;
         }

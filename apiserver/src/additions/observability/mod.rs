@@ -30,7 +30,7 @@ use skiff_observability::{page, state_metrics};
 use skiff_panics::{Work, guard, spawn_blocking};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::additions::scheduling::Scheduling;
+use crate::additions::scheduling::SchedulingExplainer;
 use crate::authz::Attributes;
 use crate::error::{ApiError, internal};
 use crate::pki::Pki;
@@ -39,37 +39,46 @@ use crate::request::info::param;
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
-use places::{Place, Places};
+use places::{ObserverLimiter, ObserverPermit};
 use shared::SharedQuestions;
 
 /// Time after which a stream ends, so that its user is authorized again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
 /// Period in which a stream reads packet counts; the kernel has no events for them.
-const COUNT_PERIOD: Duration = Duration::from_secs(3);
+const PACKET_POLL_PERIOD: Duration = Duration::from_secs(3);
 
 /// The sources of traces, the dashboard and state metrics.
 pub(crate) struct Observability {
     registry: Arc<Registry>,
-    scheduling: Arc<Scheduling>,
+    scheduling: Arc<SchedulingExplainer>,
     pki: Arc<Pki>,
     /// Permits for work on much data, shared with requests that have large bodies.
-    large: Arc<Semaphore>,
-    streams: Places,
-    single_answers: Places,
-    shared: SharedQuestions,
+    large_work_permits: Arc<Semaphore>,
+    stream_limiter: ObserverLimiter,
+    one_shot_limiter: ObserverLimiter,
+    shared_questions: SharedQuestions,
 }
 
 impl Observability {
     pub(crate) fn new(
         registry: Arc<Registry>,
-        scheduling: Arc<Scheduling>,
+        scheduling: Arc<SchedulingExplainer>,
         pki: Arc<Pki>,
-        large: Arc<Semaphore>,
+        large_work_permits: Arc<Semaphore>,
     ) -> Self {
-        let streams = Places::new("open dashboards, watched traces and taps");
-        let single_answers = Places::new("unanswered requests for traces and statistics");
-        let shared = SharedQuestions::new();
-        Self { registry, scheduling, pki, large, streams, single_answers, shared }
+        let stream_limiter = ObserverLimiter::new("open dashboards, watched traces and taps");
+        let one_shot_limiter =
+            ObserverLimiter::new("unanswered requests for traces and statistics");
+        let shared_questions = SharedQuestions::new();
+        Self {
+            registry,
+            scheduling,
+            pki,
+            large_work_permits,
+            stream_limiter,
+            one_shot_limiter,
+            shared_questions,
+        }
     }
 
     async fn authorize(
@@ -80,51 +89,56 @@ impl Observability {
         subresource: &str,
         namespace: &str,
     ) -> Result<(), ApiError> {
-        let attributes = attributes(user, verb, kind, namespace);
+        let attributes = authorization_attributes(user, verb, kind, namespace);
         self.registry.authorizer.require(&Attributes { subresource, ..attributes }).await
     }
 
     /// Answers an authorized GET request, if its path belongs to this module. `client` acts as `user`.
-    pub(crate) async fn answer(
+    pub(crate) async fn handle_request(
         self: &Arc<Self>,
         user: &UserInfo,
         client: impl FnOnce() -> kube::Client,
         path: &str,
         query: &str,
     ) -> Option<Result<Response<Body>, ApiError>> {
-        let call = Call { state: self, user, query };
+        let request = ObservationRequest { state: self, user, query };
         Some(match path {
-            "/skiff/trace" => trace::serve(call, client()).await,
-            "/skiff/socket" => Box::pin(sockets::serve(call)).await,
-            "/skiff/picture" => picture::serve(call).await,
-            "/skiff/mesh/stats" => Box::pin(mesh::stats(call)).await,
-            "/skiff/mesh/tap" => mesh::tap(call).await,
-            "/metrics/state" => state_page(self).await,
+            "/skiff/trace" => trace::serve_trace(request, client()).await,
+            "/skiff/socket" => Box::pin(sockets::serve_socket_check(request)).await,
+            "/skiff/picture" => picture::serve_picture(request).await,
+            "/skiff/mesh/stats" => Box::pin(mesh::serve_stats(request)).await,
+            "/skiff/mesh/tap" => mesh::serve_tap(request).await,
+            "/metrics/state" => serve_state_metrics(self).await,
             "/ui" => {
-                let mut response = with_headers(Body::empty(), &[("location", "/ui/")]);
+                let mut response = response_with_headers(Body::empty(), &[("location", "/ui/")]);
                 *response.status_mut() = StatusCode::FOUND;
                 Ok(response)
             }
-            _ => Ok(file(page::find(path)?)),
+            _ => Ok(static_file_response(page::find(path)?)),
         })
     }
 }
 
 /// A request for a trace or the picture.
 #[derive(Clone, Copy)]
-struct Call<'a> {
+struct ObservationRequest<'a> {
     state: &'a Arc<Observability>,
     user: &'a UserInfo,
     query: &'a str,
 }
 
-impl Call<'_> {
-    fn parameter(&self, name: &str) -> String {
+impl ObservationRequest<'_> {
+    fn query_parameter(&self, name: &str) -> String {
         param(self.query, name).unwrap_or_default()
     }
 
     /// Fails unless the user may list a kind, and for a stream also watch it.
-    async fn require(&self, kind: Kind, namespace: &str, watch: bool) -> Result<(), ApiError> {
+    async fn require_read_access(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        watch: bool,
+    ) -> Result<(), ApiError> {
         for verb in std::iter::once("list").chain(watch.then_some("watch")) {
             self.state.authorize(self.user, verb, kind, "", namespace).await?;
         }
@@ -133,18 +147,26 @@ impl Call<'_> {
 
     /// Takes a place for a stream or a single answer. Administrators, who may do everything in the
     /// cluster, need none: they must be able to look when all are taken.
-    async fn place(&self, is_stream: bool, weight: usize) -> Result<Option<Place>, ApiError> {
-        let everything =
-            Attributes { group: "*", resource: "*", ..attributes(self.user, "*", Kind::Pod, "") };
+    async fn acquire_permit(
+        &self,
+        is_stream: bool,
+        weight: usize,
+    ) -> Result<Option<ObserverPermit>, ApiError> {
+        let everything = Attributes {
+            group: "*",
+            resource: "*",
+            ..authorization_attributes(self.user, "*", Kind::Pod, "")
+        };
         if self.state.registry.authorizer.require(&everything).await.is_ok() {
             return Ok(None);
         }
-        let places = if is_stream { &self.state.streams } else { &self.state.single_answers };
-        places.take(self.user, weight).map(Some)
+        let limiter =
+            if is_stream { &self.state.stream_limiter } else { &self.state.one_shot_limiter };
+        limiter.try_acquire(self.user, weight).map(Some)
     }
 
     /// Responds with the lines that `produce` sends, until the client leaves.
-    fn stream(
+    fn respond_with_lines(
         &self,
         produce: impl FnOnce(mpsc::Sender<String>) -> BoxFuture<'static, Option<()>>,
     ) -> Response<Body> {
@@ -170,7 +192,7 @@ impl Call<'_> {
 }
 
 /// An access to all objects of a kind in a namespace.
-fn attributes<'a>(
+fn authorization_attributes<'a>(
     user: &'a UserInfo,
     verb: &'a str,
     kind: Kind,
@@ -191,7 +213,7 @@ fn attributes<'a>(
     }
 }
 
-fn file(file: page::File) -> Response<Body> {
+fn static_file_response(file: page::File) -> Response<Body> {
     let headers = [
         ("content-type", file.media_type),
         ("content-security-policy", page::CONTENT_SECURITY_POLICY),
@@ -199,12 +221,12 @@ fn file(file: page::File) -> Response<Body> {
         ("referrer-policy", "no-referrer"),
         ("cross-origin-opener-policy", "same-origin"),
     ];
-    with_headers(file.text.into(), &headers)
+    response_with_headers(file.text.into(), &headers)
 }
 
-async fn state_page(state: &Observability) -> Result<Response<Body>, ApiError> {
+async fn serve_state_metrics(state: &Observability) -> Result<Response<Body>, ApiError> {
     let snapshot = state.registry.store.snapshot();
-    let permit = Arc::clone(&state.large).acquire_owned().await;
+    let permit = Arc::clone(&state.large_work_permits).acquire_owned().await;
     let render = move || {
         let mut page = state_metrics::Page::default();
         for kind in state_metrics::KINDS {
@@ -218,10 +240,10 @@ async fn state_page(state: &Observability) -> Result<Response<Body>, ApiError> {
         page.finish()
     };
     let text = spawn_blocking(Work::Request, "state metrics", render).await.map_err(internal)?;
-    Ok(with_headers(text.into(), &[("content-type", skiff_metrics::CONTENT_TYPE)]))
+    Ok(response_with_headers(text.into(), &[("content-type", skiff_metrics::CONTENT_TYPE)]))
 }
 
-fn with_headers(body: Body, headers: &[(&'static str, &'static str)]) -> Response<Body> {
+fn response_with_headers(body: Body, headers: &[(&'static str, &'static str)]) -> Response<Body> {
     let mut response = Response::new(body);
     for (name, value) in headers {
         response.headers_mut().insert(*name, HeaderValue::from_static(value));

@@ -20,19 +20,21 @@ use skiff_observability::trace::Answers;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::ask::Asker;
-use super::mirror::{Mirror, Selection};
-use super::verdicts::Verdicts;
-use super::{Call, Observability};
+use super::ask::FactCollector;
+use super::mirror::{ObjectSelection, StoreMirror};
+use super::verdicts::VerdictTracker;
+use super::{Observability, ObservationRequest};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
 
-pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
-    let namespace = call.parameter("namespace");
-    call.require(Kind::Pod, &namespace, true).await?;
+pub(super) async fn serve_picture(
+    request: ObservationRequest<'_>,
+) -> Result<Response<Body>, ApiError> {
+    let namespace = request.query_parameter("namespace");
+    request.require_read_access(Kind::Pod, &namespace, true).await?;
     let mut kinds = Vec::new();
     for &kind in Kind::ALL {
-        if call.require(kind, &namespace, true).await.is_ok() {
+        if request.require_read_access(kind, &namespace, true).await.is_ok() {
             kinds.push(kind);
         }
     }
@@ -40,51 +42,54 @@ pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
     if !kinds.contains(&Kind::EndpointSlice) {
         kinds.retain(|kind| *kind != Kind::Service);
     }
-    let selection = Selection { kinds, namespace };
-    let state = Arc::clone(call.state);
-    let place = call.place(true, selection.weight(&state.registry)).await?;
-    let mirror = Mirror::open(&state.registry, selection, 0, place).await?;
-    Ok(call.stream(|lines_tx| follow(state, call.user.clone(), mirror, lines_tx).boxed()))
+    let selection = ObjectSelection { kinds, namespace };
+    let state = Arc::clone(request.state);
+    let permit = request.acquire_permit(true, selection.mirror_weight(&state.registry)).await?;
+    let mirror = StoreMirror::load(&state.registry, selection, 0, permit).await?;
+    Ok(request.respond_with_lines(|lines_tx| {
+        stream_dashboard_updates(state, request.user.clone(), mirror, lines_tx).boxed()
+    }))
 }
 
-async fn follow(
+async fn stream_dashboard_updates(
     state: Arc<Observability>,
     user: UserInfo,
-    mut mirror: Mirror,
+    mut mirror: StoreMirror,
     lines_tx: mpsc::Sender<String>,
 ) -> Option<()> {
     mirror.changed.retain(|key| key.kind.is_drawn());
-    lines_tx.send(changes(&mut mirror)?).await.ok()?;
-    let asker = Asker::of_stream(&state, &user);
-    let mut asking = Fuse::terminated();
-    let mut due = Instant::now();
-    let mut verdicts = Verdicts::default();
+    lines_tx.send(take_changed_items_as_json(&mut mirror)?).await.ok()?;
+    let fact_collector = FactCollector::for_stream(&state, &user);
+    let mut pending_answers = Fuse::terminated();
+    let mut next_round_at = Instant::now();
+    let mut verdicts = VerdictTracker::default();
     loop {
-        let is_idle = asking.is_terminated();
+        let is_idle = pending_answers.is_terminated();
         tokio::select! {
-            advanced = mirror.advance() => advanced.ok()?,
-            () = sleep_until(due), if is_idle => {
-                asking = asker.all("", verdicts.begin(&mirror.cluster)).fuse();
+            advanced = mirror.apply_next_changes() => advanced.ok()?,
+            () = sleep_until(next_round_at), if is_idle => {
+                let questions = verdicts.begin_round(&mirror.cluster);
+                pending_answers = fact_collector.answer_questions("", questions).fuse();
             }
-            answers = &mut asking => {
+            answers = &mut pending_answers => {
                 let answers: Answers = answers;
                 let packets = picture::packets(&mirror.cluster, &answers.reports);
                 lines_tx.send(json!({"packets": packets}).to_string()).await.ok()?;
-                let changed = verdicts.finish(&mirror.cluster, &answers).await;
+                let changed = verdicts.finish_round(&mirror.cluster, &answers).await;
                 if !changed.is_empty() {
                     lines_tx.send(json!({"verdicts": changed}).to_string()).await.ok()?;
                 }
-                due = state.shared.next_round();
+                next_round_at = state.shared_questions.next_round_time();
             }
         }
         mirror.changed.retain(|key| key.kind.is_drawn());
         if !mirror.changed.is_empty() {
-            lines_tx.send(changes(&mut mirror)?).await.ok()?;
+            lines_tx.send(take_changed_items_as_json(&mut mirror)?).await.ok()?;
         }
     }
 }
 
-fn changes(mirror: &mut Mirror) -> Option<String> {
+fn take_changed_items_as_json(mirror: &mut StoreMirror) -> Option<String> {
     let changed = std::mem::take(&mut mirror.changed);
     let items: BTreeMap<_, _> =
         changed.iter().map(|key| (picture::id(key), picture::item(&mirror.cluster, key))).collect();

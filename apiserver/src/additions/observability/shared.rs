@@ -19,63 +19,66 @@ use skiff_panics::{Work, guard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::COUNT_PERIOD;
-use super::ask::AskError;
+use super::PACKET_POLL_PERIOD;
+use super::ask::AgentRequestError;
 
 /// Period in which streams ask about objects that have changed. It divides [`COUNT_PERIOD`].
 const CHANGE_PERIOD: Duration = Duration::from_millis(500);
 /// Least time between an answer and the next round. The page computes rates from two rounds.
-const MIN_REST: Duration = Duration::from_secs(1);
+const MIN_TIME_BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
 /// Time for which a question waits for those of other streams.
-const GATHERING: Duration = Duration::from_millis(25);
+const BATCHING_DELAY: Duration = Duration::from_millis(25);
 
 /// The common clock of all streams, and the questions that are not sent yet.
 pub(super) struct SharedQuestions {
     start: Instant,
-    pub(super) reports: Batches<Revisions, Report>,
+    pub(super) reports: QuestionBatches<Revisions, Report>,
     /// A question has the UIDs of pods.
-    pub(super) facts: Batches<Vec<String>, NodeFacts>,
+    pub(super) facts: QuestionBatches<Vec<String>, NodeFacts>,
 }
 
 /// Questions of one sort, by node.
-pub(super) struct Batches<Q, A>(Arc<Mutex<HashMap<String, Batch<Q, A>>>>);
+pub(super) struct QuestionBatches<Q, A>(Arc<Mutex<HashMap<String, QuestionBatch<Q, A>>>>);
 
-type Batch<Q, A> = Vec<(Q, oneshot::Sender<Answer<A>>)>;
-type Answer<A> = Arc<Result<A, AskError>>;
+type QuestionBatch<Q, A> = Vec<(Q, oneshot::Sender<SharedAnswer<A>>)>;
+type SharedAnswer<A> = Arc<Result<A, AgentRequestError>>;
 
 impl SharedQuestions {
     pub(super) fn new() -> Self {
-        let reports = Batches(Arc::default());
-        let facts = Batches(Arc::default());
+        let reports = QuestionBatches(Arc::default());
+        let facts = QuestionBatches(Arc::default());
         Self { start: Instant::now(), reports, facts }
     }
 
     /// The time at which a stream that has just got its answers asks again.
-    pub(super) fn next_round(&self) -> Instant {
-        self.next_tick(COUNT_PERIOD, MIN_REST)
+    pub(super) fn next_round_time(&self) -> Instant {
+        self.next_tick(PACKET_POLL_PERIOD, MIN_TIME_BETWEEN_ROUNDS)
     }
 
     /// The time at which a stream asks about an object that has just changed.
-    pub(super) fn next_after_change(&self) -> Instant {
+    pub(super) fn next_time_after_change(&self) -> Instant {
         self.next_tick(CHANGE_PERIOD, Duration::ZERO)
     }
 
-    /// The first multiple of `period` on the common clock that is at least `rest` away.
-    fn next_tick(&self, period: Duration, rest: Duration) -> Instant {
-        let periods = self.start.elapsed().saturating_add(rest).div_duration_f64(period).ceil();
+    /// The first multiple of `period` on the common clock that is at least `min_delay` away.
+    fn next_tick(&self, period: Duration, min_delay: Duration) -> Instant {
+        let periods =
+            self.start.elapsed().saturating_add(min_delay).div_duration_f64(period).ceil();
         self.start.checked_add(period.mul_f64(periods)).unwrap_or_else(Instant::now)
     }
 }
 
-impl<Q: Send + 'static, A: Send + Sync + 'static> Batches<Q, A> {
+impl<Q: Send + 'static, A: Send + Sync + 'static> QuestionBatches<Q, A> {
     /// Adds a question to the next batch for `node`, and returns the answer to the whole batch.
     /// The `send` of its first question sends it, in a task that no slow client can stall.
-    pub(super) async fn ask(
+    pub(super) async fn ask_in_batch(
         &self,
         node: &str,
         question: Q,
-        send: impl FnOnce(String, Vec<Q>) -> BoxFuture<'static, Result<A, AskError>> + Send + 'static,
-    ) -> Answer<A> {
+        send: impl FnOnce(String, Vec<Q>) -> BoxFuture<'static, Result<A, AgentRequestError>>
+        + Send
+        + 'static,
+    ) -> SharedAnswer<A> {
         let (answer_tx, answer_rx) = oneshot::channel();
         let is_first = {
             let mut batches = self.0.lock();
@@ -88,20 +91,22 @@ impl<Q: Send + 'static, A: Send + Sync + 'static> Batches<Q, A> {
             let node = node.to_owned();
             let name = || "a question to a node".to_owned();
             tokio::spawn(guard(Work::Request, name, async move {
-                tokio::time::sleep(GATHERING).await;
+                tokio::time::sleep(BATCHING_DELAY).await;
                 let batch = batches.lock().remove(&node).unwrap_or_default();
                 let (questions, answer_txs) = batch.into_iter().unzip();
-                deliver(send(node, questions), answer_txs).await;
+                deliver_answer(send(node, questions), answer_txs).await;
             }));
         }
-        answer_rx.await.unwrap_or_else(|_| Arc::new(Err(AskError::Silent(node.to_owned()))))
+        answer_rx
+            .await
+            .unwrap_or_else(|_| Arc::new(Err(AgentRequestError::NoResponse(node.to_owned()))))
     }
 }
 
 /// Gives the answer to all streams that still wait, and gives up if none does.
-async fn deliver<A>(
-    answer: BoxFuture<'_, Result<A, AskError>>,
-    mut answer_txs: Vec<oneshot::Sender<Answer<A>>>,
+async fn deliver_answer<A>(
+    answer: BoxFuture<'_, Result<A, AgentRequestError>>,
+    mut answer_txs: Vec<oneshot::Sender<SharedAnswer<A>>>,
 ) {
     let answer = tokio::select! {
         answer = answer => Arc::new(answer),
@@ -123,12 +128,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn streams_that_ask_within_one_period_send_one_question_to_each_node() {
         let shared = SharedQuestions::new();
-        let batches = Batches(Arc::default());
+        let batches = QuestionBatches(Arc::default());
         let ask = async |node: &str, changed_at_millis: u64| {
             sleep(Duration::from_millis(changed_at_millis)).await;
-            sleep_until(shared.next_after_change()).await;
+            sleep_until(shared.next_time_after_change()).await;
             let echo = |_, all: Vec<u64>| async move { Ok(all) }.boxed();
-            let answer = batches.ask(node, changed_at_millis, echo).await;
+            let answer = batches.ask_in_batch(node, changed_at_millis, echo).await;
             let mut all: Vec<u64> = answer.as_ref().as_ref().unwrap().clone();
             all.sort_unstable();
             all
@@ -143,7 +148,7 @@ mod tests {
         let shared = SharedQuestions::new();
         for (answered_at_millis, next_seconds) in [(100, 3), (1900, 3), (2100, 6), (3050, 6)] {
             sleep_until(shared.start + Duration::from_millis(answered_at_millis)).await;
-            assert_eq!(shared.next_round() - shared.start, Duration::from_secs(next_seconds));
+            assert_eq!(shared.next_round_time() - shared.start, Duration::from_secs(next_seconds));
         }
     }
 }

@@ -10,26 +10,31 @@ use skiff_api::untyped::text;
 use skiff_observability::facts::{Listening, Wanted};
 use skiff_observability::kind::Kind;
 
-use super::Call;
-use super::ask::Asker;
+use super::ObservationRequest;
+use super::ask::FactCollector;
 use crate::error::ApiError;
-use crate::request::response::json;
+use crate::request::response::ok_json_response;
 
-pub(super) async fn serve(call: Call<'_>) -> Result<Response<Body>, ApiError> {
-    let [namespace, name, protocol] =
-        ["namespace", "name", "protocol"].map(|it| call.parameter(it));
-    call.require(Kind::Pod, &namespace, false).await?;
-    let (Ok(address), "TCP" | "UDP") =
-        (call.parameter("address").parse::<SocketAddr>(), &*protocol)
-    else {
+pub(super) async fn serve_socket_check(
+    request: ObservationRequest<'_>,
+) -> Result<Response<Body>, ApiError> {
+    let namespace = request.query_parameter("namespace");
+    let name = request.query_parameter("name");
+    let protocol = request.query_parameter("protocol");
+    request.require_read_access(Kind::Pod, &namespace, false).await?;
+    let address = request.query_parameter("address").parse::<SocketAddr>();
+    let is_known_protocol = matches!(protocol.as_str(), "TCP" | "UDP");
+    let Some(address) = address.ok().filter(|_| is_known_protocol) else {
         return Err(ApiError::bad_request("name an address IP:PORT, and the protocol TCP or UDP"));
     };
-    let _place = call.place(false, 1).await?;
-    let asker = Asker::of_call(call);
-    let pod = asker.object(Kind::Pod, &namespace, &name);
+    let _permit = request.acquire_permit(false, 1).await?;
+    let fact_collector = FactCollector::for_request(request);
+    let pod = fact_collector.read_stored_object(Kind::Pod, &namespace, &name);
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", &name))?;
     let node = text(&pod["spec"]["nodeName"]);
     let uid = meta::uid(&pod);
-    let facts = asker.facts(&Wanted::from([(node.into(), [(uid.into(), 0)].into())])).await;
-    json(&Listening::new(facts.sockets_of(node, uid), &protocol, address))
+    let facts = fact_collector
+        .fetch_pod_facts(&Wanted::from([(node.into(), [(uid.into(), 0)].into())]))
+        .await;
+    ok_json_response(&Listening::new(facts.sockets_of(node, uid), &protocol, address))
 }

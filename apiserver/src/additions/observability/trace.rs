@@ -17,56 +17,70 @@ use skiff_observability::trace::{
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::ask::Asker;
-use super::logs::Schedule;
-use super::mirror::{Mirror, REPLAYED, Selection};
-use super::{Call, Observability};
+use super::ask::FactCollector;
+use super::logs::LogReadSchedule;
+use super::mirror::{ObjectSelection, REPLAYED_REVISIONS, StoreMirror};
+use super::{Observability, ObservationRequest};
 use crate::error::ApiError;
-use crate::request::response::json;
+use crate::request::response::ok_json_response;
 use crate::request::user::UserInfo;
 
 pub(super) const MAX_PODS: usize = 100;
 
-pub(super) async fn serve(call: Call<'_>, client: Client) -> Result<Response<Body>, ApiError> {
-    let Some(kind) = Kind::named(&call.parameter("kind")).filter(|kind| kind.is_traceable()) else {
+pub(super) async fn serve_trace(
+    request: ObservationRequest<'_>,
+    client: Client,
+) -> Result<Response<Body>, ApiError> {
+    let Some(kind) =
+        Kind::named(&request.query_parameter("kind")).filter(|kind| kind.is_traceable())
+    else {
         return Err(ApiError::bad_request(
             "only pods, workloads, Services, routes, claims, autoscalers and budgets can be traced",
         ));
     };
-    let key = Key { kind, namespace: call.parameter("namespace"), name: call.parameter("name") };
+    let key = Key {
+        kind,
+        namespace: request.query_parameter("namespace"),
+        name: request.query_parameter("name"),
+    };
     if key.namespace.is_empty() || key.name.is_empty() {
         return Err(ApiError::bad_request("a trace needs a namespace and a name"));
     }
-    let watch = call.parameter("watch") == "true";
-    let selection = select(call, &key, watch).await?;
-    let place = call.place(watch, selection.weight(&call.state.registry)).await?;
-    let subject = Subject {
-        max_pods: call.parameter("pods").parse().unwrap_or(DEFAULT_PODS).clamp(1, MAX_PODS),
-        may_explain: call
-            .state
-            .authorize(call.user, "get", Kind::Pod, "scheduling", &key.namespace)
-            .await
-            .is_ok(),
-        key,
-    };
-    let mirror = Mirror::open(&call.state.registry, selection, REPLAYED, place).await?;
+    let watch = request.query_parameter("watch") == "true";
+    let selection = select_readable_kinds(request, &key, watch).await?;
+    let permit =
+        request.acquire_permit(watch, selection.mirror_weight(&request.state.registry)).await?;
+    let max_pods =
+        request.query_parameter("pods").parse().unwrap_or(DEFAULT_PODS).clamp(1, MAX_PODS);
+    let may_explain = request
+        .state
+        .authorize(request.user, "get", Kind::Pod, "scheduling", &key.namespace)
+        .await
+        .is_ok();
+    let subject = TraceSubject { key, max_pods, may_explain };
+    let mirror =
+        StoreMirror::load(&request.state.registry, selection, REPLAYED_REVISIONS, permit).await?;
     if watch {
-        let state = Arc::clone(call.state);
-        let user = call.user.clone();
-        return Ok(
-            call.stream(|lines_tx| subject.follow(state, user, client, mirror, lines_tx).boxed())
-        );
+        let state = Arc::clone(request.state);
+        let user = request.user.clone();
+        return Ok(request.respond_with_lines(|lines_tx| {
+            subject.stream_trace_updates(state, user, client, mirror, lines_tx).boxed()
+        }));
     }
-    let asker = Asker::of_call(call).with_logs(&client);
-    let trace = subject.once(asker, &mirror).await;
+    let fact_collector = FactCollector::for_request(request).with_logs(&client);
+    let trace = subject.trace_once(fact_collector, &mirror).await;
     let trace =
         trace.ok_or_else(|| ApiError::not_found(kind.group(), kind.plural(), &subject.key.name))?;
-    json(&trace)
+    ok_json_response(&trace)
 }
 
 /// The kinds of a trace. Refuses users without a kind whose absence would mislead.
-async fn select(call: Call<'_>, key: &Key, watch: bool) -> Result<Selection, ApiError> {
-    let require = |kind| call.require(kind, &key.namespace, watch);
+async fn select_readable_kinds(
+    request: ObservationRequest<'_>,
+    key: &Key,
+    watch: bool,
+) -> Result<ObjectSelection, ApiError> {
+    let require = |kind| request.require_read_access(kind, &key.namespace, watch);
     let mut kinds = vec![key.kind, Kind::Pod, Kind::Event];
     kinds.extend(key.kind.intermediate());
     if key.kind.is_route() && key.kind != Kind::Ingress {
@@ -80,70 +94,79 @@ async fn select(call: Call<'_>, key: &Key, watch: bool) -> Result<Selection, Api
         Err(error) if key.kind == Kind::Service || key.kind.is_route() => return Err(error),
         Err(_) => {}
     }
-    let others = Kind::ALL.iter().filter(|it| !matches!(it, Kind::Service | Kind::EndpointSlice));
-    for &kind in others {
+    let optional_kinds =
+        Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Service | Kind::EndpointSlice));
+    for &kind in optional_kinds {
         if !kinds.contains(&kind) && require(kind).await.is_ok() {
             kinds.push(kind);
         }
     }
-    Ok(Selection { kinds, namespace: key.namespace.clone() })
+    Ok(ObjectSelection { kinds, namespace: key.namespace.clone() })
 }
 
 /// The object to trace, with options.
-pub(super) struct Subject {
+pub(super) struct TraceSubject {
     pub(super) key: Key,
     pub(super) max_pods: usize,
     /// Whether the user may ask the scheduler.
     pub(super) may_explain: bool,
 }
 
-impl Subject {
+impl TraceSubject {
     /// The current trace; `None` if the object does not exist.
-    pub(super) async fn once(&self, asker: Asker<'_>, mirror: &Mirror) -> Option<Diagnosis> {
+    pub(super) async fn trace_once(
+        &self,
+        fact_collector: FactCollector<'_>,
+        mirror: &StoreMirror,
+    ) -> Option<Diagnosis> {
         let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods)?;
-        Some(scope.diagnosis(&asker.all(&self.key.namespace, self.questions(&scope)).await))
+        let questions = self.permitted_questions(&scope);
+        let answers = fact_collector.answer_questions(&self.key.namespace, questions).await;
+        Some(scope.diagnosis(&answers))
     }
 
     /// Sends each new trace. Agents answer in the background, so that a silent node
     /// delays no other step.
-    async fn follow(
+    async fn stream_trace_updates(
         self,
         state: Arc<Observability>,
         user: UserInfo,
         client: Client,
-        mut mirror: Mirror,
+        mut mirror: StoreMirror,
         lines_tx: mpsc::Sender<String>,
     ) -> Option<()> {
-        let asker = Asker::of_stream(&state, &user);
+        let fact_collector = FactCollector::for_stream(&state, &user);
         let namespace = &self.key.namespace;
-        let asker = asker.with_logs(&client);
-        let mut asked = Questions::default();
-        let mut answered = Questions::default();
+        let fact_collector = fact_collector.with_logs(&client);
+        let mut questions_in_flight = Questions::default();
+        let mut answered_questions = Questions::default();
         let mut answers = Answers::default();
-        let mut explained = Vec::new();
-        let mut asking = Fuse::terminated();
-        let mut due = Instant::now();
-        let mut sent = String::new();
-        let mut schedule = Schedule::default();
-        let mut reading = LogSources::new();
-        let mut read = LogSources::new();
+        let mut explained_pods = Vec::new();
+        let mut pending_answers = Fuse::terminated();
+        let mut next_round_at = Instant::now();
+        let mut last_sent_line = String::new();
+        let mut schedule = LogReadSchedule::default();
+        let mut log_sources_in_flight = LogSources::new();
+        let mut log_sources_read = LogSources::new();
         loop {
             // Find out what the objects leave open.
             mirror.changed.clear();
             let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods);
-            let mut wanted = scope.as_ref().map(|scope| self.questions(scope)).unwrap_or_default();
+            let mut wanted =
+                scope.as_ref().map(|scope| self.permitted_questions(scope)).unwrap_or_default();
             let sources = scope.as_ref().map(Scope::log_sources).unwrap_or_default();
             // A log from before an exit would give that exit a false cause.
-            answers.logs.retain(|name, _| sources.get(name) == read.get(name));
+            answers.logs.retain(|name, _| sources.get(name) == log_sources_read.get(name));
             let pods = std::mem::take(&mut wanted.pods);
-            if pods != explained {
-                answers.explanations = asker.scheduler(namespace, &pods).await;
-                explained = pods;
+            if pods != explained_pods {
+                answers.explanations =
+                    fact_collector.scheduler_explanations(namespace, &pods).await;
+                explained_pods = pods;
             }
             answers.now = Some(jiff::Timestamp::now());
-            answers.is_pending = wanted != answered || sources != read;
+            answers.is_pending = wanted != answered_questions || sources != log_sources_read;
             if answers.is_pending {
-                due = due.min(state.shared.next_after_change());
+                next_round_at = next_round_at.min(state.shared_questions.next_time_after_change());
             }
 
             // Send the trace with the answers so far.
@@ -152,33 +175,37 @@ impl Subject {
             let trace = scope.map_or_else(absent, |scope| scope.diagnosis(&answers));
             let line = serde_json::to_string(&trace).ok()?;
             drop(trace);
-            mirror.pace(began.into_std());
-            if line != sent {
-                sent.clone_from(&line);
+            mirror.adjust_pause(began.into_std());
+            if line != last_sent_line {
+                last_sent_line.clone_from(&line);
                 lines_tx.send(line).await.ok()?;
             }
 
             // Wait for a change or for answers. Asking alone changes nothing in the trace.
             let has_questions = answers.is_pending || wanted != Questions::default();
             loop {
-                let may_ask = has_questions && asking.is_terminated();
+                let may_ask = has_questions && pending_answers.is_terminated();
                 tokio::select! {
-                    advanced = mirror.advance() => break advanced.ok()?,
-                    () = sleep_until(due), if may_ask => {
+                    advanced = mirror.apply_next_changes() => break advanced.ok()?,
+                    () = sleep_until(next_round_at), if may_ask => {
                         let revision = |pod: &str| {
                             mirror.cluster.revision(&Key::new(Kind::Pod, namespace, pod))
                         };
-                        let logs = schedule.begin(&wanted.logs, &revision, &answers.logs);
-                        asking = asker.all(namespace, Questions { logs, ..wanted.clone() }).fuse();
-                        (asked, reading) = (wanted.clone(), sources.clone());
+                        let logs = schedule.begin_round(&wanted.logs, &revision, &answers.logs);
+                        let questions = Questions { logs, ..wanted.clone() };
+                        pending_answers =
+                            fact_collector.answer_questions(namespace, questions).fuse();
+                        questions_in_flight = wanted.clone();
+                        log_sources_in_flight = sources.clone();
                     }
-                    new = &mut asking => {
-                        let mut new: Answers = new;
-                        new.logs.extend(schedule.unread(std::mem::take(&mut answers.logs)));
-                        answers.update(new);
-                        answered = std::mem::take(&mut asked);
-                        read = std::mem::take(&mut reading);
-                        due = state.shared.next_round();
+                    new_answers = &mut pending_answers => {
+                        let mut new_answers: Answers = new_answers;
+                        let known_logs = std::mem::take(&mut answers.logs);
+                        new_answers.logs.extend(schedule.logs_to_carry_over(known_logs));
+                        answers.update(new_answers);
+                        answered_questions = std::mem::take(&mut questions_in_flight);
+                        log_sources_read = std::mem::take(&mut log_sources_in_flight);
+                        next_round_at = state.shared_questions.next_round_time();
                         break;
                     }
                 }
@@ -186,7 +213,7 @@ impl Subject {
         }
     }
 
-    fn questions(&self, scope: &Scope<'_>) -> Questions {
+    fn permitted_questions(&self, scope: &Scope<'_>) -> Questions {
         let mut questions = scope.questions();
         questions.pods.retain(|_| self.may_explain);
         questions

@@ -13,23 +13,23 @@ use skiff_observability::slow::{AGENTS, CONTROLLERS, SCHEDULER, diff, seen};
 
 use super::SlowMotion;
 use super::queue::Outcome;
-use super::write::Write;
+use super::write::DelayedWrite;
 use crate::error::{ApiError, internal};
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use crate::stored::decode;
 
 /// The result of a dry run.
-enum Preview {
+enum DryRunResult {
     /// The write deserves a step. With the object that would result, if the answer has it.
-    Step(Value),
+    NeedsStep(Value),
     Unchanged,
     Stale(Response<Body>),
 }
 
 impl SlowMotion {
     /// The paused part that sends this request, if it has to wait.
-    pub(crate) fn holds(
+    pub(crate) fn paused_sender(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
@@ -43,19 +43,20 @@ impl SlowMotion {
         }
         // Upstream's programs have no term, and a version after their name.
         let is_agent = parts.headers.get(header::USER_AGENT).is_some_and(|name| name == "kubelet");
-        let part = match (user.name.as_str(), user.term()) {
+        let part = match (user.name.as_str(), user.leader_term()) {
             ("system:kube-scheduler", Some(_)) => SCHEDULER,
             ("system:kube-controller-manager", Some(_)) => CONTROLLERS,
             _ if is_agent && info.resource == "pods" => AGENTS,
             _ => return None,
         };
         // A node that joins a paused lab cannot become ready without its range.
-        let is_range = || (self.current_pass)().is_some_and(|(name, ..)| name == "node-addresses");
-        (self.is_paused(part) && !is_range()).then_some(part)
+        let assigns_address_range =
+            || (self.current_pass)().is_some_and(|(name, ..)| name == "node-addresses");
+        (self.is_paused(part) && !assigns_address_range()).then_some(part)
     }
 
     /// Answers a write in its turn. `send` runs it, with `true` as a dry run.
-    pub(crate) async fn hold<F: Future<Output = Response<Body>>>(
+    pub(crate) async fn delay_write<F: Future<Output = Response<Body>>>(
         &self,
         part: &'static str,
         user: &UserInfo,
@@ -63,56 +64,59 @@ impl SlowMotion {
         body: &Bytes,
         send: impl Fn(bool) -> F,
     ) -> Result<Response<Body>, ApiError> {
-        let write = Write::new(part, user, info, body, self.objects());
-        let mut changed = self.changed(write.range());
-        let step = match preview(&write, send(true)).await? {
-            Preview::Step(result) => write.describe(self.current_pass, &result),
-            Preview::Unchanged => return Ok(send(false).await),
-            Preview::Stale(answer) => return Ok(answer),
+        let write = DelayedWrite::new(part, user, info, body, self.objects());
+        let mut changed = self.wait_for_store_change(write.affected_keys());
+        let step = match evaluate_dry_run(&write, send(true)).await? {
+            DryRunResult::NeedsStep(result) => write.describe_as_step(self.current_pass, &result),
+            DryRunResult::Unchanged => return Ok(send(false).await),
+            DryRunResult::Stale(response) => return Ok(response),
         };
-        let stale = async {
+        let becomes_stale = async {
             loop {
                 changed.await;
-                changed = self.changed(write.range());
-                if let Ok(Preview::Stale(answer)) = preview(&write, send(true)).await {
-                    return answer;
+                changed = self.wait_for_store_change(write.affected_keys());
+                if let Ok(DryRunResult::Stale(response)) =
+                    evaluate_dry_run(&write, send(true)).await
+                {
+                    return response;
                 }
             }
         };
         let ticket = tokio::select! {
             biased;
-            ticket = self.turn(&step) => ticket?,
+            ticket = self.wait_for_release(&step) => ticket?,
             // An agent's write keeps its place: its ticket may be on the way from the leader.
-            answer = stale, if part != AGENTS => return Ok(answer),
+            response = becomes_stale, if part != AGENTS => return Ok(response),
         };
         let Some(ticket) = ticket else { return Ok(send(false).await) };
-        let (answer, outcome) = self.observe(&write, send(false)).await?;
+        let (response, outcome) = self.run_and_observe_write(&write, send(false)).await?;
         // Without this report the step stays unfinished; the write has happened anyway.
-        let _ = self.on_leader::<()>("finish", json!(Outcome { ticket, ..outcome })).await;
-        Ok(answer)
+        let _ = self.run_on_leader::<()>("finish", json!(Outcome { ticket, ..outcome })).await;
+        Ok(response)
     }
 
     /// Runs a write, and reads its effect from the store's history.
-    async fn observe(
+    async fn run_and_observe_write(
         &self,
-        write: &Write<'_>,
+        write: &DelayedWrite<'_>,
         run: impl Future<Output = Response<Body>>,
     ) -> Result<(Response<Body>, Outcome), ApiError> {
         let store = &self.registry.store;
         let info = write.info;
-        let mut history = store.watch(write.range(), store.snapshot_latest().await?.revision())?;
-        let (answer, result) = read(run.await).await?;
+        let mut history =
+            store.watch(write.affected_keys(), store.snapshot_latest().await?.revision())?;
+        let (response, result) = buffer_and_parse_response(run.await).await?;
         let mut outcome = Outcome::default();
-        if !answer.status().is_success() {
-            outcome.void = is_stale(answer.status());
+        if !response.status().is_success() {
+            outcome.void = indicates_stale_write(response.status());
             outcome.error = Some(text(&result["message"]).to_owned());
-        } else if write.creates() {
+        } else if write.creates_object() {
             // The server's defaults are no part of the decision.
-            let mut made = write.sent.clone();
-            made.put(&["metadata", "name"], result["metadata"]["name"].clone());
-            made.put(&["kind"], result["kind"].clone());
+            let mut created = write.body.clone();
+            created.put(&["metadata", "name"], result["metadata"]["name"].clone());
+            created.put(&["kind"], result["kind"].clone());
             outcome.action = Some(format!("creates {}", seen::name(&result)));
-            outcome.diff = diff::between(&Value::Null, &made);
+            outcome.diff = diff::between(&Value::Null, &created);
         } else {
             let mut events = history.try_next().unwrap_or_default();
             if info.verb != "deletecollection" {
@@ -122,40 +126,42 @@ impl SlowMotion {
             outcome.void = events.is_empty();
             for event in events {
                 let versions = [&event.previous, &event.entry];
-                let [old, new] = versions.map(|one| one.as_deref().and_then(decode));
+                let [old, new] = versions.map(|version| version.as_deref().and_then(decode));
                 outcome.diff.extend(diff::between(&json!(old), &json!(new)));
             }
         }
-        if write.part == SCHEDULER && info.resource == "pods" && !write.preempts() {
+        if write.part == SCHEDULER && info.resource == "pods" && !write.is_preemption() {
             let reasons =
-                self.scheduling.explain(&self.registry, &info.namespace, &info.name, false);
+                self.scheduling.explain_pod(&self.registry, &info.namespace, &info.name, false);
             outcome.saw = seen::nodes(&reasons.await.unwrap_or_default());
         }
-        Ok((answer, outcome))
+        Ok((response, outcome))
     }
 }
 
-async fn preview(
-    write: &Write<'_>,
+async fn evaluate_dry_run(
+    write: &DelayedWrite<'_>,
     dry_run: impl Future<Output = Response<Body>>,
-) -> Result<Preview, ApiError> {
-    let (answer, result) = read(dry_run.await).await?;
-    Ok(if is_stale(answer.status()) {
-        Preview::Stale(answer)
+) -> Result<DryRunResult, ApiError> {
+    let (response, result) = buffer_and_parse_response(dry_run.await).await?;
+    Ok(if indicates_stale_write(response.status()) {
+        DryRunResult::Stale(response)
     } else if write.changes_nothing(&result) {
-        Preview::Unchanged
+        DryRunResult::Unchanged
     } else {
-        Preview::Step(result)
+        DryRunResult::NeedsStep(result)
     })
 }
 
-fn is_stale(code: StatusCode) -> bool {
+fn indicates_stale_write(code: StatusCode) -> bool {
     matches!(code, StatusCode::CONFLICT | StatusCode::NOT_FOUND)
 }
 
 /// An answer, and a copy of its JSON.
-async fn read(answer: Response<Body>) -> Result<(Response<Body>, Value), ApiError> {
-    let (head, body) = answer.into_parts();
+async fn buffer_and_parse_response(
+    response: Response<Body>,
+) -> Result<(Response<Body>, Value), ApiError> {
+    let (head, body) = response.into_parts();
     let bytes = axum::body::to_bytes(body, usize::MAX).await;
     let bytes = bytes.map_err(internal)?;
     let value = serde_json::from_slice(&bytes).unwrap_or_default();

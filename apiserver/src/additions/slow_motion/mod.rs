@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use skiff_observability::slow::{PARTS, PATH};
 use skiff_store::KeyRange;
 
-use crate::additions::scheduling::Scheduling;
+use crate::additions::scheduling::SchedulingExplainer;
 use crate::error::ApiError;
 use crate::pki::PEER_USER;
 use crate::registry::Registry;
@@ -31,8 +31,8 @@ use crate::stored::Objects;
 use crate::stored::object_keys;
 
 /// The ConfigMap that has a key for each paused part.
-const NAMESPACE: &str = "kube-system";
-const NAME: &str = "skiff-slow-motion";
+const CONFIG_MAP_NAMESPACE: &str = "kube-system";
+const CONFIG_MAP_NAME: &str = "skiff-slow-motion";
 
 /// Returns the controller and the key of the pass that runs in the calling task, and a place
 /// for notes that lasts as long as this pass.
@@ -41,22 +41,22 @@ pub type CurrentPass = fn() -> Option<(&'static str, String, Arc<OnceLock<Vec<St
 /// Slow motion on one master. It exists only in labs.
 pub(crate) struct SlowMotion {
     registry: Arc<Registry>,
-    scheduling: Arc<Scheduling>,
+    scheduling: Arc<SchedulingExplainer>,
     current_pass: CurrentPass,
-    queue: queue::Queue,
+    queue: queue::ActionQueue,
 }
 
 impl SlowMotion {
     pub(crate) fn new(
         registry: Arc<Registry>,
-        scheduling: Arc<Scheduling>,
+        scheduling: Arc<SchedulingExplainer>,
         current_pass: CurrentPass,
     ) -> Self {
-        Self { registry, scheduling, current_pass, queue: queue::Queue::default() }
+        Self { registry, scheduling, current_pass, queue: queue::ActionQueue::default() }
     }
 
     /// Whether a lab's machine needs this path. No role has it, so other clusters lack it.
-    pub(crate) fn allows(user: &UserInfo, info: &RequestInfo) -> bool {
+    pub(crate) fn is_allowed_for_lab_machine(user: &UserInfo, info: &RequestInfo) -> bool {
         match info.path.strip_prefix(PATH) {
             Some("/act" | "/finish") if user.in_group(NODES) => true,
             Some(_) => user.name == PEER_USER,
@@ -65,13 +65,14 @@ impl SlowMotion {
     }
 
     /// The paused parts.
-    pub(crate) fn paused(&self) -> Vec<String> {
+    pub(crate) fn paused_parts(&self) -> Vec<String> {
         PARTS.into_iter().filter(|part| self.is_paused(part)).map(str::to_owned).collect()
     }
 
     fn is_paused(&self, part: &str) -> bool {
-        let map = self.objects().get_shared("", "configmaps", NAMESPACE, NAME);
-        map.is_some_and(|map| map["data"][part].is_string())
+        let config_map =
+            self.objects().get_shared("", "configmaps", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
+        config_map.is_some_and(|config_map| config_map["data"][part].is_string())
     }
 
     /// Pauses or resumes `parts`, or all if there is none.
@@ -86,34 +87,43 @@ impl SlowMotion {
             return Err(ApiError::bad_request(format!("{unknown:?} is none of {known}")));
         }
         self.registry.store.snapshot_latest().await?;
-        if is_paused && self.paused().is_empty() {
-            self.on_leader::<()>("forget", json!(null)).await?;
+        if is_paused && self.paused_parts().is_empty() {
+            self.run_on_leader::<()>("forget", json!(null)).await?;
         }
         let parts = if parts.is_empty() { &PARTS } else { parts };
         let data =
             Value::from_iter(parts.iter().map(|part| (*part, is_paused.then_some("paused"))));
-        let empty = json!({"metadata": {"name": NAME}});
+        let empty = json!({"metadata": {"name": CONFIG_MAP_NAME}});
         let patch = json!({"data": data});
-        let maps = format!("/api/v1/namespaces/{NAMESPACE}/configmaps");
-        let made = in_process::send(client, Method::POST, &maps, Some(&empty)).await;
-        let written = match made {
+        let config_maps_path = format!("/api/v1/namespaces/{CONFIG_MAP_NAMESPACE}/configmaps");
+        let created =
+            in_process::send_json_request(client, Method::POST, &config_maps_path, Some(&empty))
+                .await;
+        let written = match created {
             Err(kube::Error::Api(status)) if !status.is_already_exists() => {
                 Err(kube::Error::Api(status))
             }
             _ => {
-                in_process::send(client, Method::PATCH, &format!("{maps}/{NAME}"), Some(&patch))
-                    .await
+                in_process::send_json_request(
+                    client,
+                    Method::PATCH,
+                    &format!("{config_maps_path}/{CONFIG_MAP_NAME}"),
+                    Some(&patch),
+                )
+                .await
             }
         };
-        let failed = |error| format!("cannot write the ConfigMap {NAMESPACE}/{NAME}: {error}");
+        let failed = |error| {
+            format!("cannot write the ConfigMap {CONFIG_MAP_NAMESPACE}/{CONFIG_MAP_NAME}: {error}")
+        };
         written.map(drop).map_err(|error| ApiError::unavailable(failed(error)))
     }
 
     /// Waits until a condition on the paused parts is true.
-    async fn until(&self, condition: impl Fn() -> bool) {
-        let key = object_keys::object("", "configmaps", NAMESPACE, NAME);
+    async fn wait_for_pause_state(&self, condition: impl Fn() -> bool) {
+        let key = object_keys::object("", "configmaps", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
         loop {
-            let changed = self.changed(KeyRange::one(&key));
+            let changed = self.wait_for_store_change(KeyRange::one(&key));
             if condition() {
                 return;
             }
@@ -122,12 +132,12 @@ impl SlowMotion {
     }
 
     /// Waits until an object in `range` may have changed since this call.
-    fn changed(&self, range: KeyRange) -> impl Future<Output = ()> + use<> {
+    fn wait_for_store_change(&self, range: KeyRange) -> impl Future<Output = ()> + use<> {
         let watch = self.registry.store.watch(range, self.registry.store.revision());
         async {
             if async { watch?.next().await }.await.is_err() {
                 // A store that has failed must not make the caller spin.
-                tokio::time::sleep(operations::RETRY).await;
+                tokio::time::sleep(operations::RETRY_PAUSE).await;
             }
         }
     }
@@ -152,7 +162,11 @@ mod tests {
         ];
         for (group, method, path, expected) in cases {
             let info = RequestInfo::parse(&method, &path.parse().unwrap());
-            assert_eq!(SlowMotion::allows(&UserInfo::new("a", [group]), &info), expected, "{path}");
+            assert_eq!(
+                SlowMotion::is_allowed_for_lab_machine(&UserInfo::new("a", [group]), &info),
+                expected,
+                "{path}"
+            );
         }
     }
 }

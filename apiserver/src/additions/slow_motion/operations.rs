@@ -17,17 +17,17 @@ use serde_json::{Value, json};
 use skiff_observability::slow::{AGENTS, PATH, Progress, Step, seen, sources};
 
 use super::SlowMotion;
-use super::queue::Ticket;
-use super::write::agent_of;
+use super::queue::ActionTicket;
+use super::write::agent_display_name;
 use crate::error::{ApiError, internal};
 use crate::masters;
 use crate::request::in_process;
 use crate::request::user::UserInfo;
 
 /// Pause before an action asks again for its turn.
-pub(super) const RETRY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Time after which `progress` answers without a change, so that its user is authorized again.
-const LONG_POLL: Duration = Duration::from_secs(120);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An agent's work on a pod, which is no write to the API.
 #[derive(Deserialize)]
@@ -42,127 +42,147 @@ struct Act {
 
 impl SlowMotion {
     /// Answers an authorized request for an operation.
-    pub(crate) async fn operate(
+    pub(crate) async fn handle_operation(
         &self,
         user: &UserInfo,
         operation: &str,
         input: Value,
     ) -> Result<Value, ApiError> {
         if operation != "act" {
-            return self.on_leader(operation, input).await;
+            return self.run_on_leader(operation, input).await;
         }
-        let Act { work, namespace, pod, action, saw } = parse(input)?;
+        let Act { work, namespace, pod, action, saw } = parse_json_value(input)?;
         let pod = self.objects().get("", "pods", &namespace, &pod);
         let step = Step {
             part: AGENTS.into(),
-            actor: agent_of(user).ok_or_else(|| ApiError::bad_request("only agents act"))?,
+            actor: agent_display_name(user)
+                .ok_or_else(|| ApiError::bad_request("only agents act"))?,
             action,
             saw: pod.iter().map(seen::summary).chain(saw).collect(),
             ..sources::decided_by("agent", &work)
         };
-        Ok(json!(self.turn(&step).await?))
+        Ok(json!(self.wait_for_release(&step).await?))
     }
 
     /// Waits until a step releases the action, or with `None` until its part is resumed.
     /// Fails if this master stops or loses its quorum.
-    pub(super) async fn turn(&self, step: &Step) -> Result<Option<Ticket>, ApiError> {
+    pub(super) async fn wait_for_release(
+        &self,
+        step: &Step,
+    ) -> Result<Option<ActionTicket>, ApiError> {
         let released = async {
             loop {
-                match self.on_leader("turn", json!(step)).await {
+                match self.run_on_leader("turn", json!(step)).await {
                     Ok(ticket) => return ticket,
-                    Err(_) => tokio::time::sleep(RETRY).await,
+                    Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
                 }
             }
         };
         tokio::select! {
             biased;
-            () = self.until(|| !self.is_paused(&step.part)) => Ok(None),
+            () = self.wait_for_pause_state(|| !self.is_paused(&step.part)) => Ok(None),
             ticket = released => Ok(Some(ticket)),
-            () = self.registry.closing.cancelled() => Err(no_leader()),
-            () = masters::quorum_lost(self.registry.store.leadership()) => Err(no_leader()),
+            () = self.registry.closing.cancelled() => Err(no_leader_error()),
+            () = masters::wait_for_quorum_loss(self.registry.store.leadership()) => {
+                Err(no_leader_error())
+            }
         }
     }
 
     /// Runs an operation on the leading master. Fails if the leader changes meanwhile.
-    pub(super) async fn on_leader<T: DeserializeOwned>(
+    pub(super) async fn run_on_leader<T: DeserializeOwned>(
         &self,
         operation: &str,
         input: Value,
     ) -> Result<T, ApiError> {
         let mut leadership = self.registry.store.leadership();
-        let known = *leadership.borrow();
+        let initial_leadership = *leadership.borrow();
         let answer = async {
-            if known.is_leader {
-                self.lead(operation, input).await
+            if initial_leadership.is_leader {
+                self.run_operation_locally(operation, input).await
             } else {
-                self.forward(operation, &input).await
+                self.forward_to_leader(operation, &input).await
             }
         };
-        let changed = async { leadership.wait_for(|now| *now != known).await.is_ok() };
+        let leader_changed =
+            async { leadership.wait_for(|current| *current != initial_leadership).await.is_ok() };
         tokio::select! {
-            answer = answer => parse(answer?),
-            _ = changed => Err(no_leader()),
-            () = self.registry.closing.cancelled() => Err(no_leader()),
+            answer = answer => parse_json_value(answer?),
+            _ = leader_changed => Err(no_leader_error()),
+            () = self.registry.closing.cancelled() => Err(no_leader_error()),
         }
     }
 
     /// Fails unless this master leads, so that no operation is forwarded twice.
-    pub(crate) fn require_lead(&self) -> Result<(), ApiError> {
-        self.registry.store.leadership().borrow().is_leader.then_some(()).ok_or_else(no_leader)
+    pub(crate) fn require_leadership(&self) -> Result<(), ApiError> {
+        self.registry
+            .store
+            .leadership()
+            .borrow()
+            .is_leader
+            .then_some(())
+            .ok_or_else(no_leader_error)
     }
 
-    async fn lead(&self, operation: &str, input: Value) -> Result<Value, ApiError> {
+    async fn run_operation_locally(
+        &self,
+        operation: &str,
+        input: Value,
+    ) -> Result<Value, ApiError> {
         match operation {
-            "step" if self.paused().is_empty() => {
+            "step" if self.paused_parts().is_empty() => {
                 return Err(ApiError::bad_request(
                     "nothing is paused; run `skiff lab pause` first",
                 ));
             }
-            "step" => return Ok(json!(self.queue.step().await)),
-            "progress" => return Ok(json!(self.progress(&input).await)),
-            "turn" => return Ok(json!(self.queue.turn(parse(input)?).await)),
-            "finish" => self.queue.finish(parse(input)?),
-            "forget" => self.queue.forget(),
+            "step" => return Ok(json!(self.queue.release_next_step().await)),
+            "progress" => return Ok(json!(self.wait_for_progress(&input).await)),
+            "turn" => {
+                return Ok(json!(self.queue.wait_for_release(parse_json_value(input)?).await));
+            }
+            "finish" => self.queue.record_outcome(parse_json_value(input)?),
+            "forget" => self.queue.clear_taken_steps(),
             _ => return Err(ApiError::no_such_resource()),
         }
         Ok(Value::Null)
     }
 
-    async fn progress(&self, known: &Value) -> Progress {
-        let changed = self.queue.changed();
-        let now = self.queue.progress(self.paused());
-        if *known != now.version {
-            return now;
+    async fn wait_for_progress(&self, known_version: &Value) -> Progress {
+        let changed = self.queue.wait_for_change();
+        let current = self.queue.current_progress(self.paused_parts());
+        if *known_version != current.version {
+            return current;
         }
         tokio::select! {
             () = changed => {}
-            () = self.until(|| self.paused() != now.paused) => {}
-            () = tokio::time::sleep(LONG_POLL) => {}
+            () = self.wait_for_pause_state(|| self.paused_parts() != current.paused) => {}
+            () = tokio::time::sleep(LONG_POLL_TIMEOUT) => {}
         }
-        self.queue.progress(self.paused())
+        self.queue.current_progress(self.paused_parts())
     }
 
-    async fn forward(&self, operation: &str, input: &Value) -> Result<Value, ApiError> {
-        let address = masters::leader(&self.registry.store).ok_or_else(no_leader)?;
+    async fn forward_to_leader(&self, operation: &str, input: &Value) -> Result<Value, ApiError> {
+        let address = masters::leader_address(&self.registry.store).ok_or_else(no_leader_error)?;
         let leader = self.registry.authenticator.pki.master_client(address);
         let leader = leader.map_err(internal)?;
         let path = format!("{PATH}/{operation}");
-        let answer = in_process::send(&leader, http::Method::POST, &path, Some(input)).await;
+        let answer =
+            in_process::send_json_request(&leader, http::Method::POST, &path, Some(input)).await;
         answer.map_err(|error| match error {
             kube::Error::Api(status) if status.code == 403 => ApiError::bad_request(
                 "an older Skiff leads this lab; `skiff lab stop` its machines, then `skiff lab up`",
             ),
             kube::Error::Api(status) if status.code < 500 => ApiError::bad_request(status.message),
-            _ => no_leader(),
+            _ => no_leader_error(),
         })
     }
 }
 
-fn parse<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+fn parse_json_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
     serde_json::from_value(value).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
-fn no_leader() -> ApiError {
+fn no_leader_error() -> ApiError {
     ApiError::unavailable(
         "the leading master, which holds the paused actions, has changed or is down",
     )

@@ -10,21 +10,21 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::timeout;
 
 /// Time that a step waits for an action. The last step needs a moment to cause the next.
-const ARRIVAL: Duration = Duration::from_secs(3);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a step waits for the end of its action, which may be a long pull or stop.
-const COMPLETION: Duration = Duration::from_secs(10);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Numbers of taken steps that are kept, and of waiting actions that are shown.
-const KEPT: usize = 100;
-const SHOWN: usize = 20;
+const MAX_KEPT_STEPS: usize = 100;
+const MAX_SHOWN_ACTIONS: usize = 20;
 
 /// Names a released action. It is random, so that it means nothing to another leader.
-pub(super) type Ticket = u64;
+pub(super) type ActionTicket = u64;
 
 /// The end of a released action.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Outcome {
-    pub(super) ticket: Ticket,
+    pub(super) ticket: ActionTicket,
     /// The action had no effect, and counts as no step.
     pub(super) void: bool,
     /// Replaces the step's own, which lacks a generated name.
@@ -36,104 +36,122 @@ pub(super) struct Outcome {
 }
 
 #[derive(Default)]
-pub(super) struct Queue {
-    state_tx: watch::Sender<State>,
+pub(super) struct ActionQueue {
+    state_tx: watch::Sender<QueueState>,
     /// Held during a step, so that two clients release two actions.
-    stepping: Mutex<()>,
+    step_lock: Mutex<()>,
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     version: u64,
-    waiting: VecDeque<(Ticket, Step, Arc<Notify>)>,
-    taken: VecDeque<(Ticket, Step)>,
+    waiting: VecDeque<(ActionTicket, Step, Arc<Notify>)>,
+    taken: VecDeque<(ActionTicket, Step)>,
 }
 
 /// Leaves the queue when an actor stops waiting.
-struct Place<'a>(&'a Queue, Ticket);
+struct WaitingActionGuard<'a>(&'a ActionQueue, ActionTicket);
 
-impl Drop for Place<'_> {
+impl Drop for WaitingActionGuard<'_> {
     fn drop(&mut self) {
-        self.0.change(|state| state.waiting.retain(|(ticket, ..)| *ticket != self.1));
+        self.0.modify_state(|state| state.waiting.retain(|(ticket, ..)| *ticket != self.1));
     }
 }
 
-impl Queue {
+impl ActionQueue {
     /// Waits until a step releases this action. Cancel-safe.
-    pub(super) async fn turn(&self, step: Step) -> Ticket {
+    pub(super) async fn wait_for_release(&self, step: Step) -> ActionTicket {
         let ticket = rand::random();
         let released = Arc::new(Notify::new());
-        let _place = Place(self, ticket);
-        self.change(|state| state.waiting.push_back((ticket, step.clone(), released.clone())));
+        let _guard = WaitingActionGuard(self, ticket);
+        self.modify_state(|state| {
+            state.waiting.push_back((ticket, step.clone(), released.clone()))
+        });
         released.notified().await;
-        self.change(|state| {
+        self.modify_state(|state| {
             let number = state.taken.back().map_or(1, |(_, last)| last.number + 1);
             state.taken.push_back((ticket, Step { number, ..step }));
-            if state.taken.len() > KEPT {
+            if state.taken.len() > MAX_KEPT_STEPS {
                 state.taken.pop_front();
             }
         });
         ticket
     }
 
-    pub(super) fn finish(&self, outcome: Outcome) {
+    pub(super) fn record_outcome(&self, outcome: Outcome) {
         let Outcome { ticket, void, action, saw, diff, error } = outcome;
-        self.change(|state| {
+        self.modify_state(|state| {
             if void {
-                state.taken.retain(|(own, _)| *own != ticket);
-            } else if let Some((_, step)) = state.taken.iter_mut().find(|(own, _)| *own == ticket) {
-                step.action = action.unwrap_or_else(|| step.action.clone());
+                state.taken.retain(|(step_ticket, _)| *step_ticket != ticket);
+            } else if let Some((_, step)) =
+                state.taken.iter_mut().find(|(step_ticket, _)| *step_ticket == ticket)
+            {
+                if let Some(action) = action {
+                    step.action = action;
+                }
                 step.saw.extend(saw);
-                (step.diff, step.error, step.finished) = (diff, error, true);
+                step.diff = diff;
+                step.error = error;
+                step.finished = true;
             }
         });
     }
 
     /// Releases the oldest actions until one has an effect. `None` if no action comes.
-    pub(super) async fn step(&self) -> Option<Step> {
-        let _alone = self.stepping.lock().await;
+    pub(super) async fn release_next_step(&self) -> Option<Step> {
+        let _step_guard = self.step_lock.lock().await;
         let mut state_rx = self.state_tx.subscribe();
         loop {
-            let arrived = timeout(ARRIVAL, state_rx.wait_for(|state| !state.waiting.is_empty()));
+            let arrived =
+                timeout(ARRIVAL_TIMEOUT, state_rx.wait_for(|state| !state.waiting.is_empty()));
             let (ticket, _, released) = arrived.await.ok()?.ok()?.waiting.front()?.clone();
             released.notify_one();
-            let taken = |state: &State| {
-                state.taken.iter().find(|(own, _)| *own == ticket).map(|(_, step)| step.clone())
+            let find_taken_step = |state: &QueueState| {
+                state
+                    .taken
+                    .iter()
+                    .find(|(step_ticket, _)| *step_ticket == ticket)
+                    .map(|(_, step)| step.clone())
             };
-            let is_over = |state: &State| {
+            let is_over = |state: &QueueState| {
                 state.waiting.front().is_none_or(|(first, ..)| *first != ticket)
-                    && taken(state).is_none_or(|step| step.finished)
+                    && find_taken_step(state).is_none_or(|step| step.finished)
             };
-            let _ = timeout(COMPLETION, state_rx.wait_for(is_over)).await;
-            if let Some(step) = taken(&state_rx.borrow()) {
+            let _ = timeout(COMPLETION_TIMEOUT, state_rx.wait_for(is_over)).await;
+            if let Some(step) = find_taken_step(&state_rx.borrow()) {
                 return Some(step);
             }
         }
     }
 
     /// Forgets the steps of an earlier pause.
-    pub(super) fn forget(&self) {
-        self.change(|state| state.taken.clear());
+    pub(super) fn clear_taken_steps(&self) {
+        self.modify_state(|state| state.taken.clear());
     }
 
-    pub(super) fn progress(&self, paused: Vec<String>) -> Progress {
+    pub(super) fn current_progress(&self, paused: Vec<String>) -> Progress {
         let state = self.state_tx.borrow();
         Progress {
             version: format!("{} {}", state.version, paused.join(" ")),
             paused,
             taken: state.taken.iter().map(|(_, step)| step.clone()).collect(),
-            next: state.waiting.iter().take(SHOWN).map(|(_, step, _)| step.clone()).collect(),
+            next: state
+                .waiting
+                .iter()
+                .take(MAX_SHOWN_ACTIONS)
+                .map(|(_, step, _)| step.clone())
+                .collect(),
             waiting: state.waiting.len(),
         }
     }
 
     /// Waits for the first change after this call.
-    pub(super) fn changed(&self) -> impl Future<Output = ()> {
+    pub(super) fn wait_for_change(&self) -> impl Future<Output = ()> {
         let mut state_rx = self.state_tx.subscribe();
         async move { state_rx.changed().await.unwrap_or_default() }
     }
 
-    fn change(&self, edit: impl FnOnce(&mut State)) {
+    fn modify_state(&self, edit: impl FnOnce(&mut QueueState)) {
         self.state_tx.send_modify(|state| {
             state.version = rand::random();
             edit(state);
@@ -147,21 +165,27 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn steps_skip_withdrawn_and_void_actions_and_outlast_a_silent_actor() {
-        let queue = Queue::default();
-        let turn = |action: &str| queue.turn(Step { action: action.into(), ..Step::default() });
+        let queue = ActionQueue::default();
+        let turn = |action: &str| {
+            queue.wait_for_release(Step { action: action.into(), ..Step::default() })
+        };
         let act = async |action, void| {
-            queue.finish(Outcome { ticket: turn(action).await, void, ..Outcome::default() });
+            queue.record_outcome(Outcome {
+                ticket: turn(action).await,
+                void,
+                ..Outcome::default()
+            });
         };
         let steps = async {
             tokio::time::sleep(Duration::from_secs(3600)).await;
-            assert_eq!(queue.progress(Vec::new()).waiting, 3);
+            assert_eq!(queue.current_progress(Vec::new()).waiting, 3);
             for expected in [(1, "real", true), (2, "silent", false)] {
-                let step = queue.step().await.unwrap();
+                let step = queue.release_next_step().await.unwrap();
                 assert_eq!((step.number, step.action.as_str(), step.finished), expected);
             }
-            assert_eq!(queue.step().await, None);
+            assert_eq!(queue.release_next_step().await, None);
         };
-        let withdrawn = async { timeout(ARRIVAL, turn("withdrawn")).await.unwrap_err() };
+        let withdrawn = async { timeout(ARRIVAL_TIMEOUT, turn("withdrawn")).await.unwrap_err() };
         futures::join!(withdrawn, act("void", true), act("real", false), turn("silent"), steps);
     }
 }

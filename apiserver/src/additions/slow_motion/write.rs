@@ -12,21 +12,21 @@ use crate::stored::Objects;
 use crate::stored::object_keys;
 
 /// A request by which a paused part writes.
-pub(super) struct Write<'a> {
+pub(super) struct DelayedWrite<'a> {
     pub(super) part: &'static str,
     pub(super) info: &'a RequestInfo,
     /// The request's body.
-    pub(super) sent: Value,
+    pub(super) body: Value,
     user: &'a UserInfo,
     objects: &'a Objects,
 }
 
 /// The actor's name for a node's user.
-pub(super) fn agent_of(user: &UserInfo) -> Option<String> {
+pub(super) fn agent_display_name(user: &UserInfo) -> Option<String> {
     user.name.strip_prefix("system:node:").map(|node| format!("agent of {node}"))
 }
 
-impl<'a> Write<'a> {
+impl<'a> DelayedWrite<'a> {
     pub(super) fn new(
         part: &'static str,
         user: &'a UserInfo,
@@ -34,24 +34,27 @@ impl<'a> Write<'a> {
         body: &[u8],
         objects: &'a Objects,
     ) -> Self {
-        Self { part, info, sent: serde_json::from_slice(body).unwrap_or_default(), user, objects }
+        Self { part, info, body: serde_json::from_slice(body).unwrap_or_default(), user, objects }
     }
 
     /// The step before its turn. `result` is the answer of a dry run.
-    pub(super) fn describe(&self, current_pass: CurrentPass, result: &Value) -> Step {
-        let target = self.target();
+    pub(super) fn describe_as_step(&self, current_pass: CurrentPass, result: &Value) -> Step {
+        let target = self.stored_target_object();
         let mut saw = Vec::from_iter(target.iter().map(seen::summary));
         let (name, actor) = match (self.part, current_pass()) {
             (SCHEDULER, _) => (SCHEDULER, SCHEDULER.into()),
             (AGENTS, _) => {
-                saw.extend(seen::containers(&self.sent["status"]));
-                agent_of(self.user).map_or(("hollow", "hollow node".into()), |own| ("agent", own))
+                saw.extend(seen::containers(&self.body["status"]));
+                match agent_display_name(self.user) {
+                    Some(agent_name) => ("agent", agent_name),
+                    None => ("hollow", "hollow node".into()),
+                }
             }
             (_, Some((controller, key, notes))) => {
                 // A pass reads once, so its later writes rest on the state at its first.
-                let inputs = notes.get_or_init(|| self.inputs(controller, &key));
+                let inputs = notes.get_or_init(|| self.describe_pass_inputs(controller, &key));
                 if inputs.is_empty() {
-                    saw.extend(target.iter().flat_map(|target| self.owners(target)));
+                    saw.extend(target.iter().flat_map(|target| self.describe_owners(target)));
                 } else {
                     saw.clone_from(inputs);
                 }
@@ -60,89 +63,91 @@ impl<'a> Write<'a> {
             (_, None) => ("", "a controller".into()),
         };
         if saw.is_empty() && self.info.verb != "deletecollection" {
-            saw.push(format!("there is no {}", self.new_name(result)));
+            saw.push(format!("there is no {}", self.created_object_name(result)));
         }
         let part = self.part.into();
-        let action = self.action(target.as_ref(), result);
-        Step { part, actor, action, saw, ..sources::decided_by(name, &self.words()) }
+        let action = self.describe_action(target.as_ref(), result);
+        Step { part, actor, action, saw, ..sources::decided_by(name, &self.source_table_key()) }
     }
 
     /// The keys that the write may change.
-    pub(super) fn range(&self) -> KeyRange {
+    pub(super) fn affected_keys(&self) -> KeyRange {
         let RequestInfo { api_group, resource, name, .. } = self.info;
         if self.info.verb == "deletecollection" {
-            return object_keys::range(api_group, resource, self.namespace());
+            return object_keys::range(api_group, resource, self.object_namespace());
         }
-        KeyRange::one(&object_keys::object(api_group, resource, self.namespace(), name))
+        KeyRange::one(&object_keys::object(api_group, resource, self.object_namespace(), name))
     }
 
-    pub(super) fn creates(&self) -> bool {
+    pub(super) fn creates_object(&self) -> bool {
         self.info.verb == "create" && self.info.subresource.is_empty()
     }
 
     /// Whether the scheduler marks or deletes a victim.
-    pub(super) fn preempts(&self) -> bool {
-        let marks = self.sent["status"]["conditions"][0]["type"] == "DisruptionTarget";
-        self.part == SCHEDULER && (marks || self.info.verb == "delete")
+    pub(super) fn is_preemption(&self) -> bool {
+        let marks_victim = self.body["status"]["conditions"][0]["type"] == "DisruptionTarget";
+        self.part == SCHEDULER && (marks_victim || self.info.verb == "delete")
     }
 
     /// Whether the `result` of a dry run shows that the write has no effect.
     pub(super) fn changes_nothing(&self, result: &Value) -> bool {
         match self.info.verb {
-            "update" | "patch" => self.target().as_ref() == Some(result),
+            "update" | "patch" => self.stored_target_object().as_ref() == Some(result),
             "deletecollection" => {
-                self.objects.store().snapshot().range(&self.range()).next().is_none()
+                self.objects.store().snapshot().range(&self.affected_keys()).next().is_none()
             }
             _ => false,
         }
     }
 
-    fn annotates(&self) -> bool {
-        self.sent["metadata"]["annotations"].is_object()
+    fn sets_annotations(&self) -> bool {
+        self.body["metadata"]["annotations"].is_object()
     }
 
     /// The path of a Namespace names it as a namespace, too.
-    fn namespace(&self) -> &str {
+    fn object_namespace(&self) -> &str {
         if self.info.resource == "namespaces" { "" } else { &self.info.namespace }
     }
 
-    fn target(&self) -> Option<Value> {
+    fn stored_target_object(&self) -> Option<Value> {
         let RequestInfo { api_group, resource, name, .. } = self.info;
-        self.objects.get(api_group, resource, self.namespace(), name)
+        self.objects.get(api_group, resource, self.object_namespace(), name)
     }
 
     /// Names the object that the write creates. A body may lack its kind and namespace, and a
     /// dry run generates another name than the write will.
-    fn new_name(&self, result: &Value) -> String {
-        let name = &self.sent["metadata"]["name"];
+    fn created_object_name(&self, result: &Value) -> String {
+        let name = &self.body["metadata"]["name"];
         let is_final = name.is_string() && *name == result["metadata"]["name"];
-        seen::name(if is_final { result } else { &self.sent })
+        seen::name(if is_final { result } else { &self.body })
     }
 
     /// The write in the words of the table of [`sources`].
-    fn words(&self) -> String {
+    fn source_table_key(&self) -> String {
         let RequestInfo { verb, resource, subresource, .. } = self.info;
         let verb = match *verb {
-            _ if self.preempts() => "preempt",
-            "patch" if self.sent["metadata"].get("ownerReferences").is_some() => "adopt",
-            "patch" if self.annotates() => "annotate",
+            _ if self.is_preemption() => "preempt",
+            "patch" if self.body["metadata"].get("ownerReferences").is_some() => "adopt",
+            "patch" if self.sets_annotations() => "annotate",
             verb => verb,
         };
         format!("{verb} {resource}/{subresource}").trim_end_matches('/').to_owned()
     }
 
-    fn action(&self, target: Option<&Value>, result: &Value) -> String {
+    fn describe_action(&self, target: Option<&Value>, result: &Value) -> String {
         let RequestInfo { verb, resource, subresource, namespace, .. } = self.info;
         if *verb == "deletecollection" {
             return format!("deletes the {resource} of Namespace {namespace}");
         }
-        let Some(target) = target else { return format!("creates {}", self.new_name(result)) };
+        let Some(target) = target else {
+            return format!("creates {}", self.created_object_name(result));
+        };
         let name = seen::name(target);
         let replicas = [target, result].map(|object| object["spec"]["replicas"].as_i64());
         match (*verb, subresource.as_str(), replicas) {
             ("delete", ..) => format!("deletes {name}"),
-            (_, "binding", _) => format!("binds {name} to {}", text(&self.sent["target"]["name"])),
-            ("patch", "status", _) if self.annotates() => format!("annotates {name}"),
+            (_, "binding", _) => format!("binds {name} to {}", text(&self.body["target"]["name"])),
+            ("patch", "status", _) if self.sets_annotations() => format!("annotates {name}"),
             (_, "status", _) => format!("reports the status of {name}"),
             (.., [Some(old), Some(new)]) if old != new => {
                 format!("scales {name} from {old} to {new}")
@@ -152,7 +157,7 @@ impl<'a> Write<'a> {
     }
 
     /// The object of a controller's pass with its dependents; nothing if the key names none.
-    fn inputs(&self, controller: &str, key: &str) -> Vec<String> {
+    fn describe_pass_inputs(&self, controller: &str, key: &str) -> Vec<String> {
         let describe = |[group, resource, namespace, name]: [&str; 4]| {
             let subject = self.objects.get(group, resource, namespace, name)?;
             let list = |group: &str, resource: &str| self.objects.list(group, resource, namespace);
@@ -171,18 +176,22 @@ impl<'a> Write<'a> {
     }
 
     /// The owners of an object. Those of built-in kinds are looked up.
-    fn owners(&self, object: &Value) -> Vec<String> {
+    fn describe_owners(&self, object: &Value) -> Vec<String> {
         let describe = |owner: &Value| {
             let [version, kind, name] = ["apiVersion", "kind", "name"].map(|key| text(&owner[key]));
             let group = version.rsplit_once('/').map_or("", |(group, _)| group);
             let mut kinds = skiff_api::catalogue::all();
-            let Some(known) = kinds.find(|one| one.group == group && one.kind == kind) else {
+            let Some(resource) =
+                kinds.find(|candidate| candidate.group == group && candidate.kind == kind)
+            else {
                 return format!("its owner is {kind} {name}");
             };
-            let namespace = if known.namespaced { self.namespace() } else { "" };
-            let found = self.objects.get(group, known.plural, namespace, name);
-            match found.filter(|found| found["metadata"]["uid"] == owner["uid"]) {
-                Some(found) => format!("its owner is {}", seen::summary(&found)),
+            let namespace = if resource.namespaced { self.object_namespace() } else { "" };
+            let stored_owner = self.objects.get(group, resource.plural, namespace, name);
+            match stored_owner
+                .filter(|stored_owner| stored_owner["metadata"]["uid"] == owner["uid"])
+            {
+                Some(stored_owner) => format!("its owner is {}", seen::summary(&stored_owner)),
                 None => format!("its owner {kind} {name} is gone"),
             }
         };

@@ -19,19 +19,19 @@ use skiff_api::expressions::type_check;
 
 use self::mutating::Mutations;
 pub(super) use self::param_access::ParamAccess;
-use self::source::Source;
-pub(super) use self::time_limit::Turn;
-use self::time_limit::limited;
+use self::source::PolicySource;
+pub(super) use self::time_limit::TimeSlice;
+use self::time_limit::run_with_time_limit;
 use self::validating::Validations;
 use super::Attributes;
-use super::conversion::Conversions;
-use super::reinvocation::Round;
+use super::conversion::WebhookConversions;
+use super::reinvocation::ReinvocationState;
 use crate::error::ApiError;
-use crate::extensions::crds::Kinds;
+use crate::extensions::crds::KindRegistry;
 
 /// Completes the status of a ValidatingAdmissionPolicy that is being written: the problems
 /// that its expressions have with the types of the objects it matches.
-pub(crate) fn check_types(kinds: &Kinds, resource: &Resource, policy: &mut Value) {
+pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, policy: &mut Value) {
     if (resource.group, resource.plural) != (source::GROUP, "validatingadmissionpolicies") {
         return;
     }
@@ -47,17 +47,20 @@ pub(crate) fn check_types(kinds: &Kinds, resource: &Resource, policy: &mut Value
 
 /// The policies of both types.
 pub(crate) struct Policies {
-    mutating: Source<Mutations>,
-    validating: Source<Validations>,
-    conversions: Conversions,
+    mutating: PolicySource<Mutations>,
+    validating: PolicySource<Validations>,
+    conversions: WebhookConversions,
 }
 
 impl Policies {
-    pub(super) fn new(conversions: Conversions) -> Self {
+    pub(super) fn new(conversions: WebhookConversions) -> Self {
         Self {
             conversions,
-            mutating: Source::new("mutatingadmissionpolicies", "mutatingadmissionpolicybindings"),
-            validating: Source::new(
+            mutating: PolicySource::new(
+                "mutatingadmissionpolicies",
+                "mutatingadmissionpolicybindings",
+            ),
+            validating: PolicySource::new(
                 "validatingadmissionpolicies",
                 "validatingadmissionpolicybindings",
             ),
@@ -69,11 +72,12 @@ impl Policies {
         &self,
         request: &Attributes<'_>,
         object: &mut Value,
-        round: &mut Round,
+        round: &mut ReinvocationState,
     ) -> Result<(), ApiError> {
-        let Some(current) = self.mutating.read(request) else { return Ok(()) };
-        let work = mutating::run(&current, &self.conversions, request, object, round);
-        limited(request.recorder, work).await
+        let Some(current) = self.mutating.current_policies(request) else { return Ok(()) };
+        let work =
+            mutating::run_mutating_policies(&current, &self.conversions, request, object, round);
+        run_with_time_limit(request.recorder, work).await
     }
 
     /// Lets the policies refuse the object in its final form; for a deletion there is none.
@@ -82,8 +86,9 @@ impl Policies {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
-        let Some(current) = self.validating.read(request) else { return Ok(()) };
-        let work = validating::run(&current, &self.conversions, request, object);
-        limited(request.recorder, work).await
+        let Some(current) = self.validating.current_policies(request) else { return Ok(()) };
+        let work =
+            validating::run_validating_policies(&current, &self.conversions, request, object);
+        run_with_time_limit(request.recorder, work).await
     }
 }

@@ -10,14 +10,14 @@ use skiff_api::shape::Struct;
 use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
-use super::Turn;
-use super::source::{Binding, Current, Invocation, Policy, Rules};
-use crate::admission::conversion::Conversions;
-use crate::admission::expressions::{Expression, Failure, Subject};
-use crate::admission::reinvocation::Round;
+use super::TimeSlice;
+use super::source::{Binding, CurrentPolicies, Invocation, Policy, PolicyRules};
+use crate::admission::conversion::WebhookConversions;
+use crate::admission::expressions::{EvaluationError, Expression, ExpressionInput};
+use crate::admission::reinvocation::ReinvocationState;
 use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
-use crate::stored::object::check_limits;
+use crate::stored::object::check_depth_and_size;
 
 /// Failed policies that a refusal names.
 const MAX_CAUSES: usize = 100;
@@ -26,7 +26,7 @@ const MAX_CAUSES: usize = 100;
 pub(super) struct Mutations {
     mutations: Vec<Mutation>,
     /// The reinvocation policy is `IfNeeded`.
-    reinvoked: bool,
+    allows_reinvocation: bool,
 }
 
 enum Mutation {
@@ -36,7 +36,7 @@ enum Mutation {
     Patch(Expression),
 }
 
-impl Rules for Mutations {
+impl PolicyRules for Mutations {
     fn compile(spec: &Value, options: &Options) -> Self {
         let env = admission::env(&Options { authorizer: true, messages: true, ..options.clone() });
         let mutation = |mutation: &Value| match mutation["patchType"].as_str() {
@@ -51,33 +51,34 @@ impl Rules for Mutations {
         };
         Self {
             mutations: items(&spec["mutations"]).iter().map(mutation).collect(),
-            reinvoked: spec["reinvocationPolicy"] == "IfNeeded",
+            allows_reinvocation: spec["reinvocationPolicy"] == "IfNeeded",
         }
     }
 }
 
 impl Mutation {
     /// Changes the object of `data`.
-    fn apply(&self, data: Data<'_>, types: Option<Type<'_>>) -> Result<Value, Failure> {
+    fn apply(&self, data: Data<'_>, types: Option<Type<'_>>) -> Result<Value, EvaluationError> {
         let object = data.object.cloned().unwrap_or_default();
         let scope = Scope::new(data.clone(), OBJECT_LIMIT);
         let (Self::Apply(expression) | Self::Patch(expression)) = self;
         let result = expression.evaluate(&scope)?;
-        let result = result.to_json().map_err(|fault| Failure::Expression(fault.to_string()))?;
+        let result =
+            result.to_json().map_err(|fault| EvaluationError::Expression(fault.to_string()))?;
         match self {
-            Self::Apply(_) => overlay(object, &result, types).map_err(Failure::Patch),
-            Self::Patch(_) => patch(object, &result),
+            Self::Apply(_) => overlay(object, &result, types).map_err(EvaluationError::Patch),
+            Self::Patch(_) => apply_json_patch(object, &result),
         }
     }
 }
 
 /// Applies a JSON patch. A `test` operation that fails is a condition that does not hold.
-fn patch(object: Value, patch: &Value) -> Result<Value, Failure> {
+fn apply_json_patch(object: Value, patch: &Value) -> Result<Value, EvaluationError> {
     let mut changed = object.clone();
     match apply_json(&mut changed, patch) {
         Ok(()) => Ok(changed),
         Err(PatchError::TestFailed(_)) => Ok(object),
-        Err(error) => Err(Failure::Patch(error.to_string())),
+        Err(error) => Err(EvaluationError::Patch(error.to_string())),
     }
 }
 
@@ -85,50 +86,58 @@ impl Invocation<'_, Mutations> {
     /// Changes the object. Returns whether it is another one now.
     async fn mutate(
         &self,
-        conversions: &Conversions,
+        conversions: &WebhookConversions,
         request: &Attributes<'_>,
         object: &mut Value,
-    ) -> Result<bool, Failure> {
-        let converted = conversions.request(request, self.version, Some(object)).await?;
-        let seen = converted.object.as_ref().unwrap_or(object);
-        let Some(shown) = self.evaluate(&converted.request(request), seen).await? else {
+    ) -> Result<bool, EvaluationError> {
+        let converted =
+            conversions.convert_request_objects(request, self.version, Some(object)).await?;
+        let input_object = converted.object.as_ref().unwrap_or(object);
+        let Some(shown) = self
+            .evaluate_mutations(&converted.request_with_converted_old(request), input_object)
+            .await?
+        else {
             return Ok(false);
         };
-        let shown = conversions.back(request, shown).await?;
-        let mut new = object.clone();
-        review::read_back_new(request, self.version, shown, &mut new)?;
-        let changed = new != *object;
-        *object = new;
+        let shown = conversions.convert_to_request_version(request, shown).await?;
+        let mut mutated = object.clone();
+        review::write_back_mutated_object(request, self.version, shown, &mut mutated)?;
+        let changed = mutated != *object;
+        *object = mutated;
         Ok(changed)
     }
 
     /// The changed object in the policy's version; `None` if the conditions do not hold.
-    async fn evaluate(
+    async fn evaluate_mutations(
         &self,
         request: &Attributes<'_>,
         object: &Value,
-    ) -> Result<Option<Value>, Failure> {
-        let shown = review::shown_new(request, self.version, object)?;
-        let mut subject = Subject::new(request, self.version, Some(shown))?;
-        if !self.policy.conditions.hold(Data { params: self.params.as_ref(), ..subject.data() })? {
+    ) -> Result<Option<Value>, EvaluationError> {
+        let shown = review::object_for_mutation(request, self.version, object)?;
+        let mut input = ExpressionInput::new(request, self.version, Some(shown))?;
+        if !self
+            .policy
+            .conditions
+            .evaluate(Data { params: self.params.as_ref(), ..input.cel_data() })?
+        {
             return Ok(None);
         }
-        let namespace = review::namespace(request)?;
-        let types = types(self.version, &request.info.subresource);
-        let mut turn = Turn::begin();
+        let namespace = review::namespace_object(request)?;
+        let types = request_field_types(self.version, &request.info.subresource);
+        let mut time_slice = TimeSlice::begin();
         for mutation in &self.policy.rules.mutations {
-            turn.pause().await;
+            time_slice.yield_if_used_up().await;
             let data = Data {
                 namespace: namespace.as_ref(),
                 params: self.params.as_ref(),
                 variables: &self.policy.variables,
-                ..subject.data()
+                ..input.cel_data()
             };
             let changed = mutation.apply(data, types.as_ref().map(FieldTypes::object))?;
-            check_limits(&changed)?;
-            subject.object = Some(changed);
+            check_depth_and_size(&changed)?;
+            input.object = Some(changed);
         }
-        Ok(subject.object.take())
+        Ok(input.object.take())
     }
 
     /// Unique among all evaluations of a request.
@@ -143,7 +152,7 @@ impl Invocation<'_, Mutations> {
 }
 
 /// The types of the object that is exchanged; `None` if it is neither stored nor a Scale.
-fn types(version: &'static Resource, subresource: &str) -> Option<FieldTypes> {
+fn request_field_types(version: &'static Resource, subresource: &str) -> Option<FieldTypes> {
     match version.subresource(subresource) {
         Some(part) if part.kind != version.kind => {
             let scale = Struct::named("autoscaling.v1.Scale").filter(|_| part.kind == "Scale");
@@ -154,30 +163,30 @@ fn types(version: &'static Resource, subresource: &str) -> Option<FieldTypes> {
 }
 
 /// Lets the policies of a request change its object, one after the other.
-pub(super) async fn run(
-    current: &Current<Mutations>,
-    conversions: &Conversions,
+pub(super) async fn run_mutating_policies(
+    current: &CurrentPolicies<Mutations>,
+    conversions: &WebhookConversions,
     request: &Attributes<'_>,
     object: &mut Value,
-    round: &mut Round,
+    round: &mut ReinvocationState,
 ) -> Result<(), ApiError> {
-    let mut selected = current.select(request, Some(object));
+    let mut selected = current.matching_invocations(request, Some(object));
     if selected.is_empty() {
         return Ok(());
     }
-    round.begin(Some(object));
+    round.begin_calls(Some(object));
     let mut refusals = Vec::new();
-    while let Some(found) = selected.next(conversions, request).await {
-        let (policy, binding, why) = match found {
+    while let Some(next) = selected.next(conversions, request).await {
+        let (policy, binding, why) = match next {
             Err(error) => (error.policy, error.binding, error.why),
             Ok(invocation) => {
                 let id = invocation.id();
-                if round.skips(&id) {
+                if round.should_skip(&id) {
                     continue;
                 }
                 let changed = invocation.mutate(conversions, request, object).await;
-                let reinvoked = invocation.policy.rules.reinvoked;
-                round.called(&id, matches!(changed, Ok(true)), reinvoked);
+                let allows_reinvocation = invocation.policy.rules.allows_reinvocation;
+                round.record_call(&id, matches!(changed, Ok(true)), allows_reinvocation);
                 match changed {
                     Ok(_) => continue,
                     Err(why) => (invocation.policy, Some(invocation.binding), why.to_string()),
@@ -185,10 +194,10 @@ pub(super) async fn run(
             }
         };
         if !policy.ignores_failure && refusals.len() < MAX_CAUSES {
-            refusals.push(refusal(policy, binding, &why));
+            refusals.push(denial_message(policy, binding, &why));
         }
     }
-    round.end(Some(object));
+    round.end_calls(Some(object));
     let Some(first) = refusals.first() else { return Ok(()) };
     let mut error = request.forbidden("");
     error.message.clone_from(first);
@@ -197,7 +206,7 @@ pub(super) async fn run(
     Err(error)
 }
 
-fn refusal(policy: &Policy<Mutations>, binding: Option<&Binding>, why: &str) -> String {
+fn denial_message(policy: &Policy<Mutations>, binding: Option<&Binding>, why: &str) -> String {
     match binding {
         Some(binding) => format!(
             "policy '{}' with binding '{}' {DENIED} request: {why}",

@@ -25,11 +25,11 @@ impl Plugin for ParamAccess {
         let (field, problem) = match info.resource.as_str() {
             "validatingadmissionpolicies" | "mutatingadmissionpolicies" => {
                 let kind = &object["spec"]["paramKind"];
-                if kind.is_null() || is_unchanged(request, object, "paramKind") {
+                if kind.is_null() || is_spec_field_unchanged(request, object, "paramKind") {
                     return Ok(());
                 }
-                let (group, plural) = resource(request, kind);
-                if request.may("get", &group, &plural, "", "*") {
+                let (group, plural) = param_group_and_resource(request, kind);
+                if request.user_has_permission("get", &group, &plural, "", "*") {
                     return Ok(());
                 }
                 let text = |field: &str| kind[field].as_str().unwrap_or_default();
@@ -43,8 +43,8 @@ impl Plugin for ParamAccess {
             "validatingadmissionpolicybindings" | "mutatingadmissionpolicybindings" => {
                 let reference = &object["spec"]["paramRef"];
                 if reference.is_null()
-                    || is_unchanged(request, object, "paramRef")
-                        && is_unchanged(request, object, "policyName")
+                    || is_spec_field_unchanged(request, object, "paramRef")
+                        && is_spec_field_unchanged(request, object, "policyName")
                 {
                     return Ok(());
                 }
@@ -52,12 +52,18 @@ impl Plugin for ParamAccess {
                 let policy = object["spec"]["policyName"].as_str().unwrap_or_default();
                 let policies = info.resource.replace("policybindings", "policies");
                 let policy = request.objects.get(GROUP, &policies, "", policy);
-                let (group, plural) = resource(
+                let (group, plural) = param_group_and_resource(
                     request,
                     policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]),
                 );
                 let verb = if reference["selector"].is_object() { "list" } else { "get" };
-                if request.may(verb, &group, &plural, text("namespace"), text("name")) {
+                if request.user_has_permission(
+                    verb,
+                    &group,
+                    &plural,
+                    text("namespace"),
+                    text("name"),
+                ) {
                     return Ok(());
                 }
                 let problem = format!(
@@ -77,16 +83,16 @@ impl Plugin for ParamAccess {
     }
 }
 
-fn is_unchanged(request: &Attributes<'_>, object: &Value, field: &str) -> bool {
+fn is_spec_field_unchanged(request: &Attributes<'_>, object: &Value, field: &str) -> bool {
     request.old.is_some_and(|old| old["spec"][field] == object["spec"][field])
 }
 
 /// Group and plural name of a `paramKind`; everything if it is not known.
-fn resource(request: &Attributes<'_>, kind: &Value) -> (String, String) {
+fn param_group_and_resource(request: &Attributes<'_>, kind: &Value) -> (String, String) {
     let text = |field: &str| kind[field].as_str().unwrap_or_default();
     let (group, version) = text("apiVersion").split_once('/').unwrap_or(("", text("apiVersion")));
     match request.kinds.find_kind(group, version, text("kind")) {
-        Some(found) => (found.group.to_owned(), found.plural.to_owned()),
+        Some(resource) => (resource.group.to_owned(), resource.plural.to_owned()),
         None => ("*".to_owned(), "*".to_owned()),
     }
 }

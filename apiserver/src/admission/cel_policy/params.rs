@@ -5,8 +5,8 @@ use skiff_api::catalogue::Resource;
 use skiff_api::selector::{LabelSelector, SelectorError};
 
 use crate::admission::Attributes;
-use crate::admission::conversion::Conversions;
-use crate::admission::expressions::Failure;
+use crate::admission::conversion::WebhookConversions;
+use crate::admission::expressions::EvaluationError;
 use crate::stored::object;
 
 /// The field `paramRef` of a binding.
@@ -16,7 +16,7 @@ pub(super) struct ParamRef {
     namespace: String,
     selector: Option<Result<LabelSelector, SelectorError>>,
     /// Whether requests are refused while no object is found.
-    denies: bool,
+    denies_if_not_found: bool,
 }
 
 impl ParamRef {
@@ -29,30 +29,31 @@ impl ParamRef {
             name: text("name"),
             namespace: text("namespace"),
             selector,
-            denies: reference["parameterNotFoundAction"] == "Deny",
+            denies_if_not_found: reference["parameterNotFoundAction"] == "Deny",
         }
     }
 }
 
 /// The objects of a kind to which a binding refers. The errors are upstream's.
-pub(super) async fn find(
-    conversions: &Conversions,
+pub(super) async fn find_param_objects(
+    conversions: &WebhookConversions,
     request: &Attributes<'_>,
     api_version: &str,
     kind: &str,
     reference: &ParamRef,
-) -> Result<Vec<Value>, Failure> {
+) -> Result<Vec<Value>, EvaluationError> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let resource = request.kinds.find_kind(group, version, kind).filter(|found| found.is_stored());
+    let resource =
+        request.kinds.find_kind(group, version, kind).filter(|resource| resource.is_stored());
     let Some(resource) = resource else {
-        return Err(Failure::Params(format!(
+        return Err(EvaluationError::Params(format!(
             "paramKind kind `{api_version}, Kind={kind}` not known"
         )));
     };
     let namespace = match (resource.namespaced, reference.namespace.as_str()) {
         (false, "") => "",
         (false, _) => {
-            return Err(Failure::Params(
+            return Err(EvaluationError::Params(
                 "paramRef.namespace must not be provided for a cluster-scoped `paramKind`"
                     .to_owned(),
             ));
@@ -61,46 +62,47 @@ pub(super) async fn find(
         (true, namespace) => namespace,
     };
     if resource.namespaced && namespace.is_empty() {
-        return Err(Failure::Params("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".to_owned()));
+        return Err(EvaluationError::Params("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".to_owned()));
     }
     let stored = resource.stored();
     let objects = request.objects;
     let found = match &reference.selector {
         Some(selector) => {
-            let selector = selector.as_ref().map_err(|why| Failure::Params(why.to_string()))?;
-            let mut all = objects.list(stored.group, stored.plural, namespace);
-            all.retain(|object| selector.matches_object(object));
-            all
+            let selector =
+                selector.as_ref().map_err(|why| EvaluationError::Params(why.to_string()))?;
+            let mut selected = objects.list(stored.group, stored.plural, namespace);
+            selected.retain(|object| selector.matches_object(object));
+            selected
         }
         None => {
             let found = objects.get(stored.group, stored.plural, namespace, &reference.name);
             found.into_iter().collect()
         }
     };
-    if found.is_empty() && reference.denies {
-        return Err(Failure::Params(
+    if found.is_empty() && reference.denies_if_not_found {
+        return Err(EvaluationError::Params(
             "no params found for policy binding with `Deny` parameterNotFoundAction".to_owned(),
         ));
     }
     let mut params = Vec::with_capacity(found.len());
     for stored in found {
-        params.push(shown(conversions, resource, stored).await?);
+        params.push(convert_param_object(conversions, resource, stored).await?);
     }
     Ok(params)
 }
 
 /// A stored object in the version of `resource`.
-async fn shown(
-    conversions: &Conversions,
+async fn convert_param_object(
+    conversions: &WebhookConversions,
     resource: &'static Resource,
     mut stored: Value,
-) -> Result<Value, Failure> {
+) -> Result<Value, EvaluationError> {
     let Some(kind) = resource.behaviour.custom() else {
-        let full = object::full(resource.stored(), &stored)?;
-        return Ok(object::view(resource, full));
+        let full = object::with_empty_fields(resource.stored(), &stored)?;
+        return Ok(object::convert_to_version(resource, full));
     };
     kind.default_stored(&mut stored);
-    let converted = conversions.object(resource, &stored).await?;
+    let converted = conversions.convert_object(resource, &stored).await?;
     let mut stored = converted.unwrap_or(stored);
     kind.take_version(&mut stored);
     Ok(stored)

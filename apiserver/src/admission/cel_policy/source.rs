@@ -9,19 +9,19 @@ use skiff_api::expressions::admission::Options;
 use skiff_api::untyped::{Place as _, items};
 use skiff_cel::Program;
 
-use super::Turn;
+use super::TimeSlice;
 use super::params::{self, ParamRef};
 use crate::admission::Attributes;
 use crate::admission::conditions::MatchConditions;
-use crate::admission::conversion::Conversions;
-use crate::admission::matching::{Matching, is_exempt_from_policies};
+use crate::admission::conversion::WebhookConversions;
+use crate::admission::matching::{RequestMatcher, is_exempt_from_policies};
 use crate::error::ApiError;
 use crate::stored::parsed::ParsedObjects;
 
 pub(super) const GROUP: &str = "admissionregistration.k8s.io";
 
 /// The part of a policy that only its type has.
-pub(super) trait Rules {
+pub(super) trait PolicyRules {
     /// Compiles the part of the spec that this type has of its own. `options` has the
     /// policy's parameters and variables.
     fn compile(spec: &Value, options: &Options) -> Self;
@@ -35,7 +35,7 @@ pub(super) struct Policy<R> {
     /// Expressions behind `variables`, by name.
     pub(super) variables: Vec<(String, Result<Program, String>)>,
     pub(super) rules: R,
-    matching: Matching,
+    matcher: RequestMatcher,
     /// API version and kind of its parameters.
     param_kind: Option<(String, String)>,
 }
@@ -45,9 +45,9 @@ pub(super) struct Binding {
     pub(super) name: String,
     /// `Deny`, `Warn` and `Audit` of a ValidatingAdmissionPolicyBinding.
     pub(super) actions: Vec<String>,
-    policy: String,
-    matching: Option<Matching>,
-    params: Option<ParamRef>,
+    policy_name: String,
+    matcher: Option<RequestMatcher>,
+    param_ref: Option<ParamRef>,
 }
 
 /// One evaluation of a policy.
@@ -67,18 +67,18 @@ pub(super) struct ConfigError<'p, R> {
 }
 
 /// The policies and bindings of one type in the store.
-pub(super) struct Source<R> {
+pub(super) struct PolicySource<R> {
     policies: ParsedObjects<Policy<R>>,
     bindings: ParsedObjects<Binding>,
 }
 
 /// The policies and bindings at the time of a request.
-pub(super) struct Current<R> {
+pub(super) struct CurrentPolicies<R> {
     policies: Vec<Arc<Policy<R>>>,
     bindings: Vec<Arc<Binding>>,
 }
 
-impl<R: Rules> Source<R> {
+impl<R: PolicyRules> PolicySource<R> {
     pub(super) fn new(policies: &str, bindings: &str) -> Self {
         Self {
             policies: ParsedObjects::new(GROUP, policies, Policy::parse),
@@ -87,8 +87,8 @@ impl<R: Rules> Source<R> {
     }
 
     /// Reads what applies to any request of this kind; `None` if there is nothing.
-    pub(super) fn read(&self, request: &Attributes<'_>) -> Option<Current<R>> {
-        if request.reviewed || is_exempt_from_policies(request) {
+    pub(super) fn current_policies(&self, request: &Attributes<'_>) -> Option<CurrentPolicies<R>> {
+        if request.already_reviewed || is_exempt_from_policies(request) {
             return None;
         }
         let snapshot = request.objects.store().snapshot();
@@ -97,27 +97,27 @@ impl<R: Rules> Source<R> {
             return None;
         }
         let policies = self.policies.read(&snapshot);
-        (!policies.is_empty()).then_some(Current { policies, bindings })
+        (!policies.is_empty()).then_some(CurrentPolicies { policies, bindings })
     }
 }
 
-impl<R> Current<R> {
+impl<R> CurrentPolicies<R> {
     /// The evaluations for a request, in the order of the policies' and bindings' names.
-    pub(super) fn select(
+    pub(super) fn matching_invocations(
         &self,
         request: &Attributes<'_>,
         object: Option<&Value>,
-    ) -> Selected<'_, R> {
+    ) -> PendingInvocations<'_, R> {
         let mut by_policy: HashMap<&str, Vec<&Binding>> = HashMap::new();
         for binding in &self.bindings {
-            by_policy.entry(&binding.policy).or_default().push(binding);
+            by_policy.entry(&binding.policy_name).or_default().push(binding);
         }
         let mut queue = VecDeque::new();
         for policy in self.policies.iter().map(Arc::as_ref) {
             let Some(bindings) = by_policy.get(policy.name.as_str()) else { continue };
             let failed =
                 |binding, error: ApiError| ConfigError { policy, binding, why: error.message };
-            let version = match policy.matching.matches(request, object) {
+            let version = match policy.matcher.matching_version(request, object) {
                 Ok(Some(version)) => version,
                 Ok(None) => continue,
                 Err(error) => {
@@ -126,64 +126,64 @@ impl<R> Current<R> {
                 }
             };
             for &binding in bindings {
-                match binding.matching.as_ref().map(|rules| rules.matches(request, object)) {
+                // A binding without `matchResources` matches whatever its policy matches.
+                let matcher = binding.matcher.as_ref();
+                match matcher.map(|matcher| matcher.matching_version(request, object)) {
                     Some(Ok(None)) => {}
                     Some(Err(error)) => queue.push_back(Err(failed(Some(binding), error))),
                     _ => queue.push_back(Ok(Invocation { policy, binding, version, params: None })),
                 }
             }
         }
-        Selected { queue, turn: Turn::begin() }
+        PendingInvocations { queue, time_slice: TimeSlice::begin() }
     }
 }
 
 /// The evaluations that a request has still before it. Parameters are read for one binding
 /// at a time, as those of all may not fit into memory.
-pub(super) struct Selected<'p, R> {
+pub(super) struct PendingInvocations<'p, R> {
     queue: VecDeque<Result<Invocation<'p, R>, ConfigError<'p, R>>>,
-    turn: Turn,
+    time_slice: TimeSlice,
 }
 
-impl<'p, R> Selected<'p, R> {
+impl<'p, R> PendingInvocations<'p, R> {
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
     pub(super) async fn next(
         &mut self,
-        conversions: &Conversions,
+        conversions: &WebhookConversions,
         request: &Attributes<'_>,
     ) -> Option<Result<Invocation<'p, R>, ConfigError<'p, R>>> {
         loop {
             let next = self.queue.pop_front()?;
-            self.turn.pause().await;
+            self.time_slice.yield_if_used_up().await;
             let Ok(Invocation { policy, binding, version, params: None }) = next else {
                 return Some(next);
             };
-            let (Some((api_version, kind)), Some(reference)) =
-                (&policy.param_kind, &binding.params)
-            else {
-                return Some(next);
-            };
-            let found = match params::find(conversions, request, api_version, kind, reference).await
-            {
-                Ok(found) => found,
-                Err(why) => {
-                    return Some(Err(ConfigError {
-                        policy,
-                        binding: Some(binding),
-                        why: why.to_string(),
-                    }));
+            // Without a `paramKind` or a `paramRef`, there are no parameters to look up.
+            let Some((api_version, kind)) = &policy.param_kind else { return Some(next) };
+            let Some(reference) = &binding.param_ref else { return Some(next) };
+            let lookup =
+                params::find_param_objects(conversions, request, api_version, kind, reference)
+                    .await;
+            let param_objects = match lookup {
+                Ok(param_objects) => param_objects,
+                Err(error) => {
+                    let why = error.to_string();
+                    return Some(Err(ConfigError { policy, binding: Some(binding), why }));
                 }
             };
-            for params in found.into_iter().rev().map(Some) {
+            // Queue one invocation for each parameter object, ahead of all other invocations.
+            for params in param_objects.into_iter().rev().map(Some) {
                 self.queue.push_front(Ok(Invocation { policy, binding, version, params }));
             }
         }
     }
 }
 
-impl<R: Rules> Policy<R> {
+impl<R: PolicyRules> Policy<R> {
     pub(super) fn parse(policy: &Value) -> Self {
         let spec = &policy["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -201,7 +201,7 @@ impl<R: Rules> Policy<R> {
             conditions: MatchConditions::compile(&spec["matchConditions"], options.params),
             variables,
             rules: R::compile(spec, &options),
-            matching: Matching::parse(&spec["matchConstraints"]),
+            matcher: RequestMatcher::parse(&spec["matchConstraints"]),
             param_kind: param_kind.map(|_| {
                 let kind = &spec["paramKind"];
                 (text(&kind["apiVersion"]), text(&kind["kind"]))
@@ -215,7 +215,7 @@ impl Binding {
         let spec = &binding["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut resources = spec["matchResources"].clone();
-        let matching = resources.is_object().then(|| {
+        let matcher = resources.is_object().then(|| {
             if items(&resources["resourceRules"]).is_empty() {
                 // Without rules a binding applies to everything that the policy matches.
                 let all = json!([{
@@ -224,14 +224,14 @@ impl Binding {
                 }]);
                 resources.put(&["resourceRules"], all);
             }
-            Matching::parse(&resources)
+            RequestMatcher::parse(&resources)
         });
         Self {
             name: text(&binding["metadata"]["name"]),
             actions: items(&spec["validationActions"]).iter().map(text).collect(),
-            policy: text(&spec["policyName"]),
-            matching,
-            params: spec["paramRef"].is_object().then(|| ParamRef::parse(&spec["paramRef"])),
+            policy_name: text(&spec["policyName"]),
+            matcher,
+            param_ref: spec["paramRef"].is_object().then(|| ParamRef::parse(&spec["paramRef"])),
         }
     }
 }

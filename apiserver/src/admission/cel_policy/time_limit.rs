@@ -13,13 +13,13 @@ use crate::admission::Recorder;
 use crate::error::ApiError;
 
 /// Time for which the policies of a request may compute. Waiting does not count.
-const LIMIT: Duration = Duration::from_secs(10);
+const POLICY_TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// Time after which other requests get the thread.
-const TURN: Duration = Duration::from_millis(5);
+const TIME_SLICE: Duration = Duration::from_millis(5);
 
 /// Runs `work`, and ends it at a pause if the request has used up its time.
-pub(super) fn limited(
+pub(super) fn run_with_time_limit(
     recorder: &Recorder,
     work: impl Future<Output = Result<(), ApiError>>,
 ) -> impl Future<Output = Result<(), ApiError>> {
@@ -28,27 +28,27 @@ pub(super) fn limited(
     poll_fn(move |context| {
         let start = Instant::now();
         let state = work.as_mut().poll(context);
-        if recorder.add_policy_time(start.elapsed()) <= LIMIT {
+        if recorder.add_policy_time(start.elapsed()) <= POLICY_TIME_LIMIT {
             return state;
         }
         Poll::Ready(Err(ApiError::timeout(format!(
-            "the admission policies of this request take more than {LIMIT:?}; \
+            "the admission policies of this request take more than {POLICY_TIME_LIMIT:?}; \
              use fewer bindings or parameters, or cheaper expressions"
         ))))
     })
 }
 
 /// The time since a loop last paused.
-pub(in crate::admission) struct Turn(Instant);
+pub(in crate::admission) struct TimeSlice(Instant);
 
-impl Turn {
+impl TimeSlice {
     pub(in crate::admission) fn begin() -> Self {
         Self(Instant::now())
     }
 
     /// Lets other tasks run if the turn is over.
-    pub(in crate::admission) async fn pause(&mut self) {
-        if self.0.elapsed() > TURN {
+    pub(in crate::admission) async fn yield_if_used_up(&mut self) {
+        if self.0.elapsed() > TIME_SLICE {
             tokio::task::yield_now().await;
             *self = Self::begin();
         }
@@ -62,14 +62,14 @@ mod tests {
     #[tokio::test]
     async fn endless_work_ends_with_the_time_of_its_request() {
         let recorder = Recorder::default();
-        limited(&recorder, async { Ok(()) }).await.unwrap();
-        recorder.add_policy_time(LIMIT - TURN * 3);
+        run_with_time_limit(&recorder, async { Ok(()) }).await.unwrap();
+        recorder.add_policy_time(POLICY_TIME_LIMIT - TIME_SLICE * 3);
         let endless = async {
-            let mut turn = Turn::begin();
+            let mut time_slice = TimeSlice::begin();
             loop {
-                turn.pause().await;
+                time_slice.yield_if_used_up().await;
             }
         };
-        assert_eq!(limited(&recorder, endless).await.unwrap_err().code.as_u16(), 504);
+        assert_eq!(run_with_time_limit(&recorder, endless).await.unwrap_err().code.as_u16(), 504);
     }
 }

@@ -12,18 +12,18 @@ use skiff_api::messages::DENIED;
 use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
-use super::source::{Binding, ConfigError, Current, Invocation, Policy, Rules};
-use crate::admission::conversion::Conversions;
-use crate::admission::expressions::{Expression, Failure, Subject};
+use super::source::{Binding, ConfigError, CurrentPolicies, Invocation, Policy, PolicyRules};
+use crate::admission::conversion::WebhookConversions;
+use crate::admission::expressions::{EvaluationError, Expression, ExpressionInput};
 use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
 
 /// Longest message that an expression may produce.
-const MAX_MESSAGE: usize = 5 * 1024;
+const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 /// Longest value of an audit annotation.
-const MAX_ANNOTATION: usize = 10 * 1024;
+const MAX_ANNOTATION_BYTES: usize = 10 * 1024;
 /// Failures or values in one audit annotation.
-const MAX_FAILURES: usize = 50;
+const MAX_ANNOTATION_ENTRIES: usize = 50;
 
 /// The rules of a policy.
 pub(super) struct Validations {
@@ -35,15 +35,15 @@ struct Validation {
     expression: Expression,
     message: String,
     message_expression: Option<Expression>,
-    reason: Reason,
+    reason: DenialReason,
 }
 
 /// Code and reason of a refusal.
-type Reason = (StatusCode, &'static str);
+type DenialReason = (StatusCode, &'static str);
 
-const INVALID: Reason = (StatusCode::UNPROCESSABLE_ENTITY, "Invalid");
+const INVALID: DenialReason = (StatusCode::UNPROCESSABLE_ENTITY, "Invalid");
 
-fn reason(name: &Value) -> Reason {
+fn parse_denial_reason(name: &Value) -> DenialReason {
     match name.as_str() {
         Some("Forbidden") => (StatusCode::FORBIDDEN, "Forbidden"),
         Some("Unauthorized") => (StatusCode::UNAUTHORIZED, "Unauthorized"),
@@ -52,9 +52,9 @@ fn reason(name: &Value) -> Reason {
     }
 }
 
-impl Rules for Validations {
+impl PolicyRules for Validations {
     fn compile(spec: &Value, options: &Options) -> Self {
-        let messages = admission::env(options);
+        let message_env = admission::env(options);
         let env = admission::env(&Options { authorizer: true, ..options.clone() });
         let validation = |rule: &Value| {
             let message = &rule["messageExpression"];
@@ -62,8 +62,9 @@ impl Rules for Validations {
             Validation {
                 expression: Expression::compile(&env, &rule["expression"]),
                 message: rule["message"].as_str().unwrap_or_default().trim().to_owned(),
-                message_expression: has_expression.then(|| Expression::compile(&messages, message)),
-                reason: reason(&rule["reason"]),
+                message_expression: has_expression
+                    .then(|| Expression::compile(&message_env, message)),
+                reason: parse_denial_reason(&rule["reason"]),
             }
         };
         let annotation = |rule: &Value| {
@@ -79,16 +80,16 @@ impl Rules for Validations {
 
 /// A rule that did not hold, or failed.
 #[derive(Debug, PartialEq)]
-struct Failed {
+struct FailedValidation {
     index: usize,
     message: String,
-    reason: Reason,
+    reason: DenialReason,
 }
 
 /// The result of one evaluation of a policy.
 #[derive(Debug, Default, PartialEq)]
-struct Outcome {
-    failed: Vec<Failed>,
+struct PolicyOutcome {
+    failed: Vec<FailedValidation>,
     /// Errors of audit annotations, which refuse the request whatever the binding's
     /// actions are.
     errors: Vec<String>,
@@ -97,18 +98,18 @@ struct Outcome {
 
 impl Policy<Validations> {
     /// Evaluates all rules.
-    fn evaluate(&self, data: &Data<'_>) -> Outcome {
-        let mut outcome = Outcome::default();
-        let fail = |outcome: &mut Outcome, index: usize, message: String| {
+    fn evaluate(&self, data: &Data<'_>) -> PolicyOutcome {
+        let mut outcome = PolicyOutcome::default();
+        let record_error = |outcome: &mut PolicyOutcome, index: usize, message: String| {
             if !self.ignores_failure {
-                outcome.failed.push(Failed { index, message, reason: INVALID });
+                outcome.failed.push(FailedValidation { index, message, reason: INVALID });
             }
         };
-        match self.conditions.hold(Data { namespace: None, variables: &[], ..data.clone() }) {
+        match self.conditions.evaluate(Data { namespace: None, variables: &[], ..data.clone() }) {
             Ok(true) => {}
             Ok(false) => return outcome,
             Err(error) => {
-                fail(&mut outcome, 0, error.to_string());
+                record_error(&mut outcome, 0, error.to_string());
                 return outcome;
             }
         }
@@ -117,14 +118,14 @@ impl Policy<Validations> {
             match rule.expression.evaluate(&scope) {
                 Ok(skiff_cel::Value::Bool(true)) => {}
                 Ok(_) => {
-                    let message = rule.message(&scope);
-                    outcome.failed.push(Failed { index, message, reason: rule.reason });
+                    let message = rule.failure_message(&scope);
+                    outcome.failed.push(FailedValidation { index, message, reason: rule.reason });
                 }
-                Err(Failure::Expression(error)) => fail(&mut outcome, index, error),
+                Err(EvaluationError::Expression(error)) => record_error(&mut outcome, index, error),
                 Err(error) => {
                     // As upstream, this is the only result.
                     outcome.failed.clear();
-                    fail(&mut outcome, 0, error.to_string());
+                    record_error(&mut outcome, 0, error.to_string());
                     return outcome;
                 }
             }
@@ -135,7 +136,7 @@ impl Policy<Validations> {
                 Ok(value) => {
                     let text = value.as_str().unwrap_or_default().trim();
                     if !text.is_empty() {
-                        let end = text.floor_char_boundary(MAX_ANNOTATION);
+                        let end = text.floor_char_boundary(MAX_ANNOTATION_BYTES);
                         outcome.annotations.push((key.clone(), text[..end].to_owned()));
                     }
                 }
@@ -149,10 +150,11 @@ impl Policy<Validations> {
 
 impl Validation {
     /// The message for an object that breaks the rule.
-    fn message<'a>(&'a self, scope: &Scope<'a>) -> String {
-        let evaluated = self.message_expression.as_ref().and_then(|it| it.evaluate(scope).ok());
+    fn failure_message<'a>(&'a self, scope: &Scope<'a>) -> String {
+        let evaluated =
+            self.message_expression.as_ref().and_then(|expression| expression.evaluate(scope).ok());
         let text = evaluated.as_ref().and_then(|value| value.as_str()).unwrap_or_default().trim();
-        if !text.is_empty() && text.len() <= MAX_MESSAGE && !text.contains('\n') {
+        if !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n') {
             text.to_owned()
         } else if !self.message.is_empty() {
             self.message.clone()
@@ -163,28 +165,31 @@ impl Validation {
 }
 
 /// Evaluates the policies of a request.
-pub(super) async fn run(
-    current: &Current<Validations>,
-    conversions: &Conversions,
+pub(super) async fn run_validating_policies(
+    current: &CurrentPolicies<Validations>,
+    conversions: &WebhookConversions,
     request: &Attributes<'_>,
     object: Option<&Value>,
 ) -> Result<(), ApiError> {
-    let mut selected = current.select(request, object);
-    let mut subjects = Subjects(Vec::new());
-    let namespace = LazyCell::new(|| review::namespace(request));
-    let mut report = Report::default();
-    while let Some(found) = selected.next(conversions, request).await {
-        let Invocation { policy, binding, version, params } = match found {
+    let mut selected = current.matching_invocations(request, object);
+    let mut inputs = InputsByVersion(Vec::new());
+    let namespace = LazyCell::new(|| review::namespace_object(request));
+    let mut report = ValidationReport::default();
+    while let Some(next) = selected.next(conversions, request).await {
+        let Invocation { policy, binding, version, params } = match next {
             Ok(invocation) => invocation,
             Err(error) => {
-                report.add_error(request, &error);
+                report.add_config_error(request, &error);
                 continue;
             }
         };
-        let subject = match subjects.get(conversions, request, version, object).await {
+        let input = match inputs.get_or_create(conversions, request, version, object).await {
             Ok(subject) => subject,
             Err(ApiError { message: why, .. }) => {
-                report.add_error(request, &ConfigError { policy, binding: Some(binding), why });
+                report.add_config_error(
+                    request,
+                    &ConfigError { policy, binding: Some(binding), why },
+                );
                 continue;
             }
         };
@@ -192,65 +197,66 @@ pub(super) async fn run(
             namespace: namespace.as_ref().map_err(ApiError::clone)?.as_ref(),
             params: params.as_ref(),
             variables: &policy.variables,
-            ..subject.data()
+            ..input.cel_data()
         };
-        report.add(request, policy, binding, policy.evaluate(&data));
+        report.add_outcome(request, policy, binding, policy.evaluate(&data));
     }
     report.finish(request)
 }
 
 /// The request in each version that a policy has asked for. Most ask for the same.
-struct Subjects(Vec<(&'static Resource, Subject)>);
+struct InputsByVersion(Vec<(&'static Resource, ExpressionInput)>);
 
-impl Subjects {
-    async fn get(
+impl InputsByVersion {
+    async fn get_or_create(
         &mut self,
-        conversions: &Conversions,
+        conversions: &WebhookConversions,
         request: &Attributes<'_>,
         version: &'static Resource,
         object: Option<&Value>,
-    ) -> Result<&Subject, ApiError> {
-        if let Some(at) = self.0.iter().position(|(known, _)| std::ptr::eq(*known, version)) {
-            return Ok(&self.0[at].1);
+    ) -> Result<&ExpressionInput, ApiError> {
+        if let Some(index) = self.0.iter().position(|(known, _)| std::ptr::eq(*known, version)) {
+            return Ok(&self.0[index].1);
         }
-        let converted = conversions.request(request, version, object).await?;
-        let request = &converted.request(request);
+        let converted = conversions.convert_request_objects(request, version, object).await?;
+        let request = &converted.request_with_converted_old(request);
         let object = converted.object.as_ref().or(object);
-        let shown = object.map(|object| review::shown(request, version, object)).transpose()?;
-        self.0.push((version, Subject::new(request, version, shown)?));
+        let shown =
+            object.map(|object| review::object_for_review(request, version, object)).transpose()?;
+        self.0.push((version, ExpressionInput::new(request, version, shown)?));
         Ok(&self.0[self.0.len() - 1].1)
     }
 }
 
 /// The findings of all policies.
 #[derive(Default)]
-struct Report {
-    denied: Option<ApiError>,
-    failures: Vec<Value>,
+struct ValidationReport {
+    denial: Option<ApiError>,
+    audited_failures: Vec<Value>,
     annotations: BTreeMap<String, Vec<String>>,
 }
 
-impl Report {
-    fn add(
+impl ValidationReport {
+    fn add_outcome(
         &mut self,
         request: &Attributes<'_>,
         policy: &Policy<Validations>,
         binding: &Binding,
-        outcome: Outcome,
+        outcome: PolicyOutcome,
     ) {
-        let name = &policy.name;
-        let bound = &binding.name;
-        for Failed { index, message, reason } in outcome.failed {
+        let policy_name = &policy.name;
+        let binding_name = &binding.name;
+        for FailedValidation { index, message, reason } in outcome.failed {
             for action in &binding.actions {
                 match action.as_str() {
                     "Deny" => self.deny(request, (policy, Some(binding)), &message, reason),
                     "Warn" => request.recorder.warn(format!(
-                        "Validation failed for ValidatingAdmissionPolicy '{name}' with binding '{bound}': {message}"
+                        "Validation failed for ValidatingAdmissionPolicy '{policy_name}' with binding '{binding_name}': {message}"
                     )),
-                    "Audit" if self.failures.len() < MAX_FAILURES => self.failures.push(json!({
+                    "Audit" if self.audited_failures.len() < MAX_ANNOTATION_ENTRIES => self.audited_failures.push(json!({
                         "message": message,
-                        "policy": name,
-                        "binding": bound,
+                        "policy": policy_name,
+                        "binding": binding_name,
                         "expressionIndex": index,
                         "validationActions": binding.actions,
                     })),
@@ -262,14 +268,14 @@ impl Report {
             self.deny(request, (policy, Some(binding)), &error, INVALID);
         }
         for (key, value) in outcome.annotations {
-            let values = self.annotations.entry(format!("{name}/{key}")).or_default();
-            if values.len() < MAX_FAILURES && !values.contains(&value) {
+            let values = self.annotations.entry(format!("{policy_name}/{key}")).or_default();
+            if values.len() < MAX_ANNOTATION_ENTRIES && !values.contains(&value) {
                 values.push(value);
             }
         }
     }
 
-    fn add_error(&mut self, request: &Attributes<'_>, error: &ConfigError<'_, Validations>) {
+    fn add_config_error(&mut self, request: &Attributes<'_>, error: &ConfigError<'_, Validations>) {
         if !error.policy.ignores_failure {
             let part = if error.binding.is_some() { "binding" } else { "policy" };
             let message = format!("failed to configure {part}: {}", error.why);
@@ -283,32 +289,36 @@ impl Report {
         request: &Attributes<'_>,
         (policy, binding): (&Policy<Validations>, Option<&Binding>),
         message: &str,
-        (code, reason): Reason,
+        (code, reason): DenialReason,
     ) {
-        if self.denied.is_some() {
+        if self.denial.is_some() {
             return;
         }
-        let with = binding.map(|binding| format!(" with binding '{}'", binding.name));
+        let with_binding = binding.map(|binding| format!(" with binding '{}'", binding.name));
         let message = format!(
             "ValidatingAdmissionPolicy '{}'{} {DENIED} request: {message}",
             policy.name,
-            with.unwrap_or_default(),
+            with_binding.unwrap_or_default(),
         );
         let mut error = request.forbidden(&message);
-        (error.code, error.reason) = (code, reason);
+        error.code = code;
+        error.reason = reason;
         error.causes.push(Cause { reason: "", message, field: String::new() });
-        self.denied = Some(error);
+        self.denial = Some(error);
     }
 
     fn finish(self, request: &Attributes<'_>) -> Result<(), ApiError> {
-        if !self.failures.is_empty() {
+        if !self.audited_failures.is_empty() {
             let key = "validation.policy.admission.k8s.io/validation_failure";
-            request.recorder.annotate(key, Value::Array(self.failures).to_string());
+            request.recorder.annotate(key, Value::Array(self.audited_failures).to_string());
         }
         for (key, values) in self.annotations {
             request.recorder.annotate(&key, values.join(", "));
         }
-        self.denied.map_or(Ok(()), Err)
+        match self.denial {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 
@@ -316,7 +326,7 @@ impl Report {
 mod tests {
     use super::*;
 
-    fn evaluate(spec: Value, object: &Value) -> Outcome {
+    fn evaluate(spec: Value, object: &Value) -> PolicyOutcome {
         let policy = Policy::<Validations>::parse(&json!({ "spec": spec }));
         policy.evaluate(&Data {
             object: Some(object),
@@ -351,7 +361,8 @@ mod tests {
         ];
         for (rule, message) in cases {
             let outcome = evaluate(json!({ "validations": [rule] }), &object);
-            let expected = Failed { index: 0, message: message.to_owned(), reason: INVALID };
+            let expected =
+                FailedValidation { index: 0, message: message.to_owned(), reason: INVALID };
             assert_eq!(outcome.failed, [expected], "{rule}");
         }
     }
@@ -386,7 +397,7 @@ mod tests {
         let object = json!({ "text": "x".repeat(9_000) });
         let outcome = evaluate(json!({ "validations": rules }), &object);
         let message = "validation failed due to running out of cost budget, no further validation rules will be run";
-        let expected = Failed { index: 0, message: message.to_owned(), reason: INVALID };
+        let expected = FailedValidation { index: 0, message: message.to_owned(), reason: INVALID };
         assert_eq!(outcome.failed, [expected]);
     }
 }

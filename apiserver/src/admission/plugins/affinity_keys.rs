@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use crate::admission::{Attributes, Plugin, list_mut};
+use crate::admission::{Attributes, Plugin, get_or_create_list};
 use crate::error::ApiError;
 
 /// Adds the pod's own label values to the selectors of its affinity terms.
@@ -18,19 +18,21 @@ impl Plugin for AffinityKeys {
             return Ok(());
         }
         let labels = pod["metadata"]["labels"].clone();
-        for constraint in terms(pod.place(&["spec"]), "topologySpreadConstraints") {
-            complete(constraint, &labels);
+        for constraint in list_items_mut(pod.place(&["spec"]), "topologySpreadConstraints") {
+            add_label_keys_to_selector(constraint, &labels);
         }
         for kind in ["podAffinity", "podAntiAffinity"] {
             let Some(affinity) = pod.pointer_mut(&format!("/spec/affinity/{kind}")) else {
                 continue;
             };
-            for term in terms(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
-                complete(term, &labels);
+            for term in list_items_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
+                add_label_keys_to_selector(term, &labels);
             }
-            for weighted in terms(affinity, "preferredDuringSchedulingIgnoredDuringExecution") {
+            for weighted in
+                list_items_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
+            {
                 if let Some(term) = weighted.get_mut("podAffinityTerm") {
-                    complete(term, &labels);
+                    add_label_keys_to_selector(term, &labels);
                 }
             }
         }
@@ -38,28 +40,32 @@ impl Plugin for AffinityKeys {
     }
 }
 
-fn terms<'a>(affinity: &'a mut Value, list: &str) -> impl Iterator<Item = &'a mut Value> {
-    affinity.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
+fn list_items_mut<'a>(parent: &'a mut Value, list: &str) -> impl Iterator<Item = &'a mut Value> {
+    parent.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// Adds the keys to one term's selector. Keys without a label on the pod are
 /// ignored. A term without a selector selects no pod, with or without keys.
-fn complete(term: &mut Value, labels: &Value) {
-    let keys = |list: &str, operator: &'static str| {
+fn add_label_keys_to_selector(term: &mut Value, labels: &Value) {
+    let expressions_for = |list: &str, operator: &'static str| {
         let keys = term[list].as_array().into_iter().flatten().filter_map(Value::as_str);
         let known = keys.filter_map(|key| Some((key, labels.get(key)?)));
         known
             .map(|(key, value)| json!({ "key": key, "operator": operator, "values": [value] }))
             .collect::<Vec<_>>()
     };
-    let wanted = [keys("matchLabelKeys", "In"), keys("mismatchLabelKeys", "NotIn")].concat();
-    if wanted.is_empty() || !term["labelSelector"].is_object() {
+    let new_expressions =
+        [expressions_for("matchLabelKeys", "In"), expressions_for("mismatchLabelKeys", "NotIn")]
+            .concat();
+    if new_expressions.is_empty() || !term["labelSelector"].is_object() {
         return;
     }
-    if let Some(expressions) = list_mut(term.place(&["labelSelector"]), "matchExpressions") {
+    if let Some(expressions) =
+        get_or_create_list(term.place(&["labelSelector"]), "matchExpressions")
+    {
         // Admission may run twice, and validation refuses a key that is used twice.
-        if !expressions.ends_with(&wanted) {
-            expressions.extend(wanted);
+        if !expressions.ends_with(&new_expressions) {
+            expressions.extend(new_expressions);
         }
     }
 }
@@ -80,17 +86,17 @@ mod tests {
             })
         };
         let mut selecting = term(json!({ "matchLabels": { "app": "web" } }));
-        complete(&mut selecting, &labels);
+        add_label_keys_to_selector(&mut selecting, &labels);
         let expected = json!({ "matchLabels": { "app": "web" }, "matchExpressions": [
             { "key": "pod-template-hash", "operator": "In", "values": ["77"] },
             { "key": "tenant", "operator": "NotIn", "values": ["a"] },
         ] });
         assert_eq!(selecting["labelSelector"], expected);
         let mut nothing = term(Value::Null);
-        complete(&mut nothing, &labels);
+        add_label_keys_to_selector(&mut nothing, &labels);
         assert_eq!(nothing["labelSelector"], Value::Null);
         let mut plain = json!({ "labelSelector": {}, "topologyKey": "zone" });
-        complete(&mut plain, &labels);
+        add_label_keys_to_selector(&mut plain, &labels);
         assert_eq!(plain, json!({ "labelSelector": {}, "topologyKey": "zone" }));
     }
 }

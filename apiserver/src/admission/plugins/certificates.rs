@@ -17,7 +17,7 @@ use crate::request::user::MASTERS;
 
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";
-const USER_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+const API_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 const NODE_SIGNERS: [&str; 2] =
     ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 
@@ -57,7 +57,7 @@ impl Plugin for CertificateRequester {
             // Our signers refuse it; another one may not.
             Err(RequestError::Unsupported) => return Ok(()),
             Err(error) => {
-                return Err(invalid(
+                return Err(invalid_field_error(
                     request,
                     "spec.request",
                     json!(spec.request),
@@ -74,18 +74,23 @@ impl Plugin for CertificateRequester {
             return Err(request.forbidden(format!("a node can only request CN={user}")));
         }
         // The signer would refuse it too, but only after the client has its 201.
-        if spec.signer_name == USER_CLIENT
+        if spec.signer_name == API_CLIENT_SIGNER
             && subject.organizations().iter().any(|group| group == MASTERS)
         {
             return Err(request.forbidden(format!(
-                "use of {USER_CLIENT} signer with {MASTERS} group is not allowed"
+                "use of {API_CLIENT_SIGNER} signer with {MASTERS} group is not allowed"
             )));
         }
         Ok(())
     }
 }
 
-fn invalid(request: &Attributes<'_>, field: &str, value: Value, detail: String) -> ApiError {
+fn invalid_field_error(
+    request: &Attributes<'_>,
+    field: &str,
+    value: Value,
+    detail: String,
+) -> ApiError {
     let error = invalid_field(field, value, &detail);
     ApiError::invalid(GROUP, request.resource.kind, &request.info.name, vec![error])
 }
@@ -104,7 +109,7 @@ enum InvalidPem {
 }
 
 /// Checks the certificates that a signer has issued.
-fn check_issued(pem: &[u8]) -> Result<(), InvalidPem> {
+fn check_issued_certificates(pem: &[u8]) -> Result<(), InvalidPem> {
     let blocks = x509::read_blocks(pem);
     if blocks.is_empty() && !pem.is_empty() {
         return Err(InvalidPem::NoBlock);
@@ -121,17 +126,21 @@ pub(crate) struct CertificateApproval;
 
 impl Plugin for CertificateApproval {
     fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<(), ApiError> {
-        let writes = matches!(request.info.subresource.as_str(), "approval" | "status");
-        if writes && request.operation == Operation::Update && request.info.resource == RESOURCE {
+        let writes_conditions = matches!(request.info.subresource.as_str(), "approval" | "status");
+        if writes_conditions
+            && request.operation == Operation::Update
+            && request.info.resource == RESOURCE
+        {
             let now = json!(skiff_api::meta::rfc3339(Timestamp::now()));
-            stamp(object, request.old.unwrap_or(&Value::Null), &now);
+            fill_in_condition_times(object, request.old.unwrap_or(&Value::Null), &now);
         }
         Ok(())
     }
 
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        let is_ours = request.info.api_group == GROUP && request.info.resource == RESOURCE;
-        if request.operation != Operation::Update || !is_ours {
+        let is_signing_request =
+            request.info.api_group == GROUP && request.info.resource == RESOURCE;
+        if request.operation != Operation::Update || !is_signing_request {
             return Ok(());
         }
         let CertificateSigningRequest { spec, status, .. } =
@@ -139,8 +148,13 @@ impl Plugin for CertificateApproval {
         let old = status.unwrap_or_default();
         let new = request.decode::<CertificateSigningRequest>(object)?.status.unwrap_or_default();
         if let Some(pem) = new.certificate.as_ref().filter(|_| new.certificate != old.certificate) {
-            check_issued(&pem.0).map_err(|why| {
-                invalid(request, "status.certificate", json!("<certificate data>"), why.to_string())
+            check_issued_certificates(&pem.0).map_err(|why| {
+                invalid_field_error(
+                    request,
+                    "status.certificate",
+                    json!("<certificate data>"),
+                    why.to_string(),
+                )
             })?;
         }
         let verb = match request.info.subresource.as_str() {
@@ -149,9 +163,10 @@ impl Plugin for CertificateApproval {
             _ => return Ok(()),
         };
         let signer = spec.signer_name.as_str();
-        let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
-        let may = |name: &str| request.may(verb, GROUP, "signers", "", name);
-        if may(signer) || may(&domain) {
+        let all_signers_of_domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
+        let is_permitted_for =
+            |name: &str| request.user_has_permission(verb, GROUP, "signers", "", name);
+        if is_permitted_for(signer) || is_permitted_for(&all_signers_of_domain) {
             return Ok(());
         }
         Err(request
@@ -161,7 +176,7 @@ impl Plugin for CertificateApproval {
 
 /// Fills in missing times of conditions: `lastUpdateTime` is now, and
 /// `lastTransitionTime` stays as long as the condition's status does.
-fn stamp(object: &mut Value, old: &Value, now: &Value) {
+fn fill_in_condition_times(object: &mut Value, old: &Value, now: &Value) {
     let Some(conditions) = object.place(&["status", "conditions"]).as_array_mut() else { return };
     for condition in conditions {
         if condition["lastUpdateTime"].is_null() {
@@ -189,7 +204,7 @@ mod tests {
             {"type": "B", "status": "False"},
             {"type": "C", "status": "True", "lastUpdateTime": "own", "lastTransitionTime": "own"},
         ]}});
-        stamp(&mut new, &old, &json!("now"));
+        fill_in_condition_times(&mut new, &old, &json!("now"));
         let times: Vec<(&str, &str)> = new["status"]["conditions"]
             .as_array()
             .unwrap()
@@ -200,7 +215,7 @@ mod tests {
             .collect();
         assert_eq!(times, [("now", "then"), ("now", "now"), ("own", "own")]);
         let mut none = json!({"status": {}});
-        stamp(&mut none, &old, &json!("now"));
+        fill_in_condition_times(&mut none, &old, &json!("now"));
         assert_eq!(none["status"]["conditions"], Value::Null);
     }
 }

@@ -8,7 +8,7 @@ use skiff_api::meta;
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 
-const LABEL: &str = "resource.kubernetes.io/admin-access";
+const ADMIN_ACCESS_LABEL: &str = "resource.kubernetes.io/admin-access";
 
 pub(crate) struct DeviceAdminAccess;
 
@@ -19,22 +19,24 @@ impl Plugin for DeviceAdminAccess {
             return Ok(());
         }
         let mut errors = Errors::new();
-        let new = first_admin(request, object)?;
-        let old = first_admin(request, request.old_or_null())?;
-        for (shown, new, old) in [
+        let new = find_admin_access(request, object)?;
+        let old = find_admin_access(request, request.old_or_null())?;
+        for (field_path, new, old) in [
             ("spec.devices.requests", new.request, old.request),
             ("status.allocation.devices.results", new.result, old.result),
         ] {
             if let (Some(index), None) = (new, old) {
                 let detail = format!(
-                    "admin access to devices requires the `{LABEL}: true` label on the containing namespace"
+                    "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the containing namespace"
                 );
-                errors.forbidden(&Path::root(shown).index(index).child("adminAccess"), detail);
+                errors.forbidden(&Path::root(field_path).index(index).child("adminAccess"), detail);
             }
         }
         let namespace = || request.objects.get_shared("", "namespaces", "", &info.namespace);
         if errors.is_empty()
-            || namespace().is_some_and(|it| meta::label(&it, LABEL) == Some("true"))
+            || namespace().is_some_and(|namespace| {
+                meta::label(&namespace, ADMIN_ACCESS_LABEL) == Some("true")
+            })
         {
             return Ok(());
         }
@@ -43,12 +45,15 @@ impl Plugin for DeviceAdminAccess {
 }
 
 /// The positions of the first request and the first allocated device with admin access.
-struct FirstAdmin {
+struct AdminAccessIndexes {
     request: Option<usize>,
     result: Option<usize>,
 }
 
-fn first_admin(request: &Attributes<'_>, object: &Value) -> Result<FirstAdmin, ApiError> {
+fn find_admin_access(
+    request: &Attributes<'_>,
+    object: &Value,
+) -> Result<AdminAccessIndexes, ApiError> {
     let claim = match request.info.resource.as_str() {
         "resourceclaims" => request.decode(object)?,
         "resourceclaimtemplates" => {
@@ -57,12 +62,12 @@ fn first_admin(request: &Attributes<'_>, object: &Value) -> Result<FirstAdmin, A
         }
         _ => ResourceClaim::default(),
     };
-    let requests = claim.spec.devices.and_then(|it| it.requests).unwrap_or_default();
-    let results = claim.status.and_then(|it| it.allocation?.devices?.results).unwrap_or_default();
-    Ok(FirstAdmin {
-        request: requests
-            .iter()
-            .position(|it| it.exactly.as_ref().is_some_and(|it| it.admin_access == Some(true))),
-        result: results.iter().position(|it| it.admin_access == Some(true)),
-    })
+    let requests = claim.spec.devices.and_then(|devices| devices.requests).unwrap_or_default();
+    let results =
+        claim.status.and_then(|status| status.allocation?.devices?.results).unwrap_or_default();
+    let first_request = requests.iter().position(|device_request| {
+        device_request.exactly.as_ref().is_some_and(|exact| exact.admin_access == Some(true))
+    });
+    let first_result = results.iter().position(|result| result.admin_access == Some(true));
+    Ok(AdminAccessIndexes { request: first_request, result: first_result })
 }

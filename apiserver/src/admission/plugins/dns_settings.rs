@@ -10,14 +10,14 @@ use crate::error::ApiError;
 pub(crate) struct DnsSettings;
 
 impl Plugin for DnsSettings {
-    fn validate(&self, request: &Attributes<'_>, map: &Value) -> Result<(), ApiError> {
-        let is_settings = request.is("", "configmaps")
+    fn validate(&self, request: &Attributes<'_>, config_map: &Value) -> Result<(), ApiError> {
+        let is_settings = request.is_for("", "configmaps")
             && (request.namespace(), &*request.info.name) == (NAMESPACE, NAME);
-        if !is_settings || request.old.is_some_and(|old| old["data"] == map["data"]) {
+        if !is_settings || request.old.is_some_and(|old| old["data"] == config_map["data"]) {
             return Ok(());
         }
-        let data = map["data"].as_object().into_iter().flatten();
-        let read = Settings::read(data.map(|(key, value)| (key.as_str(), text(value))));
-        read.map(drop).map_err(|mistake| request.forbidden(mistake.to_string()))
+        let data = config_map["data"].as_object().into_iter().flatten();
+        let settings = Settings::read(data.map(|(key, value)| (key.as_str(), text(value))));
+        settings.map(drop).map_err(|mistake| request.forbidden(mistake.to_string()))
     }
 }

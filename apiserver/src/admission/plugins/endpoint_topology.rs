@@ -11,7 +11,7 @@ pub(crate) struct EndpointTopology;
 
 impl Plugin for EndpointTopology {
     fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<(), ApiError> {
-        if request.is("discovery.k8s.io", "endpointslices")
+        if request.is_for("discovery.k8s.io", "endpointslices")
             && !request.resource.is_dropped()
             && request.old.is_none_or(|old| old["endpoints"] != object["endpoints"])
             && let Some(Value::Array(endpoints)) = object.get_mut("endpoints")

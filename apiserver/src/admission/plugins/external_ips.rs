@@ -15,7 +15,7 @@ pub(crate) struct DenyServiceExternalIps;
 
 impl Plugin for DenyServiceExternalIps {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if !request.is_write() || !request.is("", "services") {
+        if !request.is_write() || !request.is_for("", "services") {
             return Ok(());
         }
         let old: BTreeSet<_> = external_ips(request, request.old_or_null())?.into_iter().collect();
@@ -29,5 +29,9 @@ impl Plugin for DenyServiceExternalIps {
 }
 
 fn external_ips(request: &Attributes<'_>, service: &Value) -> Result<Vec<String>, ApiError> {
-    Ok(request.decode::<Service>(service)?.spec.and_then(|it| it.external_ips).unwrap_or_default())
+    Ok(request
+        .decode::<Service>(service)?
+        .spec
+        .and_then(|spec| spec.external_ips)
+        .unwrap_or_default())
 }

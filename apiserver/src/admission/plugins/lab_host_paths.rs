@@ -13,7 +13,8 @@ use crate::error::ApiError;
 use crate::request::user::CONTROLLER_MANAGER;
 
 /// Trees that each node of a lab has for itself, as it has the directory `/var/log`.
-const OF_NODE: [&str; 3] = ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
+const PER_NODE_DIRECTORIES: [&str; 3] =
+    ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
 
 pub(crate) struct LabHostPaths;
 
@@ -23,8 +24,10 @@ impl Plugin for LabHostPaths {
             return Ok(());
         }
         let paths = |object| host_paths(&request.info.api_group, &request.info.resource, object);
-        let known = request.old.map(paths).unwrap_or_default();
-        for (source, path) in paths(object).into_iter().filter(|one| !known.contains(one)) {
+        let old_paths = request.old.map(paths).unwrap_or_default();
+        for (source, path) in
+            paths(object).into_iter().filter(|host_path| !old_paths.contains(host_path))
+        {
             request.recorder.warn(format!(
                 "{source} {path:?} is on the real disk of the computer that runs this lab: all \
                  nodes share it, and changes outlast the lab; for scratch data use an emptyDir, \
@@ -45,12 +48,15 @@ fn host_paths<'a>(group: &str, resource: &str, object: &'a Value) -> Vec<(&'stat
         None => &[],
     };
     let paths = volumes.iter().filter_map(|volume| {
-        ["hostPath", "local"].into_iter().find_map(|it| Some((it, volume[it]["path"].as_str()?)))
+        ["hostPath", "local"]
+            .into_iter()
+            .find_map(|source| Some((source, volume[source]["path"].as_str()?)))
     });
-    let is_of_node = |path: &Path| {
-        path == Path::new("/var/log") || OF_NODE.iter().any(|own| path.starts_with(own))
+    let is_per_node = |path: &Path| {
+        path == Path::new("/var/log")
+            || PER_NODE_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
     };
-    paths.filter(|(_, path)| !is_of_node(Path::new(path))).collect()
+    paths.filter(|(_, path)| !is_per_node(Path::new(path))).collect()
 }
 
 #[cfg(test)]

@@ -13,14 +13,14 @@ use crate::admission::{Attributes, Operation, Plugin, containers_mut};
 use crate::error::ApiError;
 
 /// Lists on a pod the resources that were filled in, as upstream.
-const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+const DEFAULTS_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-const LISTS: [(&str, &str); 2] =
+const CONTAINER_LISTS: [(&str, &str); 2] =
     [("containers", "container"), ("initContainers", "init container")];
 
 /// Field of a container's resources, field of its defaults in a LimitRange, and
 /// name in the annotation.
-const SIDES: [(&str, &str, &str); 2] =
+const REQUEST_AND_LIMIT_FIELDS: [(&str, &str, &str); 2] =
     [("requests", "defaultRequest", "request"), ("limits", "default", "limit")];
 
 pub(crate) struct LimitRanger;
@@ -30,64 +30,68 @@ impl Plugin for LimitRanger {
         if !request.creates("", "pods") {
             return Ok(());
         }
-        let mut set = Vec::new();
+        let mut applied_defaults = Vec::new();
         for range in request.objects.list("", "limitranges", &request.info.namespace) {
             for limit in
                 items(&range["spec"]["limits"]).iter().filter(|limit| limit["type"] == "Container")
             {
-                for (list, what) in LISTS {
+                for (list, container_type) in CONTAINER_LISTS {
                     for container in containers_mut(pod, list) {
-                        for (side, defaults, word) in SIDES {
-                            let filled = fill(container, side, &limit[defaults]);
+                        for (field, defaults_field, word) in REQUEST_AND_LIMIT_FIELDS {
+                            let filled =
+                                fill_in_default_resources(container, field, &limit[defaults_field]);
                             if !filled.is_empty() {
                                 let name = text(&container["name"]);
                                 let filled = filled.join(", ");
-                                set.push(format!("{filled} {word} for {what} {name}"));
+                                applied_defaults
+                                    .push(format!("{filled} {word} for {container_type} {name}"));
                             }
                         }
                     }
                 }
             }
         }
-        if !set.is_empty() {
-            let note = format!("LimitRanger plugin set: {}", set.join("; "));
-            pod.put(&["metadata", "annotations", ANNOTATION], note);
+        if !applied_defaults.is_empty() {
+            let note = format!("LimitRanger plugin set: {}", applied_defaults.join("; "));
+            pod.put(&["metadata", "annotations", DEFAULTS_ANNOTATION], note);
         }
         Ok(())
     }
 
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        let claim = request.is("", "persistentvolumeclaims") && request.is_write();
-        let resize = request.operation == Operation::Update && request.is("", "pods/resize");
-        if !claim && !resize && !request.creates("", "pods") {
+        let is_claim = request.is_for("", "persistentvolumeclaims") && request.is_write();
+        let is_resize = request.operation == Operation::Update && request.is_for("", "pods/resize");
+        if !is_claim && !is_resize && !request.creates("", "pods") {
             return Ok(());
         }
         // A claim that is older than the range must be able to lose its finalizers.
         if request.old.is_some_and(meta::is_deleting) {
             return Ok(());
         }
-        let mut broken = Vec::new();
+        let mut messages = Vec::new();
         for range in request.objects.list("", "limitranges", &request.info.namespace) {
             for limit in items(&range["spec"]["limits"]) {
-                match (limit["type"].as_str(), claim) {
+                match (limit["type"].as_str(), is_claim) {
                     (Some("Container"), false) => {
                         let lists = ["containers", "initContainers"];
                         for container in lists.iter().flat_map(|list| items(&object["spec"][*list]))
                         {
-                            broken.extend(violations(limit, &container["resources"]));
+                            messages.extend(limit_violations(limit, &container["resources"]));
                         }
                     }
-                    (Some("Pod"), false) => broken.extend(violations(limit, &pod_sum(object))),
+                    (Some("Pod"), false) => {
+                        messages.extend(limit_violations(limit, &total_pod_resources(object)))
+                    }
                     (Some("PersistentVolumeClaim"), true) => {
-                        broken.extend(violations(limit, &object["spec"]["resources"]));
+                        messages.extend(limit_violations(limit, &object["spec"]["resources"]));
                     }
                     _ => {}
                 }
             }
         }
-        match broken.as_slice() {
+        match messages.as_slice() {
             [] => Ok(()),
-            [one] => Err(request.forbidden(one)),
+            [violation] => Err(request.forbidden(violation)),
             many => Err(request.forbidden(format!("[{}]", many.join(", ")))),
         }
     }
@@ -95,20 +99,20 @@ impl Plugin for LimitRanger {
 
 /// Fills in defaults for resources that a container does not set. Returns the
 /// names of these resources.
-fn fill(container: &mut Value, side: &str, defaults: &Value) -> Vec<String> {
+fn fill_in_default_resources(container: &mut Value, field: &str, defaults: &Value) -> Vec<String> {
     let Some(defaults) = defaults.as_object().filter(|defaults| !defaults.is_empty()) else {
         return Vec::new();
     };
-    if container["resources"][side].is_null() {
-        container.put(&["resources", side], json!({}));
+    if container["resources"][field].is_null() {
+        container.put(&["resources", field], json!({}));
     }
-    let Some(own) = container.place(&["resources", side]).as_object_mut() else {
+    let Some(container_amounts) = container.place(&["resources", field]).as_object_mut() else {
         return Vec::new();
     };
     let mut filled = Vec::new();
     for (resource, value) in defaults {
-        if !own.contains_key(resource) {
-            own.insert(resource.clone(), value.clone());
+        if !container_amounts.contains_key(resource) {
+            container_amounts.insert(resource.clone(), value.clone());
             filled.push(resource.clone());
         }
     }
@@ -117,12 +121,12 @@ fn fill(container: &mut Value, side: &str, defaults: &Value) -> Vec<String> {
 }
 
 /// Requests and limits of a pod as a whole.
-fn pod_sum(pod: &Value) -> Value {
-    let side = |side: &str| quota::render(&quota::amounts(pod, side, false));
-    json!({ "requests": side("requests"), "limits": side("limits") })
+fn total_pod_resources(pod: &Value) -> Value {
+    let total = |field: &str| quota::render(&quota::amounts(pod, field, false));
+    json!({ "requests": total("requests"), "limits": total("limits") })
 }
 
-fn amounts(resources: &Value) -> impl Iterator<Item = (String, Quantity)> {
+fn parse_quantities(resources: &Value) -> impl Iterator<Item = (String, Quantity)> {
     resources
         .as_object()
         .into_iter()
@@ -130,48 +134,50 @@ fn amounts(resources: &Value) -> impl Iterator<Item = (String, Quantity)> {
         .filter_map(|(resource, value)| Some((resource.clone(), value.as_str()?.parse().ok()?)))
 }
 
-fn violations(limit: &Value, resources: &Value) -> Vec<String> {
+fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
     let kind = text(&limit["type"]);
     // A claim has only requests, no limits.
-    let claim = kind == "PersistentVolumeClaim";
-    let amount = |side: &str, resource: &str| -> Option<Quantity> {
-        resources[side][resource].as_str()?.parse().ok()
+    let is_claim = kind == "PersistentVolumeClaim";
+    let amount = |field: &str, resource: &str| -> Option<Quantity> {
+        resources[field][resource].as_str()?.parse().ok()
     };
-    let mut broken = Vec::new();
-    for (resource, min) in amounts(&limit["min"]) {
+    let mut violations = Vec::new();
+    for (resource, min) in parse_quantities(&limit["min"]) {
         let request = amount("requests", &resource);
         let cap = amount("limits", &resource);
         let bound = format!("minimum {resource} {USAGE_PER} {kind} is {min}");
         match (request, cap) {
-            (None, _) => broken.push(format!("{bound}.  No request is specified")),
+            (None, _) => violations.push(format!("{bound}.  No request is specified")),
             (Some(request), _) if request < min => {
-                broken.push(format!("{bound}, but request is {request}"));
+                violations.push(format!("{bound}, but request is {request}"));
             }
-            (_, Some(cap)) if !claim && cap < min => {
-                broken.push(format!("{bound}, but limit is {cap}"))
+            (_, Some(cap)) if !is_claim && cap < min => {
+                violations.push(format!("{bound}, but limit is {cap}"))
             }
             _ => {}
         }
     }
-    for (resource, max) in amounts(&limit["max"]) {
+    for (resource, max) in parse_quantities(&limit["max"]) {
         let request = amount("requests", &resource);
         let cap = amount("limits", &resource);
         let bound = format!("maximum {resource} {USAGE_PER} {kind} is {max}");
         match (request, cap) {
-            (None, _) if claim => broken.push(format!("{bound}.  No request is specified")),
-            (_, None) if !claim => broken.push(format!("{bound}.  No limit is specified")),
-            (_, Some(cap)) if !claim && cap > max => {
-                broken.push(format!("{bound}, but limit is {cap}"));
+            (None, _) if is_claim => violations.push(format!("{bound}.  No request is specified")),
+            (_, None) if !is_claim => violations.push(format!("{bound}.  No limit is specified")),
+            (_, Some(cap)) if !is_claim && cap > max => {
+                violations.push(format!("{bound}, but limit is {cap}"));
             }
             (Some(request), _) if request > max => {
-                broken.push(format!("{bound}, but request is {request}"));
+                violations.push(format!("{bound}, but request is {request}"));
             }
             _ => {}
         }
     }
-    for (resource, ratio) in amounts(&limit["maxLimitRequestRatio"]).filter(|_| !claim) {
+    for (resource, ratio) in parse_quantities(&limit["maxLimitRequestRatio"]).filter(|_| !is_claim)
+    {
         // Whole numbers, because 2.1 / 0.7 is more than 3 in floating point.
-        let millis = |side| amount(side, &resource).map_or(0, |it| i128::from(it.millis()));
+        let millis =
+            |field| amount(field, &resource).map_or(0, |quantity| i128::from(quantity.millis()));
         let why = match (millis("requests"), millis("limits")) {
             (0, _) => "no request is specified or request is 0".to_owned(),
             (_, 0) => "no limit is specified or limit is 0".to_owned(),
@@ -179,9 +185,9 @@ fn violations(limit: &Value, resources: &Value) -> Vec<String> {
             (request, cap) => format!("provided ratio is {:.6}", cap as f64 / request as f64),
         };
         let bound = format!("{resource} max limit to request {RATIO_PER} {kind} is {ratio}");
-        broken.push(format!("{bound}, but {why}"));
+        violations.push(format!("{bound}, but {why}"));
     }
-    broken
+    violations
 }
 
 #[cfg(test)]
@@ -215,7 +221,7 @@ mod tests {
             ),
         ];
         for (resources, expected) in cases {
-            assert_eq!(violations(&limit, &resources), expected);
+            assert_eq!(limit_violations(&limit, &resources), expected);
         }
     }
 
@@ -224,14 +230,18 @@ mod tests {
         let limit = json!({ "type": "Container", "maxLimitRequestRatio": { "cpu": "3" } });
         for (cap, broken) in [("2100m", 0), ("2101m", 1), ("0", 1)] {
             let resources = json!({ "requests": { "cpu": "700m" }, "limits": { "cpu": cap } });
-            assert_eq!(violations(&limit, &resources).len(), broken, "{cap}");
+            assert_eq!(limit_violations(&limit, &resources).len(), broken, "{cap}");
         }
     }
 
     #[test]
     fn defaults_fill_gaps_only() {
         let mut container = json!({ "resources": { "limits": { "cpu": "2" } } });
-        let filled = fill(&mut container, "limits", &json!({ "cpu": "1", "memory": "1Gi" }));
+        let filled = fill_in_default_resources(
+            &mut container,
+            "limits",
+            &json!({ "cpu": "1", "memory": "1Gi" }),
+        );
         assert_eq!(filled, ["memory"]);
         assert_eq!(container["resources"]["limits"], json!({ "cpu": "2", "memory": "1Gi" }));
     }
@@ -240,6 +250,6 @@ mod tests {
     fn init_containers_do_not_add_up() {
         let with = |cpu: &str| json!({ "resources": { "requests": { "cpu": cpu } } });
         let pod = json!({ "spec": { "containers": [with("100m"), with("200m")], "initContainers": [with("250m")] } });
-        assert_eq!(pod_sum(&pod)["requests"]["cpu"], "300m");
+        assert_eq!(total_pod_resources(&pod)["requests"]["cpu"], "300m");
     }
 }

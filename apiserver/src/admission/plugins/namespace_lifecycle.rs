@@ -10,27 +10,29 @@ use crate::admission::{Attributes, Operation, Plugin};
 use crate::error::{ApiError, Cause};
 
 /// Namespaces that cannot be deleted.
-const PROTECTED: [&str; 3] = ["default", "kube-system", "kube-public"];
+const PROTECTED_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
 
 pub(crate) struct NamespaceLifecycle;
 
 impl Plugin for NamespaceLifecycle {
     fn mutate(&self, request: &Attributes<'_>, _: &mut Value) -> Result<(), ApiError> {
         let namespace = request.info.namespace.as_str();
-        let is_namespace = request.is("", "namespaces");
+        let is_namespace = request.is_for("", "namespaces");
         if request.operation != Operation::Create || namespace.is_empty() || is_namespace {
             return Ok(());
         }
         match request.objects.get_shared("", "namespaces", "", namespace) {
             None => Err(ApiError::not_found("", "namespaces", namespace)),
-            Some(found) if is_terminating(&found) => Err(terminating(request, namespace)),
+            Some(stored) if is_terminating(&stored) => {
+                Err(terminating_namespace_error(request, namespace))
+            }
             Some(_) => Ok(()),
         }
     }
 
     fn validate(&self, request: &Attributes<'_>, _: &Value) -> Result<(), ApiError> {
-        let deletes = request.operation == Operation::Delete && request.is("", "namespaces");
-        if deletes && PROTECTED.contains(&request.info.name.as_str()) {
+        let deletes = request.operation == Operation::Delete && request.is_for("", "namespaces");
+        if deletes && PROTECTED_NAMESPACES.contains(&request.info.name.as_str()) {
             return Err(request.forbidden("this namespace may not be deleted"));
         }
         Ok(())
@@ -39,16 +41,16 @@ impl Plugin for NamespaceLifecycle {
 
 /// The condition of a creation on its namespace at `key`. The namespace's deletion may have
 /// begun since admission, and its controller would miss an object that comes after its list.
-pub(crate) fn still_active(
+pub(crate) fn active_namespace_condition(
     state: &Snapshot,
     request: &Attributes<'_>,
     key: &Key,
 ) -> Result<Compare, ApiError> {
     let Some(entry) = state.get(key) else { return Ok(Compare::Present(key.clone())) };
     let damaged = || ApiError::internal("a stored object is damaged");
-    let namespace = request.objects.share(&entry).ok_or_else(damaged)?;
+    let namespace = request.objects.parse_cached(&entry).ok_or_else(damaged)?;
     if is_terminating(&namespace) {
-        return Err(terminating(request, &request.info.namespace));
+        return Err(terminating_namespace_error(request, &request.info.namespace));
     }
     Ok(Compare::Unchanged(key.clone(), entry.modified))
 }
@@ -58,7 +60,7 @@ fn is_terminating(namespace: &Value) -> bool {
         || namespace["status"]["phase"] == "Terminating"
 }
 
-fn terminating(request: &Attributes<'_>, namespace: &str) -> ApiError {
+fn terminating_namespace_error(request: &Attributes<'_>, namespace: &str) -> ApiError {
     let mut error = request.forbidden(format!(
         "unable to create new content in namespace {namespace} because it is being terminated"
     ));

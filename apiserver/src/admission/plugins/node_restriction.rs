@@ -18,19 +18,23 @@ use crate::admission::{Attributes, Operation, Plugin};
 use crate::authz::node::{node_name, node_of, refers_to_objects};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
-use crate::stored::node_ranges::cidrs;
+use crate::stored::node_ranges::pod_cidrs;
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const POD_CIDR_FIELDS: [&str; 2] = ["podCIDR", "podCIDRs"];
-const LEASES: &str = "kube-node-lease";
+const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 pub(crate) struct NodeRestriction;
 
 impl Plugin for NodeRestriction {
     fn mutate(&self, request: &Attributes<'_>, object: &mut Value) -> Result<(), ApiError> {
         match node_name(request.user) {
-            Some(node) if request.creates("", "pods") => own_mirror_pod(request, node, object)?,
-            Some(_) if request.creates("", "nodes") => prefer_pod_cidrs(request, object),
+            Some(node) if request.creates("", "pods") => {
+                set_mirror_pod_owner(request, node, object)?
+            }
+            Some(_) if request.creates("", "nodes") => {
+                turn_pod_cidrs_into_preference(request, object)
+            }
             _ => {}
         }
         Ok(())
@@ -41,17 +45,21 @@ impl Plugin for NodeRestriction {
         match (request.info.api_group.as_str(), request.info.resource.as_str()) {
             ("", "pods") => check_pod(request, node, object),
             ("", "nodes") => check_node(request, node, object),
-            ("", "persistentvolumeclaims") => check_claim(request, node, object),
+            ("", "persistentvolumeclaims") => check_claim_update(request, node, object),
             ("", "serviceaccounts") if request.info.subresource == "token" => {
-                check_token(request, node, object)
+                check_token_request(request, node, object)
             }
-            ("coordination.k8s.io", "leases") => request
-                .ensure(request.info.namespace == LEASES && request.info.name == node, || {
+            ("coordination.k8s.io", "leases") => {
+                let is_own_lease =
+                    request.info.namespace == NODE_LEASE_NAMESPACE && request.info.name == node;
+                request.forbid_unless(is_own_lease, || {
                     "can only access node lease with the same name as the requesting node".into()
+                })
+            }
+            ("storage.k8s.io", "csinodes") => request
+                .forbid_unless(request.info.name == node, || {
+                    "can only access CSINode with the same name as the requesting node".into()
                 }),
-            ("storage.k8s.io", "csinodes") => request.ensure(request.info.name == node, || {
-                "can only access CSINode with the same name as the requesting node".into()
-            }),
             _ => Ok(()),
         }
     }
@@ -59,22 +67,30 @@ impl Plugin for NodeRestriction {
 
 /// Refuses a node's change of another node's pod before a patch is applied to it. The errors of
 /// a patch and of validation quote the stored object.
-pub(crate) fn check_target(user: &UserInfo, name: &str, pod: &Value) -> Result<(), ApiError> {
+pub(crate) fn check_pod_belongs_to_node(
+    user: &UserInfo,
+    name: &str,
+    pod: &Value,
+) -> Result<(), ApiError> {
     let Some(node) = node_name(user) else { return Ok(()) };
     if node_of(pod) == Some(node) {
         return Ok(());
     }
-    Err(ApiError::forbidden("", "pods", name, &foreign_status(node)))
+    Err(ApiError::forbidden("", "pods", name, &other_nodes_pod_message(node)))
 }
 
-fn foreign_status(node: &str) -> String {
+fn other_nodes_pod_message(node: &str) -> String {
     format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself")
 }
 
 /// Gives a mirror pod its Node as the owner. A ReplicaSet would adopt one without an owner,
 /// and the node could so displace real pods until one of them is scheduled to it.
-fn own_mirror_pod(request: &Attributes<'_>, name: &str, pod: &mut Value) -> Result<(), ApiError> {
-    if request.metadata(pod)?.owner_references.unwrap_or_default().is_empty()
+fn set_mirror_pod_owner(
+    request: &Attributes<'_>,
+    name: &str,
+    pod: &mut Value,
+) -> Result<(), ApiError> {
+    if request.decode_metadata(pod)?.owner_references.unwrap_or_default().is_empty()
         && let Some(node) = request.objects.get("", "nodes", "", name)
     {
         let owners = json!([{
@@ -88,40 +104,41 @@ fn own_mirror_pod(request: &Attributes<'_>, name: &str, pod: &mut Value) -> Resu
 
 /// Turns the ranges that a registering node names into a preference, because all nodes route
 /// them to it. A refusal would lock out the agents of the second release, which name theirs.
-fn prefer_pod_cidrs(request: &Attributes<'_>, node: &mut Value) {
-    let named = Vec::from_iter(cidrs(node).iter().map(ToString::to_string)).join(",");
+fn turn_pod_cidrs_into_preference(request: &Attributes<'_>, node: &mut Value) {
+    let requested = Vec::from_iter(pod_cidrs(node).iter().map(ToString::to_string)).join(",");
     if let Some(spec) = node.get_mut("spec").and_then(Value::as_object_mut) {
         spec.retain(|field, _| !POD_CIDR_FIELDS.contains(&field.as_str()));
     }
-    if !named.is_empty() {
+    if !requested.is_empty() {
         request.recorder.warn(format!(
-            "spec.podCIDR: the node gets {named} only if that is a free part of the cluster CIDR"
+            "spec.podCIDR: the node gets {requested} only if that is a free part of the cluster CIDR"
         ));
-        node.put(&["metadata", "annotations", PREFERRED_POD_CIDRS], named);
+        node.put(&["metadata", "annotations", PREFERRED_POD_CIDRS], requested);
     }
 }
 
 fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
-    let own_pod = |pod: &Value| node_of(pod) == Some(node);
+    let is_own_pod = |pod: &Value| node_of(pod) == Some(node);
     match (request.operation, request.info.subresource.as_str()) {
         (Operation::Create, "") => check_mirror_pod(request, object, node),
         (Operation::Create, "eviction") => {
             let namespace = &request.info.namespace;
             let name = &request.info.name;
             let stored = request.objects.get("", "pods", namespace, name);
-            request.ensure(stored.as_ref().is_some_and(own_pod), || {
+            request.forbid_unless(stored.as_ref().is_some_and(is_own_pod), || {
                 format!("node {node:?} can only evict pods with spec.nodeName set to itself")
             })
         }
         (Operation::Update, "status") => {
             let old = request.old_or_null();
-            request.ensure(own_pod(old), || foreign_status(node))?;
-            request
-                .ensure(request.metadata(old)?.labels == request.metadata(object)?.labels, || {
-                    format!("node {node:?} cannot update labels through pod status")
-                })
+            request.forbid_unless(is_own_pod(old), || other_nodes_pod_message(node))?;
+            let old_labels = request.decode_metadata(old)?.labels;
+            let new_labels = request.decode_metadata(object)?.labels;
+            request.forbid_unless(old_labels == new_labels, || {
+                format!("node {node:?} cannot update labels through pod status")
+            })
         }
-        (Operation::Delete, "") => request.ensure(own_pod(object), || {
+        (Operation::Delete, "") => request.forbid_unless(is_own_pod(object), || {
             format!("node {node:?} can only delete pods with spec.nodeName set to itself")
         }),
         (operation, subresource) => {
@@ -134,25 +151,27 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
 fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Result<(), ApiError> {
     let Pod { metadata, spec, .. } = request.decode(object)?;
     let spec = spec.unwrap_or_default();
-    let is_mirror =
-        metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CONFIG_MIRROR));
-    request.ensure(is_mirror, || {
+    let is_mirror = metadata
+        .annotations
+        .as_ref()
+        .is_some_and(|annotations| annotations.contains_key(CONFIG_MIRROR));
+    request.forbid_unless(is_mirror, || {
         format!(
             "pod does not have {CONFIG_MIRROR:?} annotation, node {node:?} can only create mirror pods"
         )
     })?;
-    request.ensure(spec.node_name.as_deref() == Some(node), || {
+    request.forbid_unless(spec.node_name.as_deref() == Some(node), || {
         format!("node {node:?} can only create pods with spec.nodeName set to itself")
     })?;
     // Controllers know their pods by the uid alone.
-    let own = request.objects.get("", "nodes", "", node);
+    let stored_node = request.objects.get("", "nodes", "", node);
     let owners = metadata.owner_references.as_deref().unwrap_or_default();
     for owner in owners {
         let is_itself = owner.api_version == "v1"
             && owner.kind == "Node"
             && owner.name == node
-            && own.as_ref().is_some_and(|own| owner.uid == meta::uid(own));
-        request.ensure(
+            && stored_node.as_ref().is_some_and(|stored| owner.uid == meta::uid(stored));
+        request.forbid_unless(
             is_itself && owner.controller == Some(true) && owner.block_owner_deletion != Some(true),
             || format!("node {node:?} can only create pods with an owner reference set to itself"),
         )?;
@@ -162,73 +181,83 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
             && label(&metadata, gateway::POD_LABEL) == Some(name)
     };
     // The gateway's pods send their admin token to each other.
-    request.ensure(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
+    request.forbid_unless(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
         format!("node {node:?} can not create pods with the gateway's label")
     })?;
     // The oldest of the mesh's pods writes the statuses, and they share rate limits.
-    request.ensure(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
+    request.forbid_unless(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
         format!("node {node:?} can not create pods with the mesh's label")
     })?;
-    let projects = spec.volumes.iter().flatten().any(|volume| volume.projected.is_some());
-    request.ensure(!projects && !refers_to_objects(object), || {
+    let has_projected_volume =
+        spec.volumes.iter().flatten().any(|volume| volume.projected.is_some());
+    request.forbid_unless(!has_projected_volume && !refers_to_objects(object), || {
         format!("node {node:?} can not create pods that reference API objects")
     })?;
-    request.ensure(!owners.is_empty(), || {
+    request.forbid_unless(!owners.is_empty(), || {
         format!("node {node:?} must register before it creates mirror pods, which its Node owns")
     })
 }
 
 fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
     let name = &request.info.name;
-    request
-        .ensure(name == node, || format!("node {node:?} is not allowed to modify node {name:?}"))?;
-    let old = request.metadata(request.old_or_null())?;
-    let new = request.metadata(object)?;
+    request.forbid_unless(name == node, || {
+        format!("node {node:?} is not allowed to modify node {name:?}")
+    })?;
+    let old = request.decode_metadata(request.old_or_null())?;
+    let new = request.decode_metadata(object)?;
     match request.operation {
         Operation::Create => {}
         Operation::Update => {
             check_node_spec(request, node, object)?;
-            request.ensure(old.owner_references == new.owner_references, || {
+            request.forbid_unless(old.owner_references == new.owner_references, || {
                 format!("node {node:?} is not allowed to modify ownerReferences")
             })?;
         }
         operation => return Err(request.forbidden(format!("unexpected operation {operation:?}"))),
     }
     let mut forbidden = changed_labels(&old, &new);
-    forbidden.retain(|key| !may_label_itself(key) || attracts_pods(request, key, label(&new, key)));
-    request.ensure(forbidden.is_empty(), || {
+    forbidden.retain(|key| {
+        !node_may_set_label(key) || label_change_attracts_pods(request, key, label(&new, key))
+    });
+    request.forbid_unless(forbidden.is_empty(), || {
         format!("is not allowed to modify labels: {}", forbidden.join(", "))
     })
 }
 
 fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
-    let old: NodeSpec = request.spec(request.old_or_null())?;
-    let new: NodeSpec = request.spec(object)?;
-    request.ensure(old.taints.iter().flatten().eq(new.taints.iter().flatten()), || {
+    let old: NodeSpec = request.decode_spec(request.old_or_null())?;
+    let new: NodeSpec = request.decode_spec(object)?;
+    request.forbid_unless(old.taints.iter().flatten().eq(new.taints.iter().flatten()), || {
         format!("node {node:?} is not allowed to modify taints")
     })?;
     // Validation keeps a range that is set.
-    let has_range = |spec: &NodeSpec| spec.pod_cidr.as_ref().is_some_and(|it| !it.is_empty());
-    request.ensure(has_range(&old) || !has_range(&new), || {
+    let has_pod_cidr =
+        |spec: &NodeSpec| spec.pod_cidr.as_ref().is_some_and(|cidr| !cidr.is_empty());
+    request.forbid_unless(has_pod_cidr(&old) || !has_pod_cidr(&new), || {
         format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
     })?;
-    request.ensure(new.unschedulable == Some(true) || old.unschedulable != Some(true), || {
-        format!("node {node:?} is not allowed to uncordon itself")
-    })
+    request
+        .forbid_unless(new.unschedulable == Some(true) || old.unschedulable != Some(true), || {
+            format!("node {node:?} is not allowed to uncordon itself")
+        })
 }
 
 /// Whether a label's new value brings the node pods, and so Secrets, that were kept off it.
-fn attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> bool {
+fn label_change_attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> bool {
     match label {
         gateway::NODE_LABEL => request.old.is_some() && value != Some("false"),
         HOLLOW => value.is_none(),
-        // Local volumes name their node by it, also a node that is deleted or has yet to join.
-        HOSTNAME => value.filter(|name| *name != request.info.name).is_some_and(|name| {
-            let has_it = |node: &Value| {
-                meta::name(node) == name || meta::label(node, HOSTNAME) == Some(name)
+        // A local volume identifies its node by the hostname label, even if that node was deleted
+        // or has not joined yet.
+        HOSTNAME_LABEL => {
+            let Some(hostname) = value.filter(|hostname| *hostname != request.info.name) else {
+                return false;
             };
-            request.old.is_some() || request.objects.list("", "nodes", "").iter().any(has_it)
-        }),
+            let has_hostname = |node: &Value| {
+                meta::name(node) == hostname || meta::label(node, HOSTNAME_LABEL) == Some(hostname)
+            };
+            request.old.is_some() || request.objects.list("", "nodes", "").iter().any(has_hostname)
+        }
         _ => false,
     }
 }
@@ -243,19 +272,19 @@ fn changed_labels<'a>(old: &'a ObjectMeta, new: &'a ObjectMeta) -> Vec<&'a str> 
 
 /// Whether a node may set this label itself. Labels in Kubernetes' domains influence
 /// scheduling, so a node can only set those that describe the machine, and no role.
-fn may_label_itself(label: &str) -> bool {
+fn node_may_set_label(label: &str) -> bool {
     let Some((prefix, _)) = label.split_once('/') else { return true };
     let is_under = |domain: &str| prefix == domain || prefix.ends_with(&format!(".{domain}"));
     if is_under("node-restriction.kubernetes.io") {
         return false;
     }
-    let kubernetes = is_under("kubernetes.io") || is_under("k8s.io");
-    let open = is_under("kubelet.kubernetes.io") || is_under("node.kubernetes.io");
-    !kubernetes
-        || open
+    let is_kubernetes_domain = is_under("kubernetes.io") || is_under("k8s.io");
+    let is_open_to_nodes = is_under("kubelet.kubernetes.io") || is_under("node.kubernetes.io");
+    !is_kubernetes_domain
+        || is_open_to_nodes
         || matches!(
             label,
-            HOSTNAME
+            HOSTNAME_LABEL
                 | "kubernetes.io/arch"
                 | "kubernetes.io/os"
                 | "beta.kubernetes.io/arch"
@@ -269,53 +298,65 @@ fn may_label_itself(label: &str) -> bool {
 }
 
 /// Allows a node only to report the expansion of a claim's volume.
-fn check_claim(request: &Attributes<'_>, node: &str, claim: &Value) -> Result<(), ApiError> {
+fn check_claim_update(request: &Attributes<'_>, node: &str, claim: &Value) -> Result<(), ApiError> {
     // The parts that must stay. The status subresource keeps the spec.
-    let rest = |claim: &Value| -> Result<_, ApiError> {
+    let protected_parts = |claim: &Value| -> Result<_, ApiError> {
         let PersistentVolumeClaim { mut metadata, status, .. } = request.decode(claim)?;
-        (metadata.resource_version, metadata.managed_fields) = (None, None);
+        metadata.resource_version = None;
+        metadata.managed_fields = None;
         let mut status = status.unwrap_or_default();
-        (status.capacity, status.conditions) = (None, None);
-        (status.allocated_resources, status.allocated_resource_statuses) = (None, None);
+        status.capacity = None;
+        status.conditions = None;
+        status.allocated_resources = None;
+        status.allocated_resource_statuses = None;
         Ok((metadata, status))
     };
     let is_status = request.info.subresource == "status" && request.old.is_some();
-    request.ensure(is_status && rest(request.old_or_null())? == rest(claim)?, || {
-        format!(
-            "node {node:?} can only update these fields of a claim's status: \
+    request.forbid_unless(
+        is_status && protected_parts(request.old_or_null())? == protected_parts(claim)?,
+        || {
+            format!(
+                "node {node:?} can only update these fields of a claim's status: \
              capacity, conditions, allocatedResources, allocatedResourceStatuses"
-        )
-    })
+            )
+        },
+    )
 }
 
 /// Allows a node only tokens for its own pods' ServiceAccounts, bound to the pod.
-fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(), ApiError> {
-    let TokenRequestSpec { audiences, bound_object_ref, .. } = request.spec(review)?;
+fn check_token_request(
+    request: &Attributes<'_>,
+    node: &str,
+    token_request: &Value,
+) -> Result<(), ApiError> {
+    let TokenRequestSpec { audiences, bound_object_ref, .. } =
+        request.decode_spec(token_request)?;
     let bound = bound_object_ref.unwrap_or_default();
     let is_bound = bound.kind.as_deref() == Some("Pod")
         && bound.api_version.as_deref() == Some("v1")
         && bound.uid.as_ref().is_some_and(|uid| !uid.is_empty());
-    request.ensure(is_bound, || {
+    request.forbid_unless(is_bound, || {
         format!("node {node:?} can only request tokens bound to a pod, by its uid")
     })?;
     let namespace = &request.info.namespace;
     let account = &request.info.name;
     let name = bound.name.unwrap_or_default();
-    let pod: Pod = request.stored("", "pods", namespace, &name)?.unwrap_or_default();
+    let pod: Pod = request.decode_stored_object("", "pods", namespace, &name)?.unwrap_or_default();
     let spec = pod.spec.unwrap_or_default();
-    let fits = pod.metadata.uid == bound.uid
+    let is_own_pod = pod.metadata.uid == bound.uid
         && spec.node_name.as_deref() == Some(node)
         && spec.service_account_name.as_ref() == Some(account);
-    request.ensure(fits, || {
+    request.forbid_unless(is_own_pod, || {
         format!("node {node:?} requested token bound to a pod that is not its own")
     })?;
     let volumes = spec.volumes.unwrap_or_default();
     // Without an audience the token is for the API server.
-    for audience in if audiences.is_empty() { vec![String::new()] } else { audiences } {
+    let audiences = if audiences.is_empty() { vec![String::new()] } else { audiences };
+    for audience in audiences {
         let verb = "request-serviceaccounts-token-audience";
-        request.ensure(
-            names_audience(request, &name, &volumes, &audience)?
-                || request.may(verb, "", &audience, namespace, account),
+        request.forbid_unless(
+            volumes_need_audience(request, &name, &volumes, &audience)?
+                || request.user_has_permission(verb, "", &audience, namespace, account),
             || format!("audience {audience:?} not found in pod spec volume"),
         )?;
     }
@@ -323,21 +364,23 @@ fn check_token(request: &Attributes<'_>, node: &str, review: &Value) -> Result<(
 }
 
 /// Whether a volume of the pod projects a token for this audience, or its driver asks for one.
-fn names_audience(
+fn volumes_need_audience(
     request: &Attributes<'_>,
     pod: &str,
     volumes: &[Volume],
     audience: &str,
 ) -> Result<bool, ApiError> {
     for volume in volumes {
-        let sources = volume.projected.iter().flat_map(|it| it.sources.iter().flatten());
+        let sources =
+            volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
         let mut tokens = sources.filter_map(|source| source.service_account_token.as_ref());
         if tokens.any(|token| token.audience.as_deref().unwrap_or_default() == audience) {
             return Ok(true);
         }
-        let Some(name) = csi_driver(request, pod, volume)? else { continue };
-        let driver: CSIDriver =
-            request.stored("storage.k8s.io", "csidrivers", "", &name)?.unwrap_or_default();
+        let Some(name) = csi_driver_name(request, pod, volume)? else { continue };
+        let driver: CSIDriver = request
+            .decode_stored_object("storage.k8s.io", "csidrivers", "", &name)?
+            .unwrap_or_default();
         if driver.spec.token_requests.iter().flatten().any(|token| token.audience == audience) {
             return Ok(true);
         }
@@ -346,7 +389,7 @@ fn names_audience(
 }
 
 /// The name of the CSI driver of a pod's volume, inline or behind a claim.
-fn csi_driver(
+fn csi_driver_name(
     request: &Attributes<'_>,
     pod: &str,
     volume: &Volume,
@@ -354,9 +397,14 @@ fn csi_driver(
     let Some(claim) = claim_name(pod, volume) else {
         return Ok(volume.csi.as_ref().map(|csi| csi.driver.clone()));
     };
-    let claim: Option<PersistentVolumeClaim> =
-        request.stored("", "persistentvolumeclaims", &request.info.namespace, &claim)?;
+    let claim: Option<PersistentVolumeClaim> = request.decode_stored_object(
+        "",
+        "persistentvolumeclaims",
+        &request.info.namespace,
+        &claim,
+    )?;
     let Some(name) = claim.and_then(|claim| claim.spec?.volume_name) else { return Ok(None) };
-    let volume: Option<PersistentVolume> = request.stored("", "persistentvolumes", "", &name)?;
+    let volume: Option<PersistentVolume> =
+        request.decode_stored_object("", "persistentvolumes", "", &name)?;
     Ok(volume.and_then(|volume| Some(volume.spec?.csi?.driver)))
 }

@@ -15,14 +15,14 @@ impl Plugin for PemFields {
         if !request.is_write() {
             return Ok(());
         }
-        if request.is("", "secrets")
+        if request.is_for("", "secrets")
             && object["type"] == "kubernetes.io/tls"
-            && let Some(warning) = key_pair_fault(&object["data"])
+            && let Some(warning) = tls_key_pair_problem(&object["data"])
         {
             request.recorder.warn(warning);
         }
-        if request.is("apiextensions.k8s.io", "customresourcedefinitions")
-            && request.old.is_some_and(|old| breaks_bundle(object, old))
+        if request.is_for("apiextensions.k8s.io", "customresourcedefinitions")
+            && request.old.is_some_and(|old| update_breaks_ca_bundle(object, old))
         {
             let field = "spec.conversion.webhookClientConfig.caBundle";
             let why = "unable to load root certificates: unable to parse bytes as PEM block";
@@ -33,30 +33,41 @@ impl Plugin for PemFields {
 }
 
 /// The reason that no server can use the data of a TLS Secret. It never quotes the data.
-fn key_pair_fault(data: &Value) -> Option<&'static str> {
-    Some(match read_identity(&bytes(&data["tls.crt"]), &bytes(&data["tls.key"])).err()? {
-        PemError::Certificate(_) => "tls: failed to find any PEM data in certificate input",
-        PemError::Key(_) => "tls: failed to find any PEM data in key input",
-        PemError::Unusable(rustls::Error::InconsistentKeys(_)) => {
-            "tls: private key does not match public key"
-        }
-        PemError::Unusable(rustls::Error::InvalidCertificate(_)) => "x509: malformed certificate",
-        // Other servers know more types of keys than ours.
-        PemError::Unusable(_) => return None,
-    })
+fn tls_key_pair_problem(data: &Value) -> Option<&'static str> {
+    Some(
+        match read_identity(
+            &decode_base64_or_empty(&data["tls.crt"]),
+            &decode_base64_or_empty(&data["tls.key"]),
+        )
+        .err()?
+        {
+            PemError::Certificate(_) => "tls: failed to find any PEM data in certificate input",
+            PemError::Key(_) => "tls: failed to find any PEM data in key input",
+            PemError::Unusable(rustls::Error::InconsistentKeys(_)) => {
+                "tls: private key does not match public key"
+            }
+            PemError::Unusable(rustls::Error::InvalidCertificate(_)) => {
+                "x509: malformed certificate"
+            }
+            // Other servers know more types of keys than ours.
+            PemError::Unusable(_) => return None,
+        },
+    )
 }
 
 /// Whether an update gives a working definition an unreadable `caBundle`. A new definition
 /// may have a placeholder that an injector replaces.
-fn breaks_bundle(new: &Value, old: &Value) -> bool {
-    let is_readable = |definition: &Value| {
-        let pem = bytes(&definition["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"]);
+fn update_breaks_ca_bundle(new: &Value, old: &Value) -> bool {
+    let is_readable = |crd: &Value| {
+        let pem = decode_base64_or_empty(
+            &crd["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"],
+        );
         pem.is_empty() || read_roots(&pem).is_ok_and(|roots| !roots.is_empty())
     };
     !is_readable(new) && is_readable(old) && conditions::holds(&old["status"], ESTABLISHED)
 }
 
-fn bytes(value: &Value) -> Vec<u8> {
+fn decode_base64_or_empty(value: &Value) -> Vec<u8> {
     skiff_json::base64(text(value)).unwrap_or_default()
 }
 
@@ -83,17 +94,17 @@ mod tests {
         for (leaf, key, expected) in cases {
             let [leaf, key] = [leaf, key].map(|pem| BASE64_STANDARD.encode(pem));
             let data = json!({"tls.crt": leaf, "tls.key": key});
-            assert_eq!(key_pair_fault(&data).unwrap_or_default(), expected);
+            assert_eq!(tls_key_pair_problem(&data).unwrap_or_default(), expected);
         }
     }
 
     #[test]
     fn a_placeholder_may_stay_but_not_return() {
-        let with = |bundle: &str| {
+        let crd_with_bundle = |bundle: &str| {
             json!({"spec": {"conversion": {"webhook": {"clientConfig": {"caBundle": bundle}}}},
                 "status": {"conditions": [{"type": ESTABLISHED, "status": "True"}]}})
         };
-        assert!(breaks_bundle(&with("Cg=="), &with("")));
-        assert!(!breaks_bundle(&with("Cg=="), &with("Cg==")));
+        assert!(update_breaks_ca_bundle(&crd_with_bundle("Cg=="), &crd_with_bundle("")));
+        assert!(!update_breaks_ca_bundle(&crd_with_bundle("Cg=="), &crd_with_bundle("Cg==")));
     }
 }

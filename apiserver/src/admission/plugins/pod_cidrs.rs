@@ -15,7 +15,7 @@ use skiff_api::untyped::items;
 use crate::admission::{Attributes, Plugin};
 use crate::error::{ApiError, invalid_field};
 use crate::request::user::CONTROLLER_MANAGER;
-use crate::stored::node_ranges::cidrs;
+use crate::stored::node_ranges::pod_cidrs;
 
 pub(crate) struct UniquePodCidrs;
 
@@ -25,20 +25,23 @@ impl Plugin for UniquePodCidrs {
     }
 
     fn validate(&self, request: &Attributes<'_>, node: &Value) -> Result<(), ApiError> {
-        if !request.is_write() || !request.is("", "nodes") {
+        if !request.is_write() || !request.is_for("", "nodes") {
             return Ok(());
         }
         let name = &request.info.name;
-        let before = request.old.map(cidrs).unwrap_or_default();
-        for new in cidrs(node).into_iter().filter(|cidr| !before.contains(cidr)) {
+        let old_cidrs = request.old.map(pod_cidrs).unwrap_or_default();
+        for new_cidr in pod_cidrs(node).into_iter().filter(|cidr| !old_cidrs.contains(cidr)) {
             let objects = request.objects;
-            let fault = match objects.node_ranges.overlapping(objects.store(), new, name)? {
-                Some(owner) => format!("overlaps that of node {owner}"),
-                None if hides_a_master(request, new) => "contains a master's address".to_owned(),
-                None => continue,
-            };
+            let fault =
+                match objects.node_ranges.find_overlapping_node(objects.store(), new_cidr, name)? {
+                    Some(owner) => format!("overlaps that of node {owner}"),
+                    None if contains_master_address(request, new_cidr) => {
+                        "contains a master's address".to_owned()
+                    }
+                    None => continue,
+                };
             let detail = format!("{fault}; leave it out to get a free one");
-            let error = invalid_field("spec.podCIDRs", new.to_string().into(), &detail);
+            let error = invalid_field("spec.podCIDRs", new_cidr.to_string().into(), &detail);
             return Err(ApiError::invalid("", "Node", name, vec![error]));
         }
         Ok(())
@@ -47,9 +50,10 @@ impl Plugin for UniquePodCidrs {
 
 /// Whether agents that route the range would lose the API, and so never learn of a correction.
 /// The controller is exempt: it would offer a refused part of the cluster CIDR again and again.
-fn hides_a_master(request: &Attributes<'_>, range: IpNet) -> bool {
+fn contains_master_address(request: &Attributes<'_>, range: IpNet) -> bool {
     let masters = request.objects.get("", "endpoints", "default", "kubernetes").unwrap_or_default();
     let addresses = items(&masters["subsets"][0]["addresses"]).iter();
-    let mut addresses = addresses.filter_map(|one| one["ip"].as_str()?.parse::<IpAddr>().ok());
+    let mut addresses =
+        addresses.filter_map(|address| address["ip"].as_str()?.parse::<IpAddr>().ok());
     request.user.name != CONTROLLER_MANAGER && addresses.any(|ip| range.contains(&ip))
 }

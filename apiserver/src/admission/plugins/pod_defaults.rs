@@ -4,12 +4,12 @@
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items};
 
-use crate::admission::{Attributes, Plugin, list_mut};
+use crate::admission::{Attributes, Plugin, get_or_create_list};
 use crate::error::ApiError;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-const SECONDS: i64 = 300;
+const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
 /// Lets pods stay on a node that is not ready or unreachable for five minutes,
 /// unless they have tolerations of their own for these taints.
@@ -20,19 +20,22 @@ pub(crate) struct DefaultTolerationSeconds;
 
 impl Plugin for DefaultTolerationSeconds {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
-        if !request.is_write() || !request.is("", "pods") {
+        if !request.is_write() || !request.is_for("", "pods") {
             return Ok(());
         }
         for taint in [NOT_READY, UNREACHABLE] {
-            if items(&pod["spec"]["tolerations"]).iter().any(|one| tolerates(one, taint)) {
+            if items(&pod["spec"]["tolerations"])
+                .iter()
+                .any(|toleration| tolerates_no_execute(toleration, taint))
+            {
                 continue;
             }
-            if let Some(tolerations) = list_mut(pod.place(&["spec"]), "tolerations") {
+            if let Some(tolerations) = get_or_create_list(pod.place(&["spec"]), "tolerations") {
                 tolerations.push(json!({
                     "key": taint,
                     "operator": "Exists",
                     "effect": "NoExecute",
-                    "tolerationSeconds": SECONDS,
+                    "tolerationSeconds": DEFAULT_TOLERATION_SECONDS,
                 }));
             }
         }
@@ -41,7 +44,7 @@ impl Plugin for DefaultTolerationSeconds {
 }
 
 /// Whether a toleration covers this taint with effect NoExecute.
-fn tolerates(toleration: &Value, taint: &str) -> bool {
+fn tolerates_no_execute(toleration: &Value, taint: &str) -> bool {
     let text = |key: &str| toleration[key].as_str().unwrap_or_default();
     (text("key") == taint || text("key").is_empty())
         && (text("effect") == "NoExecute" || text("effect").is_empty())
@@ -59,11 +62,12 @@ impl Plugin for TaintNodesByCondition {
         if node["spec"].is_null() {
             node.put(&["spec"], json!({}));
         }
-        let tainted = |taint: &Value| taint["key"] == NOT_READY && taint["effect"] == "NoSchedule";
-        if items(&node["spec"]["taints"]).iter().any(tainted) {
+        let is_not_ready_taint =
+            |taint: &Value| taint["key"] == NOT_READY && taint["effect"] == "NoSchedule";
+        if items(&node["spec"]["taints"]).iter().any(is_not_ready_taint) {
             return Ok(());
         }
-        if let Some(taints) = list_mut(node.place(&["spec"]), "taints") {
+        if let Some(taints) = get_or_create_list(node.place(&["spec"]), "taints") {
             taints.push(json!({ "key": NOT_READY, "effect": "NoSchedule" }));
         }
         Ok(())

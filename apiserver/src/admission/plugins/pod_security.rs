@@ -16,10 +16,10 @@ use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 
 /// Most existing pods that a stricter level is checked against, as upstream.
-const MAX_PODS: usize = 3000;
+const MAX_CHECKED_PODS: usize = 3000;
 
-const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
-const AUDITED: &str = "pod-security.kubernetes.io/audit-violations";
+const ENFORCE_POLICY_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
+const AUDIT_VIOLATIONS_ANNOTATION: &str = "pod-security.kubernetes.io/audit-violations";
 
 pub(crate) struct PodSecurity;
 
@@ -29,10 +29,10 @@ impl Plugin for PodSecurity {
             return Ok(());
         }
         let info = request.info;
-        if request.is("", "namespaces") {
-            return check_namespace(request, object);
+        if request.is_for("", "namespaces") {
+            return check_namespace_labels(request, object);
         }
-        let is_pod = request.is("", "pods") || request.is("", "pods/ephemeralcontainers");
+        let is_pod = request.is_for("", "pods") || request.is_for("", "pods/ephemeralcontainers");
         if !is_pod && !info.subresource.is_empty() {
             return Ok(());
         }
@@ -46,22 +46,22 @@ impl Plugin for PodSecurity {
         };
         let (policies, _) = Policies::of(&namespace);
         if is_pod {
-            request.recorder.annotate(ENFORCED, policies.enforce.to_string());
+            request.recorder.annotate(ENFORCE_POLICY_ANNOTATION, policies.enforce.to_string());
         }
-        if let Some(why) = violation(policies.audit, pod) {
-            request.recorder.annotate(AUDITED, format!("would violate {why}"));
+        if let Some(why) = violation_message(policies.audit, pod) {
+            request.recorder.annotate(AUDIT_VIOLATIONS_ANNOTATION, format!("would violate {why}"));
         }
-        if let Some(why) = violation(policies.enforce, pod).filter(|_| is_pod) {
+        if let Some(why) = violation_message(policies.enforce, pod).filter(|_| is_pod) {
             return Err(request.forbidden(format!("violates {why}")));
         }
-        if let Some(why) = violation(policies.warn, pod) {
+        if let Some(why) = violation_message(policies.warn, pod) {
             request.recorder.warn(format!("would violate {why}"));
         }
         Ok(())
     }
 }
 
-fn violation(policy: Policy, pod: &Value) -> Option<String> {
+fn violation_message(policy: Policy, pod: &Value) -> Option<String> {
     let violations = violations(policy, pod);
     (!violations.is_empty())
         .then(|| format!("{POD_SECURITY} \"{policy}\": {}", describe(&violations, true)))
@@ -74,7 +74,10 @@ fn changes_containers(old: &Value, new: &Value) -> bool {
     lists.iter().any(|list| {
         let images = |pod: &Value| -> Vec<(Value, Value)> {
             let containers = items(&pod["spec"][*list]);
-            containers.iter().map(|one| (one["name"].clone(), one["image"].clone())).collect()
+            containers
+                .iter()
+                .map(|container| (container["name"].clone(), container["image"].clone()))
+                .collect()
         };
         images(old) != images(new)
     })
@@ -82,13 +85,13 @@ fn changes_containers(old: &Value, new: &Value) -> bool {
 
 /// Refuses invalid labels, unless the namespace has the same ones already. Warns
 /// of existing pods that violate a stricter level.
-fn check_namespace(request: &Attributes<'_>, namespace: &Value) -> Result<(), ApiError> {
+fn check_namespace_labels(request: &Attributes<'_>, namespace: &Value) -> Result<(), ApiError> {
     let (new, errors) = Policies::of(namespace);
     let Some((old, old_errors)) = request.old.map(Policies::of) else {
-        return refuse(request, errors);
+        return reject_if_label_errors(request, errors);
     };
     if old_errors != errors {
-        refuse(request, errors)?;
+        reject_if_label_errors(request, errors)?;
     }
     let new = new.enforce;
     let old = old.enforce;
@@ -98,36 +101,36 @@ fn check_namespace(request: &Attributes<'_>, namespace: &Value) -> Result<(), Ap
     }
     let name = request.info.name.as_str();
     let pods = request.objects.list("", "pods", name);
-    if pods.len() > MAX_PODS {
+    if pods.len() > MAX_CHECKED_PODS {
         request.recorder.warn(format!(
-            "new PodSecurity enforce level only checked against the first {MAX_PODS} of {} \
+            "new PodSecurity enforce level only checked against the first {MAX_CHECKED_PODS} of {} \
              existing pods",
             pods.len()
         ));
     }
     // Pods of one workload have the same violations and share a line.
-    let mut faults: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for pod in pods.iter().take(MAX_PODS) {
+    let mut pods_by_violation: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for pod in pods.iter().take(MAX_CHECKED_PODS) {
         let violations = violations(new, pod);
         if !violations.is_empty() {
             let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-            faults.entry(describe(&violations, false)).or_default().push(name);
+            pods_by_violation.entry(describe(&violations, false)).or_default().push(name);
         }
     }
-    if faults.is_empty() {
+    if pods_by_violation.is_empty() {
         return Ok(());
     }
     request.recorder.warn(format!(
         "existing pods in namespace {name:?} violate the new PodSecurity enforce level \"{new}\""
     ));
-    let mut lines: Vec<String> = faults
+    let mut lines: Vec<String> = pods_by_violation
         .into_iter()
-        .filter_map(|(fault, pods)| {
+        .filter_map(|(violation, pods)| {
             let first = pods.iter().min()?;
             Some(match pods.len() {
-                1 => format!("{first}: {fault}"),
-                2 => format!("{first} (and 1 other pod): {fault}"),
-                many => format!("{first} (and {} other pods): {fault}", many - 1),
+                1 => format!("{first}: {violation}"),
+                2 => format!("{first} (and 1 other pod): {violation}"),
+                many => format!("{first} (and {} other pods): {violation}", many - 1),
             })
         })
         .collect();
@@ -136,7 +139,7 @@ fn check_namespace(request: &Attributes<'_>, namespace: &Value) -> Result<(), Ap
     Ok(())
 }
 
-fn refuse(
+fn reject_if_label_errors(
     request: &Attributes<'_>,
     errors: Vec<skiff_api::catalogue::FieldError>,
 ) -> Result<(), ApiError> {

@@ -20,7 +20,7 @@ pub(crate) struct Priority;
 
 impl Plugin for Priority {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
-        if let Some(old) = request.old.filter(|_| request.is("", "pods")) {
+        if let Some(old) = request.old.filter(|_| request.is_for("", "pods")) {
             // A client that sends its manifest again omits these immutable fields.
             for field in ["priority", "preemptionPolicy"] {
                 if pod["spec"][field].is_null() && !old["spec"][field].is_null() {
@@ -31,37 +31,41 @@ impl Plugin for Priority {
         if !request.creates("", "pods") {
             return Ok(());
         }
-        let named = pod["spec"]["priorityClassName"].as_str().filter(|name| !name.is_empty());
-        if let Some(name) = named.filter(|name| builtin(name).is_some() && is_of_user(request)) {
+        let class_name = pod["spec"]["priorityClassName"].as_str().filter(|name| !name.is_empty());
+        if let Some(name) = class_name
+            .filter(|name| system_priority_class(name).is_some() && is_in_user_namespace(request))
+        {
             return Err(request.forbidden(format!(
                 "PriorityClass {name} is not allowed in a user's namespace, because it preempts \
                  the pods of others; remove priorityClassName"
             )));
         }
-        let class = match named {
-            Some(name) => Some(
-                builtin(name)
+        let class = match class_name {
+            Some(name) => {
+                let class = system_priority_class(name)
                     .map(Arc::new)
-                    .or_else(|| request.objects.get_shared(GROUP, "priorityclasses", "", name))
-                    .ok_or_else(|| {
-                        request.forbidden(format!("no {PRIORITY_CLASS} with name {name} was found"))
-                    })?,
-            ),
+                    .or_else(|| request.objects.get_shared(GROUP, "priorityclasses", "", name));
+                if class.is_none() {
+                    return Err(request
+                        .forbidden(format!("no {PRIORITY_CLASS} with name {name} was found")));
+                }
+                class
+            }
             None => request
                 .objects
                 .list_shared(GROUP, "priorityclasses", "")
                 .into_iter()
                 .filter(|class| class["globalDefault"] == true)
-                // Normally there is at most one. If a race has created two, the
-                // lower one does less harm.
+                // Normally there is at most one default class. If concurrent writes have created
+                // two, take the class with the lower priority, because it does less harm.
                 .min_by_key(|class| class["value"].as_i64()),
         };
         let value = class.as_ref().map_or(0, |class| class["value"].as_i64().unwrap_or_default());
-        if let Some(own) = pod["spec"]["priority"].as_i64()
-            && own != value
+        if let Some(requested) = pod["spec"]["priority"].as_i64()
+            && requested != value
         {
             return Err(request.forbidden(format!(
-                "the integer value of priority ({own}) must not be provided in pod spec; priority \
+                "the integer value of priority ({requested}) must not be provided in pod spec; priority \
                  admission controller computed {value} from the given PriorityClass name"
             )));
         }
@@ -69,11 +73,11 @@ impl Plugin for Priority {
             .as_ref()
             .and_then(|class| class["preemptionPolicy"].as_str())
             .unwrap_or("PreemptLowerPriority");
-        if let Some(own) = pod["spec"]["preemptionPolicy"].as_str()
-            && own != preemption
+        if let Some(requested) = pod["spec"]["preemptionPolicy"].as_str()
+            && requested != preemption
         {
             return Err(request.forbidden(format!(
-                "the string value of PreemptionPolicy ({own}) must not be provided in pod spec; \
+                "the string value of PreemptionPolicy ({requested}) must not be provided in pod spec; \
                  priority admission controller computed {preemption} from the given PriorityClass \
                  name"
             )));
@@ -88,11 +92,11 @@ impl Plugin for Priority {
 
     fn validate(&self, request: &Attributes<'_>, class: &Value) -> Result<(), ApiError> {
         let deletes =
-            request.operation == Operation::Delete && request.is(GROUP, "priorityclasses");
-        if deletes && builtin(&request.info.name).is_some() {
+            request.operation == Operation::Delete && request.is_for(GROUP, "priorityclasses");
+        if deletes && system_priority_class(&request.info.name).is_some() {
             return Err(request.forbidden("a system priority class cannot be deleted"));
         }
-        let writes_class = request.is_write() && request.is(GROUP, "priorityclasses");
+        let writes_class = request.is_write() && request.is_for(GROUP, "priorityclasses");
         if !writes_class || class["globalDefault"] != true {
             return Ok(());
         }
@@ -108,13 +112,13 @@ impl Plugin for Priority {
     }
 }
 
-fn is_of_user(request: &Attributes<'_>) -> bool {
+fn is_in_user_namespace(request: &Attributes<'_>) -> bool {
     let namespace = request.objects.get_shared("", "namespaces", "", &request.info.namespace);
     namespace.is_some_and(|namespace| namespace["metadata"]["labels"][USER_LABEL].is_string())
 }
 
 /// The two classes that every cluster has, even before their objects exist.
-fn builtin(name: &str) -> Option<Value> {
+fn system_priority_class(name: &str) -> Option<Value> {
     let value = match name {
         "system-cluster-critical" => 2_000_000_000,
         "system-node-critical" => 2_000_001_000,

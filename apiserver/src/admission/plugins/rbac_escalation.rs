@@ -5,9 +5,9 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding};
 use serde_json::Value;
 
 use crate::admission::{Attributes, Plugin};
-use crate::authz::CATCH_UP;
+use crate::authz::CATCH_UP_TIMEOUT;
 use crate::authz::coverage::uncovered;
-use crate::authz::rbac::{GROUP, RoleRef, Rule, everything, read_rules};
+use crate::authz::rbac::{GROUP, RoleRef, Rule, allow_all_rules, read_rules};
 use crate::error::ApiError;
 use crate::request::user::MASTERS;
 
@@ -15,12 +15,12 @@ pub(crate) struct RbacEscalation;
 
 impl Plugin for RbacEscalation {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if !is_checked(request) {
+        if !needs_escalation_check(request) {
             return Ok(());
         }
         // The garbage collector holds few permissions, and must release any role or binding.
         let old = request.old_or_null();
-        if without_bookkeeping(old) == without_bookkeeping(object) {
+        if without_bookkeeping_fields(old) == without_bookkeeping_fields(object) {
             return Ok(());
         }
         let user = request.user;
@@ -28,22 +28,31 @@ impl Plugin for RbacEscalation {
         let resource = info.resource.as_str();
         match resource {
             "roles" | "clusterroles" => {
-                if request.may("escalate", GROUP, resource, &info.namespace, &info.name) {
+                if request.user_has_permission(
+                    "escalate",
+                    GROUP,
+                    resource,
+                    &info.namespace,
+                    &info.name,
+                ) {
                     return Ok(());
                 }
                 // An aggregation rule can select any role.
-                let aggregates = |role| {
-                    request.decode(role).map(|it: ClusterRole| it.aggregation_rule.is_some())
+                let has_aggregation_rule = |role| {
+                    request.decode(role).map(|role: ClusterRole| role.aggregation_rule.is_some())
                 };
-                if resource == "clusterroles" && (aggregates(object)? || aggregates(old)?) {
-                    let all = request.policy_cache.policy(|policy| policy.rules_for(user, ""));
-                    if !uncovered(&all, &everything()).is_empty() {
+                if resource == "clusterroles"
+                    && (has_aggregation_rule(object)? || has_aggregation_rule(old)?)
+                {
+                    let user_rules =
+                        request.policy_cache.policy(|policy| policy.rules_for(user, ""));
+                    if !uncovered(&user_rules, &allow_all_rules()).is_empty() {
                         return Err(request.forbidden(
                             "must have cluster-admin privileges to use an aggregationRule",
                         ));
                     }
                 }
-                check(request, &read_rules(object))
+                check_user_has_permissions(request, &read_rules(object))
             }
             "rolebindings" | "clusterrolebindings" => {
                 let reference = match resource {
@@ -56,14 +65,14 @@ impl Plugin for RbacEscalation {
                     "Role" => ("roles", RoleRef::Namespaced(name.clone())),
                     _ => ("clusterroles", RoleRef::Cluster(name.clone())),
                 };
-                if request.may("bind", GROUP, kind, &info.namespace, name) {
+                if request.user_has_permission("bind", GROUP, kind, &info.namespace, name) {
                     return Ok(());
                 }
                 let rules = request
                     .policy_cache
                     .policy(|policy| policy.role(&role, &info.namespace).map(<[Rule]>::to_vec));
                 match rules {
-                    Some(rules) => check(request, &rules),
+                    Some(rules) => check_user_has_permissions(request, &rules),
                     // A role created later could grant anything.
                     None => Err(ApiError::not_found(GROUP, kind, name)),
                 }
@@ -74,20 +83,20 @@ impl Plugin for RbacEscalation {
 }
 
 /// Waits for the newest roles before a check: a binding usually follows its role at once.
-pub(crate) async fn catch_up(request: &Attributes<'_>) -> Result<(), ApiError> {
-    if is_checked(request) {
+pub(crate) async fn wait_for_newest_roles(request: &Attributes<'_>) -> Result<(), ApiError> {
+    if needs_escalation_check(request) {
         request.objects.store().snapshot_latest().await?;
-        request.policy_cache.catch_up(CATCH_UP).await;
+        request.policy_cache.catch_up(CATCH_UP_TIMEOUT).await;
     }
     Ok(())
 }
 
-fn is_checked(request: &Attributes<'_>) -> bool {
+fn needs_escalation_check(request: &Attributes<'_>) -> bool {
     request.is_write() && request.info.api_group == GROUP && !request.user.in_group(MASTERS)
 }
 
 /// An object without the fields that cannot grant anything. Labels can, through aggregation.
-fn without_bookkeeping(object: &Value) -> Value {
+fn without_bookkeeping_fields(object: &Value) -> Value {
     let mut object = object.clone();
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         for field in ["ownerReferences", "finalizers", "managedFields", "resourceVersion"] {
@@ -97,7 +106,7 @@ fn without_bookkeeping(object: &Value) -> Value {
     object
 }
 
-fn check(request: &Attributes<'_>, rules: &[Rule]) -> Result<(), ApiError> {
+fn check_user_has_permissions(request: &Attributes<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     let user = request.user;
     let owned =
         request.policy_cache.policy(|policy| policy.rules_for(user, &request.info.namespace));
@@ -105,7 +114,7 @@ fn check(request: &Attributes<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     if missing.is_empty() {
         return Ok(());
     }
-    let lines: Vec<String> = missing.iter().map(show).collect();
+    let lines: Vec<String> = missing.iter().map(format_rule).collect();
     Err(request.forbidden(format!(
         "user {:?} (groups={:?}) is attempting to grant RBAC permissions not currently held:\n{}",
         user.name,
@@ -114,7 +123,7 @@ fn check(request: &Attributes<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     )))
 }
 
-fn show(rule: &Rule) -> String {
+fn format_rule(rule: &Rule) -> String {
     let parts = [
         ("APIGroups", &rule.api_groups),
         ("Resources", &rule.resources),

@@ -25,22 +25,22 @@ use skiff_store::{Compare, Entry, KeyRange, Snapshot, Write};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::admission::{Attributes, Operation};
-use crate::allocate::Plan;
+use crate::allocate::AllocationPlan;
 use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object_keys;
 
 /// Number of locks. Namespaces that share a lock wait for each other.
-const LOCKS: usize = 64;
+const LOCK_COUNT: usize = 64;
 
 /// Locks that serialize the creations in a namespace with quotas. Without them
 /// concurrent creations would all prepare a transaction, and all but one would
 /// conflict.
-pub(crate) struct QuotaLocks([Mutex<()>; LOCKS]);
+pub(crate) struct QuotaLocks([Mutex<()>; LOCK_COUNT]);
 
 impl Default for QuotaLocks {
     fn default() -> Self {
-        Self([const { Mutex::const_new(()) }; LOCKS])
+        Self([const { Mutex::const_new(()) }; LOCK_COUNT])
     }
 }
 
@@ -52,31 +52,34 @@ impl QuotaLocks {
         request: &Attributes<'_>,
     ) -> Option<MutexGuard<'_, ()>> {
         let namespace = &request.info.namespace;
-        if request.dry_run || !is_charged(request) || entries(snapshot, request).is_empty() {
+        if request.dry_run
+            || !can_increase_usage(request)
+            || relevant_quota_entries(snapshot, request).is_empty()
+        {
             return None;
         }
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(namespace);
-        let lock = usize::try_from(hash % LOCKS as u64).unwrap_or_default();
+        let lock = usize::try_from(hash % LOCK_COUNT as u64).unwrap_or_default();
         Some(self.0[lock].lock().await)
     }
 }
 
 /// Plans the quota updates that belong to the write of `new`. Fails if the write
 /// exceeds a quota.
-pub(crate) fn plan(
+pub(crate) fn plan_quota_updates(
     snapshot: &Snapshot,
     request: &Attributes<'_>,
     new: &Value,
-) -> Result<Plan, ApiError> {
-    let mut plan = Plan::default();
-    if !is_charged(request) && !changes_scope(request, new) {
+) -> Result<AllocationPlan, ApiError> {
+    let mut plan = AllocationPlan::default();
+    if !can_increase_usage(request) && !changes_quota_scope(request, new) {
         return Ok(plan);
     }
     let info = request.info;
     let group = info.api_group.as_str();
     let resource = info.resource.as_str();
     let now = Timestamp::now();
-    for entry in entries(snapshot, request) {
+    for entry in relevant_quota_entries(snapshot, request) {
         let mut quota = object::decode_entry(&entry)?;
         let name = object::meta(&quota, "name").to_owned();
         let spec = &quota["spec"];
@@ -91,29 +94,29 @@ pub(crate) fn plan(
             return Err(request.forbidden(format!("failed quota: {name}: {why}")));
         }
         let old = request.old.filter(|old| quota::matches(spec, group, resource, old));
-        let asked = growth(&Attributes { old, ..*request }, new, &hard, now);
-        if asked.is_empty() {
+        let requested = usage_increase(&Attributes { old, ..*request }, new, &hard, now);
+        if requested.is_empty() {
             continue;
         }
-        let count = || -> Result<Usage, ApiError> {
+        let recount_usage = || -> Result<Usage, ApiError> {
             let prefix = object_keys::prefix(group, resource, &info.namespace);
-            let mut others = Vec::new();
+            let mut objects = Vec::new();
             for entry in snapshot.range(&KeyRange::prefix(&prefix)) {
-                others.push(object::decode_entry(entry)?);
+                objects.push(object::decode_entry(entry)?);
             }
-            Ok(quota::total(&hard, spec, (group, resource), &others, now))
+            Ok(quota::total(&hard, spec, (group, resource), &objects, now))
         };
-        let noted = quota::parse(&quota["status"]["used"]);
-        let mut used = noted.clone();
-        if hard.keys().any(|key| !noted.contains_key(key))
-            || quota::exceeded(&name, &hard, &noted, &asked).is_some()
+        let recorded = quota::parse(&quota["status"]["used"]);
+        let mut used = recorded.clone();
+        if hard.keys().any(|key| !recorded.contains_key(key))
+            || quota::exceeded(&name, &hard, &recorded, &requested).is_some()
         {
-            used.extend(count()?);
+            used.extend(recount_usage()?);
         }
-        if let Some(why) = quota::exceeded(&name, &hard, &used, &asked) {
+        if let Some(why) = quota::exceeded(&name, &hard, &used, &requested) {
             return Err(request.forbidden(why));
         }
-        for (key, amount) in asked {
+        for (key, amount) in requested {
             *used.entry(key).or_default() += amount;
         }
         if !quota["status"].is_object() {
@@ -123,14 +126,14 @@ pub(crate) fn plan(
         let kind = catalogue::find("", "v1", "resourcequotas")
             .ok_or_else(|| ApiError::internal("there are no resource quotas"))?;
         plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
-        plan.writes.push(Write::Put(entry.key.clone(), object::draft(kind, &quota)?));
+        plan.writes.push(Write::Put(entry.key.clone(), object::encode_draft(kind, &quota)?));
     }
     Ok(plan)
 }
 
 /// Whether a request can increase usage: a creation, or an update of a Service, a
 /// claim or a pod's resources.
-fn is_charged(request: &Attributes<'_>) -> bool {
+fn can_increase_usage(request: &Attributes<'_>) -> bool {
     let info = request.info;
     if info.namespace.is_empty() {
         return false;
@@ -138,35 +141,36 @@ fn is_charged(request: &Attributes<'_>) -> bool {
     match request.operation {
         Operation::Create => info.subresource.is_empty() && info.resource != "namespaces",
         Operation::Update => {
-            request.is("", "services")
-                || request.is("", "persistentvolumeclaims")
-                || request.is("", "pods/resize")
+            request.is_for("", "services")
+                || request.is_for("", "persistentvolumeclaims")
+                || request.is_for("", "pods/resize")
         }
         Operation::Delete | Operation::Connect => false,
     }
 }
 
 /// Whether an update moves a pod from the scope `NotTerminating` to `Terminating`.
-fn changes_scope(request: &Attributes<'_>, new: &Value) -> bool {
+fn changes_quota_scope(request: &Attributes<'_>, new: &Value) -> bool {
     let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
-    request.is("", "pods") && request.old.is_some_and(|old| has_deadline(old) != has_deadline(new))
+    request.is_for("", "pods")
+        && request.old.is_some_and(|old| has_deadline(old) != has_deadline(new))
 }
 
 /// Usage of the new object beyond that of the old one.
-fn growth(request: &Attributes<'_>, new: &Value, hard: &Usage, now: Timestamp) -> Usage {
+fn usage_increase(request: &Attributes<'_>, new: &Value, hard: &Usage, now: Timestamp) -> Usage {
     let usage =
         |object: &Value| quota::usage(&request.info.api_group, &request.info.resource, object, now);
     let before = request.old.map(usage).unwrap_or_default();
-    let mut growth = usage(new);
-    growth.retain(|key, amount| {
+    let mut increase = usage(new);
+    increase.retain(|key, amount| {
         *amount -= before.get(key).copied().unwrap_or_default();
         hard.contains_key(key) && !amount.is_zero() && !amount.is_negative()
     });
-    growth
+    increase
 }
 
 /// The quotas that may count the request's kind. An Event so waits for no pod's quota.
-fn entries(snapshot: &Snapshot, request: &Attributes<'_>) -> Vec<Arc<Entry>> {
+fn relevant_quota_entries(snapshot: &Snapshot, request: &Attributes<'_>) -> Vec<Arc<Entry>> {
     let info = request.info;
     // The limits of other kinds have the plural in their names.
     let may_count = |quota: &&Arc<Entry>| {

@@ -7,7 +7,7 @@ use skiff_api::messages::{NOT_FOUND, RUNTIME_CLASS};
 use skiff_api::quota::parse;
 use skiff_api::untyped::{Place as _, items};
 
-use crate::admission::{Attributes, Plugin, list_mut};
+use crate::admission::{Attributes, Plugin, get_or_create_list};
 use crate::error::ApiError;
 
 pub(crate) struct RuntimeClass;
@@ -17,21 +17,21 @@ impl Plugin for RuntimeClass {
         if !request.creates("", "pods") {
             return Ok(());
         }
-        let Some(class) = class_of(request, pod)? else { return Ok(()) };
-        let cost = &class["overhead"]["podFixed"];
-        if !cost.is_null() {
+        let Some(class) = runtime_class_of_pod(request, pod)? else { return Ok(()) };
+        let overhead = &class["overhead"]["podFixed"];
+        if !overhead.is_null() {
             if !pod["spec"]["overhead"].is_null() {
-                same_overhead(request, cost, pod)?;
+                check_overhead_matches(request, overhead, pod)?;
             }
-            pod.put(&["spec", "overhead"], cost.clone());
+            pod.put(&["spec", "overhead"], overhead.clone());
         }
-        let rules = &class["scheduling"];
-        select_nodes(request, &rules["nodeSelector"], pod)?;
-        for toleration in items(&rules["tolerations"]) {
-            if let Some(own) = list_mut(pod.place(&["spec"]), "tolerations")
-                && !own.contains(toleration)
+        let scheduling = &class["scheduling"];
+        merge_node_selector(request, &scheduling["nodeSelector"], pod)?;
+        for toleration in items(&scheduling["tolerations"]) {
+            if let Some(pod_tolerations) = get_or_create_list(pod.place(&["spec"]), "tolerations")
+                && !pod_tolerations.contains(toleration)
             {
-                own.push(toleration.clone());
+                pod_tolerations.push(toleration.clone());
             }
         }
         Ok(())
@@ -41,12 +41,13 @@ impl Plugin for RuntimeClass {
         if !request.creates("", "pods") {
             return Ok(());
         }
-        let class = class_of(request, pod)?.unwrap_or_default();
-        let cost = &class["overhead"]["podFixed"];
-        if !cost.is_null() {
-            return same_overhead(request, cost, pod);
+        let class = runtime_class_of_pod(request, pod)?.unwrap_or_default();
+        let overhead = &class["overhead"]["podFixed"];
+        if !overhead.is_null() {
+            return check_overhead_matches(request, overhead, pod);
         }
-        if pod["spec"]["overhead"].as_object().is_some_and(|own| !own.is_empty()) {
+        if pod["spec"]["overhead"].as_object().is_some_and(|pod_overhead| !pod_overhead.is_empty())
+        {
             return Err(request.forbidden(
                 format!("pod rejected: Pod Overhead set without corresponding {RUNTIME_CLASS} defined Overhead"),
             ));
@@ -55,7 +56,7 @@ impl Plugin for RuntimeClass {
     }
 }
 
-fn class_of(request: &Attributes<'_>, pod: &Value) -> Result<Option<Value>, ApiError> {
+fn runtime_class_of_pod(request: &Attributes<'_>, pod: &Value) -> Result<Option<Value>, ApiError> {
     let Some(name) = pod["spec"]["runtimeClassName"].as_str() else { return Ok(None) };
     let class = request.objects.get("node.k8s.io", "runtimeclasses", "", name);
     let missing =
@@ -64,8 +65,12 @@ fn class_of(request: &Attributes<'_>, pod: &Value) -> Result<Option<Value>, ApiE
 }
 
 /// Refuses a pod whose overhead differs from its class's.
-fn same_overhead(request: &Attributes<'_>, cost: &Value, pod: &Value) -> Result<(), ApiError> {
-    if parse(cost) == parse(&pod["spec"]["overhead"]) {
+fn check_overhead_matches(
+    request: &Attributes<'_>,
+    class_overhead: &Value,
+    pod: &Value,
+) -> Result<(), ApiError> {
+    if parse(class_overhead) == parse(&pod["spec"]["overhead"]) {
         return Ok(());
     }
     Err(request.forbidden(format!(
@@ -74,7 +79,7 @@ fn same_overhead(request: &Attributes<'_>, cost: &Value, pod: &Value) -> Result<
 }
 
 /// Adds the class's node selector. Refuses a pod whose own selector contradicts it.
-fn select_nodes(
+fn merge_node_selector(
     request: &Attributes<'_>,
     selector: &Value,
     pod: &mut Value,
@@ -86,9 +91,9 @@ fn select_nodes(
     if slot.is_null() {
         *slot = json!(Map::new());
     }
-    let Some(own) = slot.as_object_mut() else { return Ok(()) };
+    let Some(pod_selector) = slot.as_object_mut() else { return Ok(()) };
     for (key, value) in selector {
-        let given = own.entry(key.clone()).or_insert_with(|| value.clone());
+        let given = pod_selector.entry(key.clone()).or_insert_with(|| value.clone());
         if given != value {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             return Err(request.forbidden(format!(

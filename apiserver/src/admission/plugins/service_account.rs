@@ -7,20 +7,20 @@ use skiff_api::messages::NOT_FOUND;
 use skiff_api::pod::CONFIG_MIRROR;
 use skiff_api::untyped::{Place as _, items};
 
-use crate::admission::{Attributes, Plugin, containers_mut, list_mut};
+use crate::admission::{Attributes, Plugin, containers_mut, get_or_create_list};
 use crate::error::ApiError;
 
 /// Mount path of the token, the CA and the namespace.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const VOLUME_PREFIX: &str = "kube-api-access-";
+const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
 /// One hour and seven seconds, as upstream: no other default, so these tokens can
 /// be told apart.
-const TOKEN_SECONDS: u32 = 3607;
+const TOKEN_LIFETIME_SECONDS: u32 = 3607;
 
 pub(crate) struct ServiceAccount;
 
 /// The name of a pod's ServiceAccount, with its default.
-pub(crate) fn name(pod: &Value) -> &str {
+pub(crate) fn service_account_name(pod: &Value) -> &str {
     pod["spec"]["serviceAccountName"].as_str().filter(|name| !name.is_empty()).unwrap_or("default")
 }
 
@@ -34,9 +34,9 @@ impl Plugin for ServiceAccount {
             return Ok(());
         }
         if pod["metadata"]["annotations"][CONFIG_MIRROR].is_string() {
-            return check_mirror(request, pod);
+            return check_mirror_pod(request, pod);
         }
-        let name = name(pod).to_owned();
+        let name = service_account_name(pod).to_owned();
         let namespace = &request.info.namespace;
         let account = request
             .objects
@@ -49,8 +49,8 @@ impl Plugin for ServiceAccount {
             })?;
         pod.put(&["spec", "serviceAccountName"], json!(name));
         pod.put(&["spec", "serviceAccount"], json!(name));
-        if automount(pod, &account) {
-            mount(pod);
+        if should_mount_token(pod, &account) {
+            mount_token_volume(pod);
         }
         if items(&pod["spec"]["imagePullSecrets"]).is_empty()
             && !items(&account["imagePullSecrets"]).is_empty()
@@ -64,17 +64,17 @@ impl Plugin for ServiceAccount {
 /// Checks a mirror pod. A node creates it, and must not get access to a
 /// ServiceAccount or to Secrets through it. Unlike in Kubernetes, this check does not cover
 /// Secrets in variables, projected volumes and pull secrets.
-fn check_mirror(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
+fn check_mirror_pod(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
     if pod["spec"]["serviceAccountName"].as_str().is_some_and(|name| !name.is_empty()) {
         return Err(request.forbidden("a mirror pod may not reference service accounts"));
     }
-    let secret = |volume: &Value| {
+    let contains_credentials = |volume: &Value| {
         volume["secret"].is_object()
             || items(&volume["projected"]["sources"])
                 .iter()
                 .any(|source| source["serviceAccountToken"].is_object())
     };
-    if items(&pod["spec"]["volumes"]).iter().any(secret) {
+    if items(&pod["spec"]["volumes"]).iter().any(contains_credentials) {
         return Err(
             request.forbidden("a mirror pod may not reference secrets or service account tokens")
         );
@@ -82,7 +82,7 @@ fn check_mirror(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn automount(pod: &Value, account: &Value) -> bool {
+fn should_mount_token(pod: &Value, account: &Value) -> bool {
     pod["spec"]["automountServiceAccountToken"]
         .as_bool()
         .or_else(|| account["automountServiceAccountToken"].as_bool())
@@ -91,11 +91,14 @@ fn automount(pod: &Value, account: &Value) -> bool {
 
 /// Adds the volume, and mounts it in each container that has no other mount at the
 /// path.
-fn mount(pod: &mut Value) {
+fn mount_token_volume(pod: &mut Value) {
     // A sidecar that a webhook has added shares the volume of the first round.
-    let mut names = items(&pod["spec"]["volumes"]).iter().filter_map(|one| one["name"].as_str());
-    let present = names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
-    let name = present.clone().unwrap_or_else(|| format!("{VOLUME_PREFIX}{}", suffix()));
+    let mut names =
+        items(&pod["spec"]["volumes"]).iter().filter_map(|volume| volume["name"].as_str());
+    let existing_name = names.find(|name| name.starts_with(TOKEN_VOLUME_PREFIX)).map(str::to_owned);
+    let name = existing_name
+        .clone()
+        .unwrap_or_else(|| format!("{TOKEN_VOLUME_PREFIX}{}", random_name_suffix()));
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
         for container in containers_mut(pod, list) {
@@ -105,23 +108,23 @@ fn mount(pod: &mut Value) {
             {
                 continue;
             }
-            if let Some(mounts) = list_mut(container, "volumeMounts") {
+            if let Some(mounts) = get_or_create_list(container, "volumeMounts") {
                 mounts.push(json!({ "name": name, "readOnly": true, "mountPath": MOUNT_PATH }));
                 mounted = true;
             }
         }
     }
-    if !mounted || present.is_some() {
+    if !mounted || existing_name.is_some() {
         return;
     }
-    if let Some(volumes) = list_mut(pod.place(&["spec"]), "volumes") {
+    if let Some(volumes) = get_or_create_list(pod.place(&["spec"]), "volumes") {
         volumes.push(json!({
             "name": name,
             "projected": {
                 "defaultMode": 0o644,
                 "sources": [
                     { "serviceAccountToken": {
-                        "expirationSeconds": TOKEN_SECONDS,
+                        "expirationSeconds": TOKEN_LIFETIME_SECONDS,
                         "path": "token",
                     } },
                     { "configMap": {
@@ -139,7 +142,7 @@ fn mount(pod: &mut Value) {
 }
 
 /// Five random letters and digits, without vowels so that they form no words.
-fn suffix() -> String {
+fn random_name_suffix() -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut random = rand::rng();
     (0..5).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())])).collect()

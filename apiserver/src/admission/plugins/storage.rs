@@ -10,7 +10,7 @@ use skiff_api::volume::{
     class_of_untyped_claim, default_class,
 };
 
-use crate::admission::{Attributes, Operation, Plugin, list_mut};
+use crate::admission::{Attributes, Operation, Plugin, get_or_create_list};
 use crate::error::ApiError;
 
 const GROUP: &str = "storage.k8s.io";
@@ -32,7 +32,8 @@ impl Plugin for DefaultStorageClass {
         if let Some(class) = default_class(&classes)
             && claim["spec"].is_object()
         {
-            let class = if needs_shared(request, claim, class) { SHARED_CLASS } else { class };
+            let class =
+                if needs_shared_class(request, claim, class) { SHARED_CLASS } else { class };
             claim.put(&["spec", "storageClassName"], json!(class));
         }
         Ok(())
@@ -41,12 +42,12 @@ impl Plugin for DefaultStorageClass {
 
 /// Whether the claim is for several nodes, and the default class has only directories on one.
 /// A volume that the user has prepared in that class goes first.
-fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool {
-    let is_for_many = |object: &Value| {
+fn needs_shared_class(request: &Attributes<'_>, claim: &Value, default_class_name: &str) -> bool {
+    let is_for_many_nodes = |object: &Value| {
         let modes = items(&object["spec"]["accessModes"]);
         modes.iter().any(|mode| mode.as_str().is_some_and(|mode| mode.ends_with("Many")))
     };
-    let is_of = |class: &str, provisioner: &str| {
+    let has_provisioner = |class: &str, provisioner: &str| {
         let class = request.objects.get(GROUP, "storageclasses", "", class);
         class.is_some_and(|class| class["provisioner"] == provisioner)
     };
@@ -55,15 +56,15 @@ fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool 
     let size = |list: &Value| list["storage"].as_str()?.parse::<Quantity>().ok();
     let is_prepared = |volume: &Value| {
         let owner = &volume["spec"]["claimRef"];
-        let is_own = owner["name"] == claim["metadata"]["name"]
+        let is_reserved_for_claim = owner["name"] == claim["metadata"]["name"]
             && owner["namespace"] == request.info.namespace.as_str();
-        (owner.is_null() || is_own)
-            && is_for_many(volume)
-            && volume["spec"]["storageClassName"] == default
+        (owner.is_null() || is_reserved_for_claim)
+            && is_for_many_nodes(volume)
+            && volume["spec"]["storageClassName"] == default_class_name
             && size(&volume["spec"]["capacity"]) >= size(&spec["resources"]["requests"])
     };
     // A named or selected volume may be created after its claim.
-    let waits_for_default = || match spec["volumeName"].as_str().unwrap_or_default() {
+    let expects_prepared_volume = || match spec["volumeName"].as_str().unwrap_or_default() {
         "" => {
             spec["selector"].is_object()
                 || objects.list("", "persistentvolumes", "").iter().any(is_prepared)
@@ -72,10 +73,10 @@ fn needs_shared(request: &Attributes<'_>, claim: &Value, default: &str) -> bool 
             .get("", "persistentvolumes", "", name)
             .is_none_or(|volume| volume["spec"]["storageClassName"] != SHARED_CLASS),
     };
-    is_for_many(claim)
-        && is_of(default, LOCAL_PROVISIONER)
-        && is_of(SHARED_CLASS, SHARED_PROVISIONER)
-        && !waits_for_default()
+    is_for_many_nodes(claim)
+        && has_provisioner(default_class_name, LOCAL_PROVISIONER)
+        && has_provisioner(SHARED_CLASS, SHARED_PROVISIONER)
+        && !expects_prepared_volume()
 }
 
 /// Adds a finalizer to new claims and volumes. A controller removes it once a
@@ -91,8 +92,8 @@ impl Plugin for StorageObjectInUseProtection {
         } else {
             return Ok(());
         };
-        if !items(&object["metadata"]["finalizers"]).iter().any(|one| one == finalizer)
-            && let Some(finalizers) = list_mut(object.place(&["metadata"]), "finalizers")
+        if !items(&object["metadata"]["finalizers"]).iter().any(|existing| existing == finalizer)
+            && let Some(finalizers) = get_or_create_list(object.place(&["metadata"]), "finalizers")
         {
             finalizers.push(json!(finalizer));
         }
@@ -106,7 +107,7 @@ pub(crate) struct PersistentVolumeClaimResize;
 impl Plugin for PersistentVolumeClaimResize {
     fn validate(&self, request: &Attributes<'_>, claim: &Value) -> Result<(), ApiError> {
         let Some(old) = request.old else { return Ok(()) };
-        if request.operation != Operation::Update || !request.is("", "persistentvolumeclaims") {
+        if request.operation != Operation::Update || !request.is_for("", "persistentvolumeclaims") {
             return Ok(());
         }
         let size = |claim: &Value| {

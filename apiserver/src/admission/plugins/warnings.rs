@@ -17,7 +17,7 @@ pub(crate) struct ObjectWarnings;
 
 impl Plugin for ObjectWarnings {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        let is_ephemeral = request.is("", "pods/ephemeralcontainers");
+        let is_ephemeral = request.is_for("", "pods/ephemeralcontainers");
         let is_checked = is_ephemeral || request.info.subresource.is_empty();
         let is_replica = request.creates("", "pods") && request.user.name == CONTROLLER_MANAGER;
         if !request.is_write() || !is_checked || is_replica {

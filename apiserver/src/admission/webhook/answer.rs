@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use skiff_api::messages::DENIED;
 
 use super::hook::ReviewVersion;
-use crate::extensions::service_client::InvalidAnswer::{self, Rule};
+use crate::extensions::service_client::InvalidWebhookResponse::{self, Rule};
 
 /// A checked response.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Verdict {
+pub(super) struct WebhookResponse {
     pub(super) allowed: bool,
     /// The `Status` of a refusal.
     pub(super) status: Option<Value>,
@@ -42,16 +42,16 @@ struct Response {
     warnings: Option<Vec<Option<String>>>,
 }
 
-impl Verdict {
+impl WebhookResponse {
     /// Reads and checks the answer to the review `uid`. Answers in `v1beta1` are checked
     /// less strictly, as upstream. The error's text is upstream's.
-    pub(super) fn read(
-        answer: Value,
+    pub(super) fn parse(
+        body: Value,
         version: ReviewVersion,
         uid: &str,
         mutating: bool,
-    ) -> Result<Self, InvalidAnswer> {
-        let review: Review = serde_json::from_value(answer)?;
+    ) -> Result<Self, InvalidWebhookResponse> {
+        let review: Review = serde_json::from_value(body)?;
         let response = review.response.ok_or_else(|| Rule("webhook response was absent".into()))?;
         let patch = skiff_json::bytes(&response.patch)
             .ok_or_else(|| Rule("response.patch is neither base64 nor a list of bytes".into()))?;
@@ -60,7 +60,7 @@ impl Verdict {
         if version == ReviewVersion::V1 {
             let got = response.uid.unwrap_or_default();
             if got != uid {
-                return Err(InvalidAnswer::Uid { expected: uid.into(), got });
+                return Err(InvalidWebhookResponse::Uid { expected: uid.into(), got });
             }
             let kind = review.kind.unwrap_or_default();
             let got = review.api_version;
@@ -70,13 +70,13 @@ impl Verdict {
                     "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got {got}, Kind={kind}"
                 )));
             }
-            let kind = response.patch_type.as_deref();
-            check_patch(patch.is_some(), kind, mutating, allowed)?;
+            let patch_type = response.patch_type.as_deref();
+            check_patch_fields(patch.is_some(), patch_type, mutating, allowed)?;
         }
         let patch = match patch.filter(|_| mutating) {
             // A broken patch must not turn a refusal into a failure, which may be ignored.
             Some(_) if !allowed => None,
-            Some(bytes) => Some(decode(&bytes)?).filter(|patch| *patch != json!([])),
+            Some(bytes) => Some(parse_json_patch(&bytes)?).filter(|patch| *patch != json!([])),
             None => None,
         };
         // Header values have one line.
@@ -92,17 +92,19 @@ impl Verdict {
     }
 }
 
-fn check_patch(
-    patched: bool,
-    kind: Option<&str>,
+fn check_patch_fields(
+    has_patch: bool,
+    patch_type: Option<&str>,
     mutating: bool,
     allowed: bool,
-) -> Result<(), InvalidAnswer> {
-    let problem = match (mutating, patched, kind) {
+) -> Result<(), InvalidWebhookResponse> {
+    let problem = match (mutating, has_patch, patch_type) {
         (true, true, None) => "webhook returned response.patch but not response.patchType",
         (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
-        (true, true, Some(kind)) if allowed && kind != "JSONPatch" => {
-            return Err(Rule(format!("webhook returned invalid response.patchType of {kind:?}")));
+        (true, true, Some(patch_type)) if allowed && patch_type != "JSONPatch" => {
+            return Err(Rule(format!(
+                "webhook returned invalid response.patchType of {patch_type:?}"
+            )));
         }
         (false, true, _) => "validating webhook may not return response.patch",
         (false, _, Some(_)) => "validating webhook may not return response.patchType",
@@ -111,7 +113,7 @@ fn check_patch(
     Err(Rule(problem.to_owned()))
 }
 
-fn decode(bytes: &[u8]) -> Result<Value, InvalidAnswer> {
+fn parse_json_patch(bytes: &[u8]) -> Result<Value, InvalidWebhookResponse> {
     let patch =
         skiff_json::read(bytes).map_err(|error| Rule(format!("response.patch: {error}")))?;
     match patch {
@@ -122,7 +124,7 @@ fn decode(bytes: &[u8]) -> Result<Value, InvalidAnswer> {
 }
 
 /// The `Status` of a refusal, completed from what the webhook has sent.
-pub(super) fn refusal(webhook: &str, sent: Option<Value>) -> Value {
+pub(super) fn rejection_status(webhook: &str, sent: Option<Value>) -> Value {
     let mut status = match sent {
         Some(Value::Object(status)) => status,
         _ => Default::default(),
@@ -157,40 +159,40 @@ mod tests {
 
     use super::*;
 
-    fn read(
+    fn parse_response(
         response: Value,
         version: ReviewVersion,
         mutating: bool,
-    ) -> Result<Verdict, InvalidAnswer> {
+    ) -> Result<WebhookResponse, InvalidWebhookResponse> {
         let version_text = version.api_version();
         let review =
             json!({"kind": "AdmissionReview", "apiVersion": version_text, "response": response});
-        Verdict::read(review, version, "u", mutating)
+        WebhookResponse::parse(review, version, "u", mutating)
     }
 
     #[test]
     fn answers_are_checked_as_upstream() {
         let patch = STANDARD.encode(r#"[{"op": "add", "path": "/a", "value": 1}]"#);
-        let with = |response: Value| {
+        let response_with = |response: Value| {
             let mut all = json!({"uid": "u", "allowed": true});
             all.as_object_mut().unwrap().extend(response.as_object().unwrap().clone());
             all
         };
         #[rustfmt::skip]
         let cases = [
-            (with(json!({})), true, ""),
-            (with(json!({"patch": patch, "patchType": "JSONPatch"})), true, ""),
-            (with(json!({"uid": "v"})), true, r#"expected response.uid="u", got "v""#),
-            (with(json!({"patch": patch})), true, "webhook returned response.patch but not response.patchType"),
-            (with(json!({"patchType": "JSONPatch"})), true, "webhook returned response.patchType but not response.patch"),
-            (with(json!({"patch": patch, "patchType": "Merge"})), true, r#"webhook returned invalid response.patchType of "Merge""#),
-            (with(json!({"patch": patch, "patchType": "JSONPatch"})), false, "validating webhook may not return response.patch"),
-            (with(json!({"patchType": "JSONPatch"})), false, "validating webhook may not return response.patchType"),
-            (with(json!({"allowed": false, "patch": "e30=", "patchType": "Merge"})), true, ""),
+            (response_with(json!({})), true, ""),
+            (response_with(json!({"patch": patch, "patchType": "JSONPatch"})), true, ""),
+            (response_with(json!({"uid": "v"})), true, r#"expected response.uid="u", got "v""#),
+            (response_with(json!({"patch": patch})), true, "webhook returned response.patch but not response.patchType"),
+            (response_with(json!({"patchType": "JSONPatch"})), true, "webhook returned response.patchType but not response.patch"),
+            (response_with(json!({"patch": patch, "patchType": "Merge"})), true, r#"webhook returned invalid response.patchType of "Merge""#),
+            (response_with(json!({"patch": patch, "patchType": "JSONPatch"})), false, "validating webhook may not return response.patch"),
+            (response_with(json!({"patchType": "JSONPatch"})), false, "validating webhook may not return response.patchType"),
+            (response_with(json!({"allowed": false, "patch": "e30=", "patchType": "Merge"})), true, ""),
             (json!(null), true, "webhook response was absent"),
         ];
         for (response, mutating, expected) in cases {
-            let got = read(response.clone(), ReviewVersion::V1, mutating)
+            let got = parse_response(response.clone(), ReviewVersion::V1, mutating)
                 .map_err(|error| error.to_string())
                 .err()
                 .unwrap_or_default();
@@ -198,14 +200,16 @@ mod tests {
         }
         // The older version is not checked.
         let verdict =
-            read(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true).unwrap();
+            parse_response(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true)
+                .unwrap();
         assert_eq!(verdict.patch.unwrap()[0]["op"], "add");
-        let plain = Verdict::read(json!({"response": {"uid": "u"}}), ReviewVersion::V1, "u", true);
+        let plain =
+            WebhookResponse::parse(json!({"response": {"uid": "u"}}), ReviewVersion::V1, "u", true);
         let expected =
             "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got /, Kind=";
         assert_eq!(plain.unwrap_err().to_string(), expected);
         for garbage in [json!([]), json!("x"), json!({"response": {"allowed": "yes"}})] {
-            assert!(Verdict::read(garbage, ReviewVersion::V1, "u", true).is_err());
+            assert!(WebhookResponse::parse(garbage, ReviewVersion::V1, "u", true).is_err());
         }
     }
 
@@ -220,7 +224,7 @@ mod tests {
             (Some(json!({"code": 70000})), format!("{denied} without explanation"), 400),
         ];
         for (sent, message, code) in cases {
-            let status = refusal("w", sent.clone());
+            let status = rejection_status("w", sent.clone());
             assert_eq!((&status["message"], &status["code"]), (&json!(message), &json!(code)));
             assert_eq!(status["status"], "Failure", "{sent:?}");
         }
@@ -231,7 +235,10 @@ mod tests {
         for patch in [json!("W3t9XQ=="), json!("W3t9\nXQ==\n"), json!(b"[{}]")] {
             let response = json!({"uid": "u", "allowed": true, "patch": patch, "patchType": "JSONPatch",
                 "warnings": [null], "auditAnnotations": {"a": null}, "status": null});
-            assert_eq!(read(response, ReviewVersion::V1, true).unwrap().patch, Some(json!([{}])));
+            assert_eq!(
+                parse_response(response, ReviewVersion::V1, true).unwrap().patch,
+                Some(json!([{}]))
+            );
         }
     }
 }

@@ -9,14 +9,15 @@ use skiff_api::untyped::{items, text};
 use tokio::sync::Semaphore;
 
 use crate::admission::conditions::MatchConditions;
-use crate::admission::matching::Matching;
+use crate::admission::matching::RequestMatcher;
 use crate::extensions::service_client::{
-    CallError, Client, InvalidAnswer, Server, ServiceClient, ServiceError, target,
+    CallError, HttpsClient, InvalidWebhookResponse, ServerConfig, ServerConfigError, ServiceClient,
+    parse_client_config,
 };
 
 /// Calls of one webhook at the same time. A webhook that writes objects for which it is
 /// called again would otherwise fill the server with its own requests.
-const MAX_CALLS: usize = 64;
+const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// A version of `AdmissionReview`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,9 +39,9 @@ impl ReviewVersion {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HookError {
     #[error(transparent)]
-    Target(ServiceError),
+    Target(ServerConfigError),
     #[error("could not get REST client: {0}")]
-    Client(ServiceError),
+    Client(ServerConfigError),
     #[error(
         "{MAX_CALLS} calls of the webhook are unanswered; a webhook must not wait for writes that it is called for itself"
     )]
@@ -48,36 +49,36 @@ pub(super) enum HookError {
     #[error("failed to call webhook: {0}")]
     Call(CallError),
     #[error("received invalid webhook response: {0}")]
-    Answer(InvalidAnswer),
+    Answer(InvalidWebhookResponse),
 }
 
-pub(super) struct Hook {
+pub(super) struct Webhook {
     pub(super) configuration: String,
     pub(super) name: String,
     /// Unique among all webhooks.
     pub(super) uid: String,
-    pub(super) matching: Matching,
+    pub(super) matcher: RequestMatcher,
     pub(super) conditions: MatchConditions,
     pub(super) ignores_failure: bool,
     pub(super) allows_dry_run: bool,
     /// The reinvocation policy is `IfNeeded`.
-    pub(super) reinvoked: bool,
+    pub(super) allows_reinvocation: bool,
     pub(super) review_version: ReviewVersion,
     timeout: Duration,
     /// Server and path, or the reason why there is none.
-    target: Result<(Server, String), ServiceError>,
-    client: OnceLock<Result<Arc<Client>, ServiceError>>,
-    calls: Semaphore,
+    target: Result<(ServerConfig, String), ServerConfigError>,
+    client: OnceLock<Result<Arc<HttpsClient>, ServerConfigError>>,
+    call_permits: Semaphore,
 }
 
-impl Hook {
+impl Webhook {
     /// The webhooks of a configuration.
     pub(super) fn parse_all(configuration: &Value) -> Vec<Self> {
         let name = text(&configuration["metadata"]["name"]);
-        let mut seen = HashMap::new();
+        let mut count_by_name = HashMap::new();
         let hooks = items(&configuration["webhooks"]).iter().map(|hook| {
             let mut hook = Self::parse(name, hook);
-            let nth = seen.entry(hook.name.clone()).or_insert(0);
+            let nth = count_by_name.entry(hook.name.clone()).or_insert(0);
             hook.uid = format!("{name}/{}/{nth}", hook.name);
             *nth += 1;
             hook
@@ -89,45 +90,47 @@ impl Hook {
         let versions: Vec<&str> =
             items(&hook["admissionReviewVersions"]).iter().filter_map(Value::as_str).collect();
         // The first one that is known counts.
-        let known = versions.iter().find(|version| matches!(**version, "v1" | "v1beta1"));
+        let supported_version =
+            versions.iter().find(|version| matches!(**version, "v1" | "v1beta1"));
         Self {
             configuration: configuration.to_owned(),
             name: text(&hook["name"]).to_owned(),
             uid: String::new(),
-            matching: Matching::parse(hook),
+            matcher: RequestMatcher::parse(hook),
             conditions: MatchConditions::compile(&hook["matchConditions"], false),
             ignores_failure: hook["failurePolicy"] == "Ignore",
             allows_dry_run: matches!(hook["sideEffects"].as_str(), Some("None" | "NoneOnDryRun")),
-            reinvoked: hook["reinvocationPolicy"] == "IfNeeded",
-            review_version: match known {
+            allows_reinvocation: hook["reinvocationPolicy"] == "IfNeeded",
+            review_version: match supported_version {
                 Some(&"v1beta1") => ReviewVersion::V1Beta1,
                 _ => ReviewVersion::V1,
             },
             timeout: Duration::from_secs(hook["timeoutSeconds"].as_u64().unwrap_or(10).max(1)),
-            target: target(&hook["clientConfig"]),
+            target: parse_client_config(&hook["clientConfig"]),
             client: OnceLock::new(),
-            calls: Semaphore::new(MAX_CALLS),
+            call_permits: Semaphore::new(MAX_CONCURRENT_CALLS),
         }
     }
 
     /// Sends an `AdmissionRequest`, and returns the answer.
-    pub(super) async fn ask(
+    pub(super) async fn send_review(
         &self,
         services: &ServiceClient,
         request: &Value,
     ) -> Result<Value, HookError> {
         let (server, path) =
             self.target.as_ref().map_err(|error| HookError::Target(error.clone()))?;
-        let client = self.client.get_or_init(|| services.client(server));
+        let client = self.client.get_or_init(|| services.client_for_server(server));
         let client = client.as_ref().map_err(|error| HookError::Client(error.clone()))?;
         let review = json!({
             "kind": "AdmissionReview",
             "apiVersion": self.review_version.api_version(),
             "request": request,
         });
-        let Ok(Ok(_permit)) = tokio::time::timeout(self.timeout, self.calls.acquire()).await else {
+        let Ok(Ok(_permit)) = tokio::time::timeout(self.timeout, self.call_permits.acquire()).await
+        else {
             return Err(HookError::Busy);
         };
-        client.post(path, &review, self.timeout).await.map_err(HookError::Call)
+        client.post_review(path, &review, self.timeout).await.map_err(HookError::Call)
     }
 }

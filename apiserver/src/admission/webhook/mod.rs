@@ -19,36 +19,36 @@ use skiff_api::messages::WEBHOOK_FAILED;
 use skiff_api::patch::apply_json;
 use skiff_api::untyped::Place as _;
 
-use super::cel_policy::Turn;
-use super::conversion::Conversions;
+use super::cel_policy::TimeSlice;
+use super::conversion::WebhookConversions;
 use super::matching::is_exempt_from_webhooks;
-use super::reinvocation::Round;
+use super::reinvocation::ReinvocationState;
 use super::{Attributes, review};
 use crate::error::ApiError;
 use crate::extensions::service_client::ServiceClient;
 use crate::stored::parsed::ParsedObjects;
-use answer::Verdict;
-use hook::{Hook, HookError};
+use answer::WebhookResponse;
+use hook::{HookError, Webhook};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
 /// Calls the webhooks of all configurations.
 pub(crate) struct Webhooks {
-    mutating: ParsedObjects<Vec<Hook>>,
-    validating: ParsedObjects<Vec<Hook>>,
-    conversions: Conversions,
+    mutating: ParsedObjects<Vec<Webhook>>,
+    validating: ParsedObjects<Vec<Webhook>>,
+    conversions: WebhookConversions,
     services: Arc<ServiceClient>,
 }
 
 /// The reason why a webhook gave no verdict.
-enum Failure {
+enum WebhookFailure {
     /// The call failed; the webhook's failure policy decides.
     Call(HookError),
     /// The request is refused.
     Refusal(ApiError),
 }
 
-impl From<ApiError> for Failure {
+impl From<ApiError> for WebhookFailure {
     fn from(error: ApiError) -> Self {
         Self::Refusal(error)
     }
@@ -57,13 +57,17 @@ impl From<ApiError> for Failure {
 impl Webhooks {
     pub(super) fn new(services: Arc<ServiceClient>) -> Self {
         Self {
-            mutating: ParsedObjects::new(GROUP, "mutatingwebhookconfigurations", Hook::parse_all),
+            mutating: ParsedObjects::new(
+                GROUP,
+                "mutatingwebhookconfigurations",
+                Webhook::parse_all,
+            ),
             validating: ParsedObjects::new(
                 GROUP,
                 "validatingwebhookconfigurations",
-                Hook::parse_all,
+                Webhook::parse_all,
             ),
-            conversions: Conversions(Arc::clone(&services)),
+            conversions: WebhookConversions(Arc::clone(&services)),
             services,
         }
     }
@@ -73,73 +77,81 @@ impl Webhooks {
         &self,
         request: &Attributes<'_>,
         mut object: Option<&mut Value>,
-        round: &mut Round,
+        round: &mut ReinvocationState,
     ) -> Result<(), ApiError> {
-        let configurations = read(&self.mutating, request);
+        let configurations = read_configurations(&self.mutating, request);
         if configurations.is_empty() {
             return Ok(());
         }
-        round.begin(object.as_deref());
-        let mut turn = Turn::begin();
+        round.begin_calls(object.as_deref());
+        let mut time_slice = TimeSlice::begin();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
-            turn.pause().await;
-            let Some(version) = hook.matching.matches(request, object.as_deref())? else {
+            time_slice.yield_if_used_up().await;
+            let Some(version) = hook.matcher.matching_version(request, object.as_deref())? else {
                 continue;
             };
-            if round.skips(&hook.uid) {
+            if round.should_skip(&hook.uid) {
                 continue;
             }
-            let converted = self.conversions.request(request, version, object.as_deref()).await?;
-            let request = &converted.request(request);
-            let seen = converted.object.as_ref().or(object.as_deref());
-            if !conditions_hold(hook, request, version, seen)? {
+            let converted = self
+                .conversions
+                .convert_request_objects(request, version, object.as_deref())
+                .await?;
+            let request = &converted.request_with_converted_old(request);
+            let input_object = converted.object.as_ref().or(object.as_deref());
+            if !meets_match_conditions(hook, request, version, input_object)? {
                 continue;
             }
-            let shown = seen.map(|object| review::shown_new(request, version, object));
+            let shown =
+                input_object.map(|object| review::object_for_mutation(request, version, object));
             let shown = shown.transpose()?;
             let object = object.as_deref_mut();
-            let changed = Box::pin(self.mutate_one(hook, request, version, object, shown)).await;
-            annotate(request, hook, (round.again, index), changed.as_ref().is_ok_and(|it| it.0));
-            if let Ok((true, patch)) = &changed {
-                annotate_patch(request, hook, (round.again, index), patch);
+            let result =
+                Box::pin(self.call_mutating_webhook(hook, request, version, object, shown)).await;
+            let changed = matches!(result, Ok((true, _)));
+            annotate_mutation(request, hook, (round.is_second_round, index), changed);
+            if let Ok((true, patch)) = &result {
+                annotate_patch(request, hook, (round.is_second_round, index), patch);
             }
-            round.called(&hook.uid, matches!(changed, Ok((true, _))), hook.reinvoked);
-            if let Err(failure) = changed {
-                let place = format!("mutation.webhook.admission.k8s.io/{}", at(round.again, index));
-                settle(request, hook, failure, &place)?;
+            round.record_call(&hook.uid, changed, hook.allows_reinvocation);
+            if let Err(failure) = result {
+                let suffix = annotation_key_suffix(round.is_second_round, index);
+                let annotation_key = format!("mutation.webhook.admission.k8s.io/{suffix}");
+                apply_failure_policy(request, hook, failure, &annotation_key)?;
             }
         }
-        round.end(object.as_deref());
+        round.end_calls(object.as_deref());
         Ok(())
     }
 
     /// Calls a mutating webhook and applies its patch to `shown`, the object in `version`.
     /// Returns whether the object has changed, and the patch.
-    async fn mutate_one(
+    async fn call_mutating_webhook(
         &self,
-        hook: &Hook,
+        hook: &Webhook,
         request: &Attributes<'_>,
         version: &'static Resource,
         object: Option<&mut Value>,
         shown: Option<Value>,
-    ) -> Result<(bool, Value), Failure> {
-        let verdict = self.call(hook, request, version, shown.as_ref(), true).await?;
+    ) -> Result<(bool, Value), WebhookFailure> {
+        let verdict = self.call_webhook(hook, request, version, shown.as_ref(), true).await?;
         let Some(patch) = verdict.patch else { return Ok((false, Value::Null)) };
-        let (Some(object), Some(mut shown)) = (object, shown) else {
+        let Some((object, mut shown)) = object.zip(shown) else {
             let why = format!(
                 "admission webhook {:?} attempted to modify the object, which is not supported for this operation",
                 hook.name
             );
-            return Err(ApiError::internal(why).by_webhook().into());
+            return Err(ApiError::internal(why).caused_by_webhook().into());
         };
-        let broken = |why: String| Failure::Refusal(ApiError::internal(why).by_webhook());
-        apply_json(&mut shown, &patch).map_err(|error| broken(error.to_string()))?;
-        let shown = self.conversions.back(request, shown).await?;
-        let mut new = object.clone();
-        review::read_back_new(request, version, shown, &mut new)
-            .map_err(|error| Failure::Refusal(error.by_webhook()))?;
-        let changed = new != *object;
-        *object = new;
+        let patch_failure =
+            |why: String| WebhookFailure::Refusal(ApiError::internal(why).caused_by_webhook());
+        apply_json(&mut shown, &patch).map_err(|error| patch_failure(error.to_string()))?;
+        let shown = self.conversions.convert_to_request_version(request, shown).await?;
+        let mut mutated = object.clone();
+        review::write_back_mutated_object(request, version, shown, &mut mutated)
+            .map_err(|error| WebhookFailure::Refusal(error.caused_by_webhook()))?;
+        let changed = mutated != *object;
+        *object = mutated;
         Ok((changed, patch))
     }
 
@@ -149,63 +161,75 @@ impl Webhooks {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
-        let configurations = read(&self.validating, request);
+        let configurations = read_configurations(&self.validating, request);
         if configurations.is_empty() {
             return Ok(());
         }
         let mut calls = Vec::new();
-        let mut turn = Turn::begin();
+        let mut time_slice = TimeSlice::begin();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
-            turn.pause().await;
-            let Some(version) = hook.matching.matches(request, object)? else { continue };
-            let converted = self.conversions.request(request, version, object).await?;
-            let seen = converted.object.as_ref().or(object);
-            if conditions_hold(hook, &converted.request(request), version, seen)? {
-                let shown = seen.map(|object| review::shown(request, version, object));
+            time_slice.yield_if_used_up().await;
+            let Some(version) = hook.matcher.matching_version(request, object)? else { continue };
+            let converted =
+                self.conversions.convert_request_objects(request, version, object).await?;
+            let input_object = converted.object.as_ref().or(object);
+            if meets_match_conditions(
+                hook,
+                &converted.request_with_converted_old(request),
+                version,
+                input_object,
+            )? {
+                let shown =
+                    input_object.map(|object| review::object_for_review(request, version, object));
                 calls.push((index, hook, version, shown.transpose()?, converted));
             }
         }
-        let answers =
+        let results =
             join_all(calls.iter().map(async |(index, hook, version, shown, converted)| {
-                let request = &converted.request(request);
-                match self.call(hook, request, version, shown.as_ref(), false).await {
+                let request = &converted.request_with_converted_old(request);
+                match self.call_webhook(hook, request, version, shown.as_ref(), false).await {
                     Ok(_) => Ok(()),
                     Err(failure) => {
-                        let place =
-                            format!("validating.webhook.admission.k8s.io/{}", at(false, *index));
-                        settle(request, hook, failure, &place)
+                        let suffix = annotation_key_suffix(false, *index);
+                        let annotation_key =
+                            format!("validating.webhook.admission.k8s.io/{suffix}");
+                        apply_failure_policy(request, hook, failure, &annotation_key)
                     }
                 }
             }));
-        answers.await.into_iter().collect()
+        results.await.into_iter().collect()
     }
 
     /// Calls a webhook, and returns its verdict if that is to admit the request.
-    async fn call(
+    async fn call_webhook(
         &self,
-        hook: &Hook,
+        hook: &Webhook,
         request: &Attributes<'_>,
         version: &'static Resource,
         object: Option<&Value>,
         mutating: bool,
-    ) -> Result<Verdict, Failure> {
+    ) -> Result<WebhookResponse, WebhookFailure> {
         if request.dry_run && !hook.allows_dry_run {
             let why = format!("admission webhook {:?} does not support dry run", hook.name);
-            return Err(ApiError::bad_request(why).by_webhook().into());
+            return Err(ApiError::bad_request(why).caused_by_webhook().into());
         }
         let uid = uuid::Uuid::new_v4().to_string();
-        let mut asked = review::request(request, version);
-        asked.put(&["uid"], uid.as_str());
+        let mut admission_request = review::admission_request(request, version);
+        admission_request.put(&["uid"], uid.as_str());
         if mutating && review::has_generated_name(request) {
             // The name is generated after the mutating webhooks, as far as they can see.
-            asked.as_object_mut().map(|asked| asked.remove("name"));
+            admission_request.as_object_mut().map(|fields| fields.remove("name"));
         }
-        asked.put(&["object"], object.cloned().unwrap_or_default());
-        let old = request.old.map(|old| review::shown(request, version, old)).transpose()?;
-        asked.put(&["oldObject"], old.unwrap_or_default());
-        let answer = hook.ask(&self.services, &asked).await.map_err(Failure::Call)?;
-        let verdict = Verdict::read(answer, hook.review_version, &uid, mutating)
-            .map_err(|why| Failure::Call(HookError::Answer(why)))?;
+        admission_request.put(&["object"], object.cloned().unwrap_or_default());
+        let old =
+            request.old.map(|old| review::object_for_review(request, version, old)).transpose()?;
+        admission_request.put(&["oldObject"], old.unwrap_or_default());
+        let response = hook
+            .send_review(&self.services, &admission_request)
+            .await
+            .map_err(WebhookFailure::Call)?;
+        let verdict = WebhookResponse::parse(response, hook.review_version, &uid, mutating)
+            .map_err(|why| WebhookFailure::Call(HookError::Answer(why)))?;
         for (key, value) in &verdict.annotations {
             request.recorder.annotate(&format!("{}/{key}", hook.name), value.as_str());
         }
@@ -214,71 +238,86 @@ impl Webhooks {
         }
         match verdict.allowed {
             true => Ok(verdict),
-            false => Err(ApiError::of_webhook(answer::refusal(&hook.name, verdict.status)).into()),
+            false => Err(ApiError::from_webhook_status(answer::rejection_status(
+                &hook.name,
+                verdict.status,
+            ))
+            .into()),
         }
     }
 }
 
 /// The configurations that apply to a request.
-fn read(source: &ParsedObjects<Vec<Hook>>, request: &Attributes<'_>) -> Vec<Arc<Vec<Hook>>> {
-    if request.reviewed || is_exempt_from_webhooks(request) {
+fn read_configurations(
+    source: &ParsedObjects<Vec<Webhook>>,
+    request: &Attributes<'_>,
+) -> Vec<Arc<Vec<Webhook>>> {
+    if request.already_reviewed || is_exempt_from_webhooks(request) {
         return Vec::new();
     }
     source.read(&request.objects.store().snapshot())
 }
 
 /// Whether the webhook's match conditions hold. If they fail, its failure policy decides.
-fn conditions_hold(
-    hook: &Hook,
+fn meets_match_conditions(
+    hook: &Webhook,
     request: &Attributes<'_>,
     version: &'static Resource,
     object: Option<&Value>,
 ) -> Result<bool, ApiError> {
     match hook.conditions.matches(request, version, object) {
         Err(_) if hook.ignores_failure => Ok(false),
-        Err(why) => Err(request.forbidden(why.to_string()).by_webhook()),
-        Ok(holds) => Ok(holds),
+        Err(why) => Err(request.forbidden(why.to_string()).caused_by_webhook()),
+        Ok(is_met) => Ok(is_met),
     }
 }
 
 /// Ends a call without admission: in an error, or in nothing if the webhook's failure
 /// policy ignores it.
-fn settle(
+fn apply_failure_policy(
     request: &Attributes<'_>,
-    hook: &Hook,
-    failure: Failure,
-    place: &str,
+    hook: &Webhook,
+    failure: WebhookFailure,
+    annotation_key: &str,
 ) -> Result<(), ApiError> {
     let why = match failure {
-        Failure::Refusal(error) => return Err(error),
-        Failure::Call(why) => format!("{WEBHOOK_FAILED} {:?}: {why}", hook.name),
+        WebhookFailure::Refusal(error) => return Err(error),
+        WebhookFailure::Call(why) => format!("{WEBHOOK_FAILED} {:?}: {why}", hook.name),
     };
     if !hook.ignores_failure {
         tracing::info!(why, "a webhook failed, and with it the request");
-        return Err(ApiError::internal(why).by_webhook());
+        return Err(ApiError::internal(why).caused_by_webhook());
     }
     tracing::warn!(why, "a webhook failed and is ignored");
-    request.recorder.annotate(&format!("failed-open.{place}"), hook.name.as_str());
+    request.recorder.annotate(&format!("failed-open.{annotation_key}"), hook.name.as_str());
     Ok(())
 }
 
 /// The end of an audit annotation's key.
-fn at(again: bool, index: usize) -> String {
-    format!("round_{}_index_{index}", usize::from(again))
+fn annotation_key_suffix(is_second_round: bool, index: usize) -> String {
+    format!("round_{}_index_{index}", usize::from(is_second_round))
 }
 
-fn annotate(request: &Attributes<'_>, hook: &Hook, (again, index): (bool, usize), mutated: bool) {
+fn annotate_mutation(
+    request: &Attributes<'_>,
+    hook: &Webhook,
+    (is_second_round, index): (bool, usize),
+    mutated: bool,
+) {
     let value = json!({
         "configuration": hook.configuration, "webhook": hook.name, "mutated": mutated,
     });
-    let key = format!("mutation.webhook.admission.k8s.io/{}", at(again, index));
+    let key = format!(
+        "mutation.webhook.admission.k8s.io/{}",
+        annotation_key_suffix(is_second_round, index)
+    );
     request.recorder.annotate(&key, value.to_string());
 }
 
 fn annotate_patch(
     request: &Attributes<'_>,
-    hook: &Hook,
-    (again, index): (bool, usize),
+    hook: &Webhook,
+    (is_second_round, index): (bool, usize),
     patch: &Value,
 ) {
     let value = json!({
@@ -287,6 +326,7 @@ fn annotate_patch(
         "patch": patch,
         "patchType": "JSONPatch",
     });
-    let key = format!("patch.webhook.admission.k8s.io/{}", at(again, index));
-    request.recorder.annotate_content(&key, value.to_string());
+    let key =
+        format!("patch.webhook.admission.k8s.io/{}", annotation_key_suffix(is_second_round, index));
+    request.recorder.annotate_with_object_content(&key, value.to_string());
 }

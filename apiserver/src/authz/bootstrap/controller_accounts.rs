@@ -2,24 +2,32 @@
 //!
 //! Skiff's controllers do not use them; kube-controller-manager and add-ons do.
 
-use super::spec::{BindingSpec, READ, RoleSpec, Subject, bind, events, named, role, rule};
+use super::spec::{
+    BindingSpec, READ, RoleSpec, Subject, bind, events_rule, named_rule, role, rule,
+};
 use crate::authz::rbac::Rule;
 
 pub(super) fn roles() -> Vec<RoleSpec> {
-    table().into_iter().map(|(name, rules)| role(&prefixed(name), rules)).collect()
+    rules_by_controller()
+        .into_iter()
+        .map(|(name, rules)| role(&controller_role_name(name), rules))
+        .collect()
 }
 
 pub(super) fn bindings() -> Vec<BindingSpec> {
-    table().into_iter().map(|(name, _)| bind(&prefixed(name), &[Subject::Account(name)])).collect()
+    rules_by_controller()
+        .into_iter()
+        .map(|(name, _)| bind(&controller_role_name(name), &[Subject::Account(name)]))
+        .collect()
 }
 
-fn prefixed(name: &str) -> String {
+fn controller_role_name(name: &str) -> String {
     format!("system:controller:{name}")
 }
 
 /// Controllers by the name of their ServiceAccount in kube-system.
 #[rustfmt::skip]
-fn table() -> Vec<(&'static str, Vec<Rule>)> {
+fn rules_by_controller() -> Vec<(&'static str, Vec<Rule>)> {
     vec![
         ("attachdetach-controller", vec![
             rule(READ, "core", "nodes"),
@@ -27,17 +35,17 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("list watch", "core", "persistentvolumeclaims persistentvolumes pods"),
             rule(READ, "storage.k8s.io", "csidrivers csinodes"),
             rule("create delete get list watch", "storage.k8s.io", "volumeattachments"),
-            events(),
+            events_rule(),
         ]),
         ("certificate-controller", vec![
             rule("create", "authorization.k8s.io", "subjectaccessreviews"),
             rule("delete get list watch", "certificates.k8s.io", "certificatesigningrequests"),
             rule("update", "certificates.k8s.io", "certificatesigningrequests/approval certificatesigningrequests/status"),
-            named("sign", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client \
+            named_rule("sign", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client \
                 kubernetes.io/kubelet-serving \
                 kubernetes.io/legacy-unknown"),
-            named("approve sign", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client-kubelet"),
-            events(),
+            named_rule("approve sign", "certificates.k8s.io", "signers", "kubernetes.io/kube-apiserver-client-kubelet"),
+            events_rule(),
         ]),
         ("clusterrole-aggregation-controller", vec![
             rule("escalate get list patch update watch", "rbac.authorization.k8s.io", "clusterroles"),
@@ -47,7 +55,7 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("get list update watch", "batch", "cronjobs"),
             rule("update", "batch", "cronjobs/finalizers cronjobs/status"),
             rule("create delete get list patch update watch", "batch", "jobs"),
-            events(),
+            events_rule(),
         ]),
         ("daemon-set-controller", vec![
             rule("list watch", "core", "nodes"),
@@ -56,14 +64,14 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("create delete get list patch update watch", "apps", "controllerrevisions"),
             rule(READ, "apps extensions", "daemonsets"),
             rule("update", "apps extensions", "daemonsets/finalizers daemonsets/status"),
-            events(),
+            events_rule(),
         ]),
         ("deployment-controller", vec![
             rule("get list update watch", "core", "pods"),
             rule("get list update watch", "apps extensions", "deployments"),
             rule("update", "apps extensions", "deployments/finalizers deployments/status"),
             rule("create delete get list patch update watch", "apps extensions", "replicasets"),
-            events(),
+            events_rule(),
         ]),
         ("disruption-controller", vec![
             rule("patch update", "core", "pods/status"),
@@ -73,42 +81,42 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule(READ, "extensions", "deployments replicasets"),
             rule(READ, "policy", "poddisruptionbudgets"),
             rule("update", "policy", "poddisruptionbudgets/status"),
-            events(),
+            events_rule(),
         ]),
         ("endpoint-controller", vec![
             rule("create delete get list update watch", "core", "endpoints"),
             rule("create", "core", "endpoints/restricted"),
             rule(READ, "core", "pods services"),
-            events(),
+            events_rule(),
         ]),
         ("endpointslice-controller", vec![
             rule(READ, "core", "nodes pods services"),
             rule("update", "core", "services/finalizers"),
             rule("create delete get list update watch", "discovery.k8s.io", "endpointslices"),
-            events(),
+            events_rule(),
         ]),
         ("endpointslicemirroring-controller", vec![
             rule(READ, "core", "endpoints services"),
             rule("update", "core", "endpoints/finalizers services/finalizers"),
             rule("create delete get list update watch", "discovery.k8s.io", "endpointslices"),
-            events(),
+            events_rule(),
         ]),
         ("ephemeral-volume-controller", vec![
             rule("create get list watch", "core", "persistentvolumeclaims"),
             rule(READ, "core", "pods"),
             rule("update", "core", "pods/finalizers"),
-            events(),
+            events_rule(),
         ]),
         ("expand-controller", vec![
             rule(READ, "core", "persistentvolumeclaims"),
             rule("patch update", "core", "persistentvolumeclaims/status"),
             rule("get list patch update watch", "core", "persistentvolumes"),
             rule("get", "core", "services"),
-            events(),
+            events_rule(),
         ]),
         ("generic-garbage-collector", vec![
             rule("delete get list patch update watch", "*", "*"),
-            events(),
+            events_rule(),
         ]),
         ("horizontal-pod-autoscaler", vec![
             rule("list watch", "core metrics.k8s.io", "pods"),
@@ -116,16 +124,16 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule(READ, "autoscaling", "horizontalpodautoscalers"),
             rule("update", "autoscaling", "horizontalpodautoscalers/status"),
             rule(READ, "custom.metrics.k8s.io external.metrics.k8s.io", "*"),
-            events(),
+            events_rule(),
         ]),
         ("job-controller", vec![
             rule("create delete list patch watch", "core", "pods"),
             rule("get list patch update watch", "batch", "jobs"),
             rule("update", "batch", "jobs/finalizers jobs/status"),
-            events(),
+            events_rule(),
         ]),
         ("legacy-service-account-token-cleaner", vec![
-            named("get", "core", "configmaps", "kube-apiserver-legacy-service-account-token-tracking"),
+            named_rule("get", "core", "configmaps", "kube-apiserver-legacy-service-account-token-tracking"),
             rule("delete patch", "core", "secrets"),
         ]),
         ("namespace-controller", vec![
@@ -137,7 +145,7 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("delete get list patch update watch", "core", "nodes"),
             rule("patch update", "core", "nodes/status pods/status"),
             rule("delete get list watch", "core", "pods"),
-            events(),
+            events_rule(),
         ]),
         ("persistent-volume-binder", vec![
             rule("watch", "core", "events"),
@@ -148,7 +156,7 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("create delete get list watch", "core", "pods"),
             rule("get", "core", "services"),
             rule(READ, "storage.k8s.io", "storageclasses"),
-            events(),
+            events_rule(),
         ]),
         ("pod-garbage-collector", vec![
             rule(READ, "core", "nodes"),
@@ -157,24 +165,24 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
         ]),
         ("pv-protection-controller", vec![
             rule("get list update watch", "core", "persistentvolumes"),
-            events(),
+            events_rule(),
         ]),
         ("pvc-protection-controller", vec![
             rule("get list update watch", "core", "persistentvolumeclaims"),
             rule(READ, "core", "pods"),
-            events(),
+            events_rule(),
         ]),
         ("replicaset-controller", vec![
             rule("create delete list patch watch", "core", "pods"),
             rule("get list update watch", "apps extensions", "replicasets"),
             rule("update", "apps extensions", "replicasets/finalizers replicasets/status"),
-            events(),
+            events_rule(),
         ]),
         ("replication-controller", vec![
             rule("create delete list patch watch", "core", "pods"),
             rule("get list update watch", "core", "replicationcontrollers"),
             rule("update", "core", "replicationcontrollers/finalizers replicationcontrollers/status"),
-            events(),
+            events_rule(),
         ]),
         ("resource-claim-controller", vec![
             rule(READ, "core", "pods"),
@@ -182,36 +190,36 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("patch update", "core", "pods/status"),
             rule("create delete get list patch update watch", "resource.k8s.io", "resourceclaims"),
             rule("patch update", "resource.k8s.io", "resourceclaims/status"),
-            events(),
+            events_rule(),
         ]),
         ("resourcequota-controller", vec![
             rule("update", "core", "resourcequotas/status"),
             rule("list watch", "*", "*"),
-            events(),
+            events_rule(),
         ]),
-        ("root-ca-cert-publisher", vec![rule("create update", "core", "configmaps"), events()]),
+        ("root-ca-cert-publisher", vec![rule("create update", "core", "configmaps"), events_rule()]),
         ("route-controller", vec![
             rule("list watch", "core", "nodes"),
             rule("patch", "core", "nodes/status"),
-            events(),
+            events_rule(),
         ]),
         ("selinux-warning-controller", vec![
             rule(READ, "core", "persistentvolumeclaims persistentvolumes pods"),
             rule(READ, "storage.k8s.io", "csidrivers"),
-            events(),
+            events_rule(),
         ]),
-        ("service-account-controller", vec![rule("create", "core", "serviceaccounts"), events()]),
+        ("service-account-controller", vec![rule("create", "core", "serviceaccounts"), events_rule()]),
         ("service-cidrs-controller", vec![
             rule(READ, "networking.k8s.io", "ipaddresses"),
             rule("get list patch update watch", "networking.k8s.io", "servicecidrs"),
             rule("patch update", "networking.k8s.io", "servicecidrs/finalizers servicecidrs/status"),
-            events(),
+            events_rule(),
         ]),
         ("service-controller", vec![
             rule("list watch", "core", "nodes"),
             rule(READ, "core", "services"),
             rule("patch update", "core", "services/status"),
-            events(),
+            events_rule(),
         ]),
         ("statefulset-controller", vec![
             rule("create delete get list update watch", "core", "persistentvolumeclaims"),
@@ -220,22 +228,22 @@ fn table() -> Vec<(&'static str, Vec<Rule>)> {
             rule("create delete get list patch update watch", "apps", "controllerrevisions"),
             rule(READ, "apps", "statefulsets"),
             rule("update", "apps", "statefulsets/finalizers statefulsets/status"),
-            events(),
+            events_rule(),
         ]),
         ("ttl-after-finished-controller", vec![
             rule("delete get list watch", "batch", "jobs"),
-            events(),
+            events_rule(),
         ]),
-        ("ttl-controller", vec![rule("list patch update watch", "core", "nodes"), events()]),
+        ("ttl-controller", vec![rule("list patch update watch", "core", "nodes"), events_rule()]),
         ("validatingadmissionpolicy-status-controller", vec![
             rule(READ, "admissionregistration.k8s.io", "validatingadmissionpolicies"),
             rule("get patch update", "admissionregistration.k8s.io", "validatingadmissionpolicies/status"),
-            events(),
+            events_rule(),
         ]),
         ("volumeattributesclass-protection-controller", vec![
             rule(READ, "core", "persistentvolumeclaims persistentvolumes"),
             rule("get list update watch", "storage.k8s.io", "volumeattributesclasses"),
-            events(),
+            events_rule(),
         ]),
     ]
 }

@@ -3,7 +3,7 @@
 //! Upstream's controllers each have their own ServiceAccount. Skiff's controllers
 //! share the user `system:kube-controller-manager`, and `skiff:controllers` has their rules.
 
-use super::spec::{READ, RoleSpec, events, named, role, rule};
+use super::spec::{READ, RoleSpec, events_rule, named_rule, role, rule};
 use crate::authz::rbac::Rule;
 
 pub(super) fn roles() -> Vec<RoleSpec> {
@@ -28,7 +28,12 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                     "coordination.k8s.io",
                     "leasecandidates",
                 ),
-                named("get list update watch", "coordination.k8s.io", "leases", "kube-scheduler"),
+                named_rule(
+                    "get list update watch",
+                    "coordination.k8s.io",
+                    "leases",
+                    "kube-scheduler",
+                ),
                 rule("create", "coordination.k8s.io", "leases"),
                 rule(READ, "extensions", "replicasets"),
                 rule(READ, "policy", "poddisruptionbudgets"),
@@ -43,7 +48,7 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                     "storage.k8s.io",
                     "csidrivers csinodes csistoragecapacities volumeattachments",
                 ),
-                events(),
+                events_rule(),
             ],
         ),
         role(
@@ -67,9 +72,14 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 rule("list watch", "*", "*"),
                 rule("create", "authentication.k8s.io", "tokenreviews"),
                 rule("create", "authorization.k8s.io", "subjectaccessreviews"),
-                named("get update", "coordination.k8s.io", "leases", "kube-controller-manager"),
+                named_rule(
+                    "get update",
+                    "coordination.k8s.io",
+                    "leases",
+                    "kube-controller-manager",
+                ),
                 rule("create", "coordination.k8s.io", "leases"),
-                events(),
+                events_rule(),
             ],
         ),
         role("system:kube-aggregator", vec![rule(READ, "core", "endpoints services")]),
@@ -80,7 +90,7 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 rule("get list update watch", "core", "persistentvolumeclaims"),
                 rule("create delete get list watch", "core", "persistentvolumes"),
                 rule(READ, "storage.k8s.io", "storageclasses"),
-                events(),
+                events_rule(),
             ],
         ),
         role(
@@ -90,15 +100,15 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 rule("list watch", "core", "events"),
             ],
         ),
-        role("skiff:controllers", controller_manager()),
+        role("skiff:controllers", skiff_controller_rules()),
     ];
     roles.extend(certificate_roles());
     roles
 }
 
-pub(super) fn controller_manager() -> Vec<Rule> {
+pub(super) fn skiff_controller_rules() -> Vec<Rule> {
     vec![
-        events(),
+        events_rule(),
         // Garbage collection and namespace deletion affect every kind.
         rule("delete deletecollection get list patch update watch", "*", "*"),
         rule(
@@ -139,7 +149,7 @@ fn certificate_roles() -> Vec<RoleSpec> {
         ("legacy-unknown", "kubernetes.io/legacy-unknown"),
     ] {
         let name = format!("system:certificates.k8s.io:{short}-approver");
-        roles.push(role(&name, vec![named("approve", group, "signers", signer)]));
+        roles.push(role(&name, vec![named_rule("approve", group, "signers", signer)]));
     }
     roles
 }

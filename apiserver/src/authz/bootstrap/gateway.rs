@@ -3,7 +3,7 @@
 
 use skiff_api::gateway::{GROUP, NAME, POLICY_GROUP};
 
-use super::spec::{BindingSpec, RoleSpec, Subject, bind, events, named, role, rule};
+use super::spec::{BindingSpec, RoleSpec, Subject, bind, events_rule, named_rule, role, rule};
 use crate::request::pod_identity;
 
 pub(super) const ROLE: &str = "skiff:gateway";
@@ -13,7 +13,7 @@ pub(super) fn cluster_role() -> RoleSpec {
     let write = "create delete get list patch watch";
     let groups = format!("{GROUP} {POLICY_GROUP}");
     let rules = vec![
-        events(),
+        events_rule(),
         rule(read, "core", "namespaces"),
         rule("list watch", "core", "configmaps/gateway pods/gateway secrets/gateway"),
         rule(read, "networking.k8s.io", "ingressclasses ingresses"),
@@ -28,7 +28,7 @@ pub(super) fn cluster_role() -> RoleSpec {
         // Deployments that sleep until a request comes.
         rule("get patch", "apps", "deployments/scale"),
         // The gateway is a member of the mesh.
-        named("create", "core", "serviceaccounts/meshcertificate", NAME),
+        named_rule("create", "core", "serviceaccounts/meshcertificate", NAME),
         rule("list watch", pod_identity::GROUP, pod_identity::RESOURCE),
     ];
     role(ROLE, rules)

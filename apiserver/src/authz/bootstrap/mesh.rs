@@ -3,14 +3,16 @@
 use skiff_api::gateway::{GROUP, POLICY_GROUP};
 use skiff_api::mesh::NAME;
 
-use super::spec::{BindingSpec, READ, RoleSpec, Subject, bind, events, named, role, rule};
+use super::spec::{
+    BindingSpec, READ, RoleSpec, Subject, bind, events_rule, named_rule, role, rule,
+};
 use crate::request::pod_identity;
 
 pub(super) const ROLE: &str = "skiff:mesh";
 
 pub(super) fn cluster_role() -> RoleSpec {
     let rules = vec![
-        events(),
+        events_rule(),
         rule("create", "core", "serviceaccounts/meshcertificate"),
         rule("list watch", pod_identity::GROUP, pod_identity::RESOURCE),
         rule("list watch", "core", "configmaps/gateway pods/gateway"),
@@ -31,7 +33,7 @@ pub(super) fn cluster_role() -> RoleSpec {
 
 /// The Role in the mesh's namespace.
 pub(super) fn settings_role() -> RoleSpec {
-    role(ROLE, vec![named(READ, "core", "configmaps", NAME)])
+    role(ROLE, vec![named_rule(READ, "core", "configmaps", NAME)])
 }
 
 pub(super) fn binding() -> BindingSpec {

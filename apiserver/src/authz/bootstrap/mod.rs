@@ -22,10 +22,10 @@ mod user_roles;
 mod tests;
 
 pub use self::ensure::ensure;
-pub(crate) use self::ensure::ensure_for;
+pub(crate) use self::ensure::ensure_for_mode;
 pub use self::spec::{BindingSpec, RoleSpec, Subject};
 
-use self::spec::{bind, paths, role, rule};
+use self::spec::{bind, path_rule, role, rule};
 use crate::request::user::{AUTHENTICATED, JOINING_MASTERS, MASTERS, UNAUTHENTICATED};
 
 /// All default ClusterRoles and their bindings.
@@ -35,38 +35,38 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
     let issuer = "/.well-known/openid-configuration /.well-known/openid-configuration/ \
                   /openid/v1/jwks /openid/v1/jwks/";
     let mut roles = vec![
-        role("cluster-admin", vec![rule("*", "*", "*"), paths("*", "*")]),
+        role("cluster-admin", vec![rule("*", "*", "*"), path_rule("*", "*")]),
         role(
             "system:discovery",
             vec![
-                paths("get", health),
-                paths("get", "/api /api/* /apis /apis/* /openapi /openapi/*"),
+                path_rule("get", health),
+                path_rule("get", "/api /api/* /apis /apis/* /openapi /openapi/*"),
             ],
         ),
-        role("system:public-info-viewer", vec![paths("get", health)]),
+        role("system:public-info-viewer", vec![path_rule("get", health)]),
         // These paths check the user's rights to each kind themselves.
         role(
             "skiff:dashboard",
-            vec![paths(
+            vec![path_rule(
                 "get",
                 "/ui /ui/* /skiff/trace /skiff/picture /skiff/socket /skiff/mesh/stats \
                  /skiff/mesh/tap /skiff/slow",
             )],
         ),
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
-        role("skiff:join-master", vec![paths("post", crate::masters::JOIN_PATH)]),
+        role("skiff:join-master", vec![path_rule("post", crate::masters::JOIN_PATH)]),
         // Masters ask the leading one for its scheduler's reasons.
         role(
             "skiff:master",
             vec![
                 rule("get", "core", "pods/scheduling"),
-                paths("get", crate::masters::OWN_REPORT_PATH),
+                path_rule("get", crate::masters::OWN_REPORT_PATH),
             ],
         ),
         role(
             "system:monitoring",
             vec![
-                paths(
+                path_rule(
                     "get",
                     "/healthz /healthz/* /livez /livez/* /readyz /readyz/* /metrics /metrics/slis",
                 ),
@@ -84,7 +84,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
                 rule("create", "authentication.k8s.io", "selfsubjectreviews"),
             ],
         ),
-        role("system:service-account-issuer-discovery", vec![paths("get", issuer)]),
+        role("system:service-account-issuer-discovery", vec![path_rule("get", issuer)]),
         role(
             "system:auth-delegator",
             vec![

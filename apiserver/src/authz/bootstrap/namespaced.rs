@@ -5,11 +5,11 @@ use skiff_api::gateway::authority;
 use skiff_api::untyped::Place as _;
 
 use super::spec::Subject::{Account, Group, User};
-use super::spec::{BindingSpec, READ, RoleSpec, bind, events, named, role, rule};
+use super::spec::{BindingSpec, READ, RoleSpec, bind, events_rule, named_rule, role, rule};
 
 /// Each Role, followed by its binding.
-pub(super) fn objects() -> impl Iterator<Item = Value> {
-    table().into_iter().flat_map(|(namespace, role, binding)| {
+pub(super) fn role_and_binding_objects() -> impl Iterator<Item = Value> {
+    namespaced_roles_and_bindings().into_iter().flat_map(|(namespace, role, binding)| {
         let mut binding = binding.to_value();
         binding.put(&["roleRef", "kind"], "Role");
         binding.put(&["roleRef", "name"], role.name.as_str());
@@ -21,19 +21,22 @@ pub(super) fn objects() -> impl Iterator<Item = Value> {
     })
 }
 
-fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
+fn namespaced_roles_and_bindings() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
     vec![
         (
             authority::PUBLIC_NAMESPACE,
             role(
                 "skiff:ingress-ca-reader",
-                vec![named(READ, "core", "configmaps", authority::NAME)],
+                vec![named_rule(READ, "core", "configmaps", authority::NAME)],
             ),
             bind("skiff:ingress-ca-reader", &[Group("system:authenticated")]),
         ),
         (
             skiff_api::dns::NAMESPACE,
-            role("skiff:dns-reader", vec![named(READ, "core", "configmaps", skiff_api::dns::NAME)]),
+            role(
+                "skiff:dns-reader",
+                vec![named_rule(READ, "core", "configmaps", skiff_api::dns::NAME)],
+            ),
             bind("skiff:dns-reader", &[Group("system:nodes")]),
         ),
         // The agents of a lab follow its pause.
@@ -41,7 +44,7 @@ fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
             "kube-system",
             role(
                 "skiff:slow-motion-reader",
-                vec![named(READ, "core", "configmaps", "skiff-slow-motion")],
+                vec![named_rule(READ, "core", "configmaps", "skiff-slow-motion")],
             ),
             bind("skiff:slow-motion-reader", &[Group("system:nodes")]),
         ),
@@ -51,8 +54,8 @@ fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
                 "system:controller:bootstrap-signer",
                 vec![
                     rule(READ, "core", "configmaps"),
-                    named("update", "core", "configmaps", "cluster-info"),
-                    events(),
+                    named_rule("update", "core", "configmaps", "cluster-info"),
+                    events_rule(),
                 ],
             ),
             bind("system:controller:bootstrap-signer", &[Account("bootstrap-signer")]),
@@ -61,7 +64,7 @@ fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
             "kube-system",
             role(
                 "extension-apiserver-authentication-reader",
-                vec![named(READ, "core", "configmaps", "extension-apiserver-authentication")],
+                vec![named_rule(READ, "core", "configmaps", "extension-apiserver-authentication")],
             ),
             bind(
                 "system::extension-apiserver-authentication-reader",
@@ -119,7 +122,7 @@ fn table() -> Vec<(&'static str, RoleSpec, BindingSpec)> {
             "kube-system",
             role(
                 "system:controller:token-cleaner",
-                vec![rule("delete get list watch", "core", "secrets"), events()],
+                vec![rule("delete get list watch", "core", "secrets"), events_rule()],
             ),
             bind("system:controller:token-cleaner", &[Account("token-cleaner")]),
         ),

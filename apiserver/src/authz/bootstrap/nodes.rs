@@ -1,7 +1,7 @@
 //! Roles of nodes and of the components that run on them. Nodes get their permissions
 //! from the Node authorizer; `system:node` is only for reference and manual bindings.
 
-use super::spec::{READ, RoleSpec, events, role, rule};
+use super::spec::{READ, RoleSpec, events_rule, role, rule};
 
 pub(super) fn roles() -> Vec<RoleSpec> {
     vec![
@@ -33,7 +33,7 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 rule(READ, "storage.k8s.io", "csidrivers"),
                 rule("create delete get patch update", "storage.k8s.io", "csinodes"),
                 rule("get", "storage.k8s.io", "volumeattachments"),
-                events(),
+                events_rule(),
             ],
         ),
         role(
@@ -51,12 +51,16 @@ pub(super) fn roles() -> Vec<RoleSpec> {
                 rule(READ, "core", "nodes"),
                 rule("list watch", "discovery.k8s.io", "endpointslices"),
                 rule("list watch", "networking.k8s.io", "servicecidrs"),
-                events(),
+                events_rule(),
             ],
         ),
         role(
             "system:node-problem-detector",
-            vec![rule("get", "core", "nodes"), rule("patch", "core", "nodes/status"), events()],
+            vec![
+                rule("get", "core", "nodes"),
+                rule("patch", "core", "nodes/status"),
+                events_rule(),
+            ],
         ),
         role("system:kube-dns", vec![rule("list watch", "core", "endpoints services")]),
         role(

@@ -8,7 +8,7 @@ use crate::authz::rbac::Rule;
 
 /// Role, verbs, groups and resources.
 #[rustfmt::skip]
-const RULES: &[[&str; 4]] = &[
+const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:controller:attachdetach-controller", "create delete get list patch watch", "storage.k8s.io", "volumeattachments"],
     ["system:controller:disruption-controller", "get list watch", "core", "pods replicationcontrollers"],
     ["system:node", "get list watch", "discovery.k8s.io", "endpointslices"],
@@ -20,15 +20,15 @@ const RULES: &[[&str; 4]] = &[
 ];
 
 /// The retired rules of a role.
-pub(super) fn rules(role: &str) -> Vec<Rule> {
+pub(super) fn retired_rules_of(role: &str) -> Vec<Rule> {
     match role {
         // Roles named `skiff:…` have these.
-        "system:kube-controller-manager" => controllers::controller_manager(),
-        "system:aggregate-to-edit" => user_roles::own_edit(),
-        "system:aggregate-to-view" => user_roles::own_view(),
+        "system:kube-controller-manager" => controllers::skiff_controller_rules(),
+        "system:aggregate-to-edit" => user_roles::skiff_edit_rules(),
+        "system:aggregate-to-view" => user_roles::skiff_view_rules(),
         _ => {
-            let own = RULES.iter().filter(|[name, ..]| *name == role);
-            own.map(|[_, verbs, groups, resources]| rule(verbs, groups, resources)).collect()
+            let rows = RETIRED_RULES.iter().filter(|[name, ..]| *name == role);
+            rows.map(|[_, verbs, groups, resources]| rule(verbs, groups, resources)).collect()
         }
     }
 }

@@ -6,7 +6,7 @@ use skiff_api::untyped::Place as _;
 use crate::authz::rbac::Rule;
 
 /// Annotation that excludes an object from automatic repair with the value `false`.
-pub(super) const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
+pub(super) const AUTOUPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
 pub(super) const GROUP: &str = "rbac.authorization.k8s.io";
 pub(super) const READ: &str = "get list watch";
 
@@ -46,32 +46,32 @@ pub enum Subject {
 /// A rule for resources. Lists are separated by spaces; `core` is the core group.
 pub(super) fn rule(verbs: &str, groups: &str, resources: &str) -> Rule {
     Rule {
-        verbs: words(verbs),
-        api_groups: words(groups)
+        verbs: split_words(verbs),
+        api_groups: split_words(groups)
             .into_iter()
             .map(|group| if group == "core" { String::new() } else { group })
             .collect(),
-        resources: words(resources),
+        resources: split_words(resources),
         ..Rule::default()
     }
 }
 
 /// A rule for objects with these names.
-pub(super) fn named(verbs: &str, groups: &str, resources: &str, names: &str) -> Rule {
-    Rule { resource_names: words(names), ..rule(verbs, groups, resources) }
+pub(super) fn named_rule(verbs: &str, groups: &str, resources: &str, names: &str) -> Rule {
+    Rule { resource_names: split_words(names), ..rule(verbs, groups, resources) }
 }
 
 /// A rule for non-resource paths.
-pub(super) fn paths(verbs: &str, paths: &str) -> Rule {
-    Rule { verbs: words(verbs), non_resource_urls: words(paths), ..Rule::default() }
+pub(super) fn path_rule(verbs: &str, paths: &str) -> Rule {
+    Rule { verbs: split_words(verbs), non_resource_urls: split_words(paths), ..Rule::default() }
 }
 
 /// The rule that lets components write events.
-pub(super) fn events() -> Rule {
+pub(super) fn events_rule() -> Rule {
     rule("create patch update", "core events.k8s.io", "events")
 }
 
-fn words(text: &str) -> Vec<String> {
+fn split_words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -87,7 +87,7 @@ pub(super) fn bind(role: &str, subjects: &[Subject]) -> BindingSpec {
 
 impl RoleSpec {
     pub(super) fn to_value(&self) -> Value {
-        let mut metadata = metadata(&self.name);
+        let mut metadata = default_metadata(&self.name);
         for label in &self.labels {
             metadata.put(&["labels", label], "true");
         }
@@ -123,17 +123,17 @@ impl BindingSpec {
         json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "ClusterRoleBinding",
-            "metadata": metadata(&self.name),
+            "metadata": default_metadata(&self.name),
             "roleRef": { "apiGroup": GROUP, "kind": "ClusterRole", "name": self.name },
             "subjects": subjects,
         })
     }
 }
 
-fn metadata(name: &str) -> Value {
+fn default_metadata(name: &str) -> Value {
     json!({
         "name": name,
         "labels": { "kubernetes.io/bootstrapping": "rbac-defaults" },
-        "annotations": { AUTOUPDATE: "true" },
+        "annotations": { AUTOUPDATE_ANNOTATION: "true" },
     })
 }

@@ -8,7 +8,7 @@ use crate::authz::rbac::{Policy, RoleRef};
 use crate::request::info::RequestInfo;
 use crate::request::user::{AUTHENTICATED, NODES, UNAUTHENTICATED, UserInfo};
 
-fn loaded() -> Policy {
+fn default_policy() -> Policy {
     let mut loaded = Policy::default();
     let (roles, bindings) = policy();
     for spec in roles {
@@ -23,7 +23,7 @@ fn loaded() -> Policy {
 
 #[test]
 fn anonymous_clients_read_only_health_and_version() {
-    let policy = loaded();
+    let policy = default_policy();
     let anonymous = UserInfo::new("system:anonymous", [UNAUTHENTICATED]);
     let jane = UserInfo::new("jane", [AUTHENTICATED]);
     let cases = [
@@ -48,15 +48,15 @@ fn anonymous_clients_read_only_health_and_version() {
 
 #[test]
 fn rbac_grants_nodes_no_secrets() {
-    let policy = loaded();
+    let policy = default_policy();
     let user = UserInfo::new("system:node:n1", [NODES, AUTHENTICATED]);
     let rules = policy.rules_for(&user, "");
-    assert!(rules.iter().all(|rule| !rule.resources.iter().any(|one| one == "secrets")));
+    assert!(rules.iter().all(|rule| !rule.resources.iter().any(|resource| resource == "secrets")));
 }
 
 #[test]
 fn admin_includes_edit_and_edit_includes_view() {
-    let policy = loaded();
+    let policy = default_policy();
     let rules = |name: &str| {
         let role = RoleRef::Cluster(name.to_owned());
         policy.role(&role, "").unwrap().to_vec()

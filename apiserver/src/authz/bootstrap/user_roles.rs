@@ -14,34 +14,34 @@ pub(super) fn roles() -> Vec<RoleSpec> {
     let aggregate = |name: &str, label, labels: &[&'static str]| RoleSpec {
         aggregates: Some(label),
         labels: labels.to_vec(),
-        ..role(name, aggregated(label))
+        ..role(name, initial_aggregated_rules(label))
     };
     let part = |name: &str, label, rules| RoleSpec { labels: vec![label], ..role(name, rules) };
     vec![
         aggregate("admin", TO_ADMIN, &[]),
         aggregate("edit", TO_EDIT, &[TO_ADMIN]),
         aggregate("view", TO_VIEW, &[TO_EDIT]),
-        part("system:aggregate-to-admin", TO_ADMIN, admin()),
-        part("system:aggregate-to-edit", TO_EDIT, edit()),
-        part("system:aggregate-to-view", TO_VIEW, view()),
-        part("skiff:aggregate-to-edit", TO_EDIT, own_edit()),
-        part("skiff:aggregate-to-view", TO_VIEW, own_view()),
+        part("system:aggregate-to-admin", TO_ADMIN, admin_rules()),
+        part("system:aggregate-to-edit", TO_EDIT, edit_rules()),
+        part("system:aggregate-to-view", TO_VIEW, view_rules()),
+        part("skiff:aggregate-to-edit", TO_EDIT, skiff_edit_rules()),
+        part("skiff:aggregate-to-view", TO_VIEW, skiff_view_rules()),
     ]
 }
 
 /// The initial rules, in the order of [`crate::authz::aggregation`]. That saves its writes at
 /// the first start.
-fn aggregated(label: &str) -> Vec<Rule> {
+fn initial_aggregated_rules(label: &str) -> Vec<Rule> {
     match label {
-        TO_ADMIN => [aggregated(TO_EDIT), admin()].concat(),
-        TO_EDIT => [own_edit(), edit(), aggregated(TO_VIEW)].concat(),
-        _ => [own_view(), view()].concat(),
+        TO_ADMIN => [initial_aggregated_rules(TO_EDIT), admin_rules()].concat(),
+        TO_EDIT => [skiff_edit_rules(), edit_rules(), initial_aggregated_rules(TO_VIEW)].concat(),
+        _ => [skiff_view_rules(), view_rules()].concat(),
     }
 }
 
 const WRITE: &str = "create delete deletecollection patch update";
 
-fn admin() -> Vec<Rule> {
+fn admin_rules() -> Vec<Rule> {
     vec![
         rule("create", "authorization.k8s.io", "localsubjectaccessreviews"),
         rule(
@@ -55,7 +55,7 @@ fn admin() -> Vec<Rule> {
 /// The rules of `edit`, without writes to Endpoints and EndpointSlices, as upstream
 /// since 1.22: with them a user could direct a Service to pods of other namespaces
 /// (CVE-2021-25740). Existing clusters with this permission keep it.
-fn edit() -> Vec<Rule> {
+fn edit_rules() -> Vec<Rule> {
     let streams = "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy";
     vec![
         rule("get list watch", "core", streams),
@@ -94,7 +94,7 @@ fn edit() -> Vec<Rule> {
     ]
 }
 
-fn view() -> Vec<Rule> {
+fn view_rules() -> Vec<Rule> {
     vec![
         rule(
             READ,
@@ -133,7 +133,7 @@ fn view() -> Vec<Rule> {
 }
 
 /// Writes to the kinds that Skiff adds.
-pub(super) fn own_edit() -> Vec<Rule> {
+pub(super) fn skiff_edit_rules() -> Vec<Rule> {
     vec![
         // Not Gateways and ListenerSets: they take ports of the nodes.
         rule(
@@ -146,7 +146,7 @@ pub(super) fn own_edit() -> Vec<Rule> {
 }
 
 /// Reads of the kinds that Skiff adds.
-pub(super) fn own_view() -> Vec<Rule> {
+pub(super) fn skiff_view_rules() -> Vec<Rule> {
     vec![
         rule("get list", "metrics.k8s.io", "nodes pods"),
         // Tells why a pod has its node, or none.

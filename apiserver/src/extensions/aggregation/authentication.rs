@@ -9,7 +9,7 @@ use crate::pki::front_proxy::FRONT_PROXY_CLIENT;
 const NAME: &str = "extension-apiserver-authentication";
 
 /// The objects, each with the path of its collection.
-pub(crate) fn objects(pki: &Pki) -> Vec<(&'static str, Value)> {
+pub(crate) fn objects_to_install(pki: &Pki) -> Vec<(&'static str, Value)> {
     let list = |items: &[&str]| json!(items).to_string();
     let trust = json!({
         "metadata": {"name": NAME},

@@ -19,25 +19,25 @@ use skiff_api::untyped::{Place as _, items, text};
 use skiff_store::{KeyRange, Revision, Store, StoreError, Watch};
 
 use super::FetchError;
-use super::{Aggregation, GROUP, Remote, proxy};
-use crate::extensions::service_client::Place;
-use crate::request::in_process::{send, settled};
+use super::{AggregatedApi, Aggregation, GROUP, proxy};
+use crate::extensions::service_client::ServerAddress;
+use crate::request::in_process::{ignore_lost_race, send_json_request};
 use crate::request::user::UserInfo;
 use crate::stored::Objects;
 use crate::stored::object::timestamp;
 use crate::stored::object_keys;
 
 /// Time between checks of available servers, as upstream.
-const PERIOD: Duration = Duration::from_secs(30);
+const CHECK_PERIOD: Duration = Duration::from_secs(30);
 
 /// Time after the first failed check; it doubles up to [`PERIOD`].
-const RETRY: Duration = Duration::from_millis(500);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Time between a change and the checks that follow it.
-const SETTLE: Duration = Duration::from_millis(50);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
 /// Time-out of one check.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Status, reason and message of the condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,26 +48,26 @@ struct Availability {
 }
 
 /// Keeps the conditions of all APIServices, through `client`.
-pub(crate) async fn keep(aggregation: &Aggregation, client: Client) {
+pub(crate) async fn maintain_available_conditions(aggregation: &Aggregation, client: Client) {
     let store = aggregation.objects.store().clone();
-    let mut retry = RETRY;
+    let mut retry_delay = FIRST_RETRY_DELAY;
     loop {
         // Changes during the checks must trigger others.
-        let seen = store.revision();
-        let (remotes, failed) = check_all(aggregation, &client).await;
+        let seen_revision = store.revision();
+        let (remotes, failed) = check_all_api_services(aggregation, &client).await;
         let pause = match (remotes.is_empty(), failed) {
             (true, false) => Duration::MAX,
-            (false, false) => PERIOD,
-            (_, true) => retry,
+            (false, false) => CHECK_PERIOD,
+            (_, true) => retry_delay,
         };
-        retry = if failed { (retry * 2).min(PERIOD) } else { RETRY };
+        retry_delay = if failed { (retry_delay * 2).min(CHECK_PERIOD) } else { FIRST_RETRY_DELAY };
         tokio::select! {
             () = tokio::time::sleep(pause.min(Duration::from_secs(1 << 30))) => {}
-            changed = changed(&store, seen, &remotes) => match changed {
+            changed = wait_for_relevant_change(&store, seen_revision, &remotes) => match changed {
                 Ok(()) => {
-                    retry = RETRY;
+                    retry_delay = FIRST_RETRY_DELAY;
                     // Most changes come with others: a manifest, the endpoints of a pod.
-                    tokio::time::sleep(SETTLE).await;
+                    tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
                 // The server's shutdown cancels this task.
                 Err(StoreError::Closed | StoreError::Removed) => std::future::pending().await,
@@ -80,31 +80,34 @@ pub(crate) async fn keep(aggregation: &Aggregation, client: Client) {
 
 /// Checks every APIService and writes the conditions that differ. Returns the services
 /// behind them, and whether a check or a write has failed.
-async fn check_all(aggregation: &Aggregation, client: &Client) -> (HashSet<Place>, bool) {
+async fn check_all_api_services(
+    aggregation: &Aggregation,
+    client: &Client,
+) -> (HashSet<ServerAddress>, bool) {
     let services = aggregation.objects.list(GROUP, "apiservices", "");
     let checks = services.into_iter().map(async |service| {
-        let remote = Remote::parse(&service);
+        let remote = AggregatedApi::from_api_service(&service);
         let observed = match &remote {
-            None => local(),
-            Some(remote) => check(aggregation, remote).await,
+            None => local_availability(),
+            Some(remote) => check_availability(aggregation, remote).await,
         };
         let failed = !observed.available;
         let written = match plan_status(&service, &observed, &timestamp(Timestamp::now())) {
-            Some(new) => write(client, &new).await,
+            Some(new) => write_api_service_status(client, &new).await,
             None => true,
         };
-        (remote.map(|remote| remote.server.place), failed || !written)
+        (remote.map(|remote| remote.server.address), failed || !written)
     });
     let results = join_all(checks).await;
     let failed = results.iter().any(|(_, failed)| *failed);
-    (results.into_iter().filter_map(|(place, _)| place).collect(), failed)
+    (results.into_iter().filter_map(|(address, _)| address).collect(), failed)
 }
 
-async fn write(client: &Client, service: &Value) -> bool {
+async fn write_api_service_status(client: &Client, service: &Value) -> bool {
     let name = text(&service["metadata"]["name"]);
     let path = format!("/apis/{GROUP}/v1/apiservices/{name}/status");
     // An APIService that has changed or gone triggers another check.
-    match settled(send(client, Method::PUT, &path, Some(service)).await) {
+    match ignore_lost_race(send_json_request(client, Method::PUT, &path, Some(service)).await) {
         Ok(()) => true,
         Err(error) => {
             tracing::warn!(name, %error, "cannot write the status of an APIService");
@@ -113,51 +116,57 @@ async fn write(client: &Client, service: &Value) -> bool {
     }
 }
 
-fn local() -> Availability {
+fn local_availability() -> Availability {
     let message = "Local APIServices are always available".to_owned();
     Availability { available: true, reason: "Local", message }
 }
 
 /// Checks the service of a remote, its endpoints, and whether the server answers.
-async fn check(aggregation: &Aggregation, remote: &Remote) -> Availability {
+async fn check_availability(aggregation: &Aggregation, remote: &AggregatedApi) -> Availability {
     let fail = |reason, message| Availability { available: false, reason, message };
-    if let Some((reason, message)) = missing(&aggregation.objects, &remote.server.place) {
+    if let Some((reason, message)) =
+        missing_endpoints_reason(&aggregation.objects, &remote.server.address)
+    {
         return fail(reason, message);
     }
     let path = format!("/apis/{}", remote.group_version());
-    let url = format!("https://{}{path}", remote.server.place.authority());
-    let why = match tokio::time::timeout(TIMEOUT, probe(aggregation, remote, &path)).await {
-        Ok(Ok(status)) if status.is_success() => {
-            let message = "all checks passed".to_owned();
-            return Availability { available: true, reason: "Passed", message };
-        }
-        Ok(Ok(status)) => format!("bad status from {url}: {}", status.as_u16()),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "context deadline exceeded".to_owned(),
-    };
+    let url = format!("https://{}{path}", remote.server.address.authority());
+    let why =
+        match tokio::time::timeout(CHECK_TIMEOUT, probe_server(aggregation, remote, &path)).await {
+            Ok(Ok(status)) if status.is_success() => {
+                let message = "all checks passed".to_owned();
+                return Availability { available: true, reason: "Passed", message };
+            }
+            Ok(Ok(status)) => format!("bad status from {url}: {}", status.as_u16()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "context deadline exceeded".to_owned(),
+        };
     fail("FailedDiscoveryCheck", format!("failing or missing response from {url}: {why}"))
 }
 
-async fn probe(
+async fn probe_server(
     aggregation: &Aggregation,
-    remote: &Remote,
+    remote: &AggregatedApi,
     path: &str,
 ) -> Result<StatusCode, FetchError> {
-    let client = aggregation.client(remote)?;
+    let client = aggregation.client_for_server(remote)?;
     let mut request = Request::new(Body::empty());
-    proxy::identify(request.headers_mut(), &aggregator())?;
+    proxy::set_identity_headers(request.headers_mut(), &aggregator_user())?;
     let response = client.send(request, path).await?;
     Ok(response.status())
 }
 
 /// The user of requests that the aggregator sends on its own.
-pub(super) fn aggregator() -> UserInfo {
+pub(super) fn aggregator_user() -> UserInfo {
     UserInfo::new("system:kube-aggregator", ["system:masters"])
 }
 
 /// Reason and message if the service has no endpoint.
-fn missing(objects: &Objects, place: &Place) -> Option<(&'static str, String)> {
-    let Place::Service { namespace, name, port } = place else { return None };
+fn missing_endpoints_reason(
+    objects: &Objects,
+    address: &ServerAddress,
+) -> Option<(&'static str, String)> {
+    let ServerAddress::Service { namespace, name, port } = address else { return None };
     let shown = format!("service/{name} in {namespace:?}");
     let Some(service) = objects.get("", "services", namespace, name) else {
         return Some(("ServiceNotFound", format!("{shown} is not present")));
@@ -166,7 +175,7 @@ fn missing(objects: &Objects, place: &Place) -> Option<(&'static str, String)> {
         return None;
     }
     let mut ports = items(&service["spec"]["ports"]).iter();
-    let Some(port) = ports.find(|one| one["port"] == *port) else {
+    let Some(port) = ports.find(|service_port| service_port["port"] == *port) else {
         return Some(("ServicePortError", format!("{shown} is not listening on port {port}")));
     };
     let slices = objects.list("discovery.k8s.io", "endpointslices", namespace);
@@ -182,7 +191,7 @@ fn missing(objects: &Objects, place: &Place) -> Option<(&'static str, String)> {
     let is_ready = |slice: &Value| {
         let mut ports = items(&slice["ports"]).iter();
         let mut endpoints = items(&slice["endpoints"]).iter();
-        ports.any(|one| text(&one["name"]) == port)
+        ports.any(|slice_port| text(&slice_port["name"]) == port)
             && endpoints.any(|endpoint| endpoint["conditions"]["ready"] != false)
     };
     if slices.any(is_ready) {
@@ -193,7 +202,7 @@ fn missing(objects: &Objects, place: &Place) -> Option<(&'static str, String)> {
 }
 
 /// The APIService with a new condition; `None` if it has it already.
-fn plan_status(service: &Value, observed: &Availability, at: &str) -> Option<Value> {
+fn plan_status(service: &Value, observed: &Availability, now: &str) -> Option<Value> {
     let old = conditions::find(conditions::of(&service["status"]), "Available");
     let status = conditions::status(observed.available);
     let same = |field: &str, value: &str| old.is_some_and(|old| old[field] == value);
@@ -208,7 +217,7 @@ fn plan_status(service: &Value, observed: &Availability, at: &str) -> Option<Val
         "status": status,
         "reason": observed.reason,
         "message": observed.message,
-        "lastTransitionTime": at,
+        "lastTransitionTime": now,
     });
     let mut new = service.clone();
     conditions::set_last(conditions::of_mut(new.place(&["status"])), condition);
@@ -216,10 +225,14 @@ fn plan_status(service: &Value, observed: &Availability, at: &str) -> Option<Val
 }
 
 /// Waits until an APIService, or an object behind one, changes after `seen`.
-async fn changed(store: &Store, seen: Revision, places: &HashSet<Place>) -> Result<(), StoreError> {
+async fn wait_for_relevant_change(
+    store: &Store,
+    seen: Revision,
+    addresses: &HashSet<ServerAddress>,
+) -> Result<(), StoreError> {
     let mut ranges = vec![object_keys::range(GROUP, "apiservices", "")];
-    for place in places {
-        let Place::Service { namespace, name, .. } = place else { continue };
+    for address in addresses {
+        let ServerAddress::Service { namespace, name, .. } = address else { continue };
         ranges.push(KeyRange::one(&object_keys::object("", "services", namespace, name)));
         // Slices have names of their own, and the service's in a label.
         ranges.push(object_keys::range("discovery.k8s.io", "endpointslices", namespace));
@@ -228,29 +241,30 @@ async fn changed(store: &Store, seen: Revision, places: &HashSet<Place>) -> Resu
     for range in ranges {
         watches.push(store.watch(range, seen)?);
     }
-    let is_ours = |key: &str, entry: &[u8]| {
+    let is_relevant = |key: &str, entry: &[u8]| {
         !key.starts_with("/discovery.k8s.io/")
-            || places.iter().any(|place| match place {
-                Place::Service { name, .. } => {
+            || addresses.iter().any(|address| match address {
+                ServerAddress::Service { name, .. } => {
                     memchr::memmem::find(entry, format!("\"{name}\"").as_bytes()).is_some()
                 }
-                Place::Host { .. } => false,
+                ServerAddress::Host { .. } => false,
             })
     };
-    let next = watches.iter_mut().map(|watch| Box::pin(next_of(watch, &is_ours)));
+    let next =
+        watches.iter_mut().map(|watch| Box::pin(wait_for_matching_event(watch, &is_relevant)));
     futures::future::select_all(next).await.0
 }
 
-/// Waits for an event that `is_ours` accepts by key and value.
-async fn next_of(
+/// Waits for an event that `is_relevant` accepts by key and value.
+async fn wait_for_matching_event(
     watch: &mut Watch,
-    is_ours: &(impl Fn(&str, &[u8]) -> bool + Sync),
+    is_relevant: &(impl Fn(&str, &[u8]) -> bool + Sync),
 ) -> Result<(), StoreError> {
     loop {
         let batch = watch.next().await?;
         let mut entries =
             batch.iter().filter_map(|event| event.entry.as_ref().or(event.previous.as_ref()));
-        if entries.any(|entry| is_ours(&entry.key, &entry.value)) {
+        if entries.any(|entry| is_relevant(&entry.key, &entry.value)) {
             return Ok(());
         }
     }

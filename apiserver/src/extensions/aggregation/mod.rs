@@ -22,13 +22,14 @@ use skiff_api::{catalogue, conditions};
 
 use crate::extensions::resource_metrics;
 use crate::extensions::service_client::{
-    BodyError, CallError, Client, Place, Server, ServiceClient, ServiceError, Trust,
+    BodyError, CallError, HttpsClient, ServerAddress, ServerConfig, ServerConfigError,
+    ServiceClient, TrustedAuthorities,
 };
 use crate::stored::Objects;
 use crate::stored::parsed::ParsedObjects;
 
-pub(crate) use authentication::objects as authentication_objects;
-pub(crate) use availability::keep as keep_conditions;
+pub(crate) use authentication::objects_to_install as authentication_objects;
+pub(crate) use availability::maintain_available_conditions as keep_conditions;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use documents::fuzzing;
 
@@ -39,61 +40,65 @@ pub(crate) struct Aggregation {
     objects: Objects,
     services: Arc<ServiceClient>,
     /// `None` for group versions of this server.
-    registered: ParsedObjects<Option<Remote>>,
-    fetched: documents::Fetched,
+    registered: ParsedObjects<Option<AggregatedApi>>,
+    document_cache: documents::DocumentCache,
 }
 
 /// A group version that another server serves.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Remote {
+pub(crate) struct AggregatedApi {
     group: String,
     version: String,
     group_priority: i64,
     version_priority: i64,
-    server: Server,
+    server: ServerConfig,
     pub(crate) available: bool,
 }
 
 impl Aggregation {
     pub(crate) fn new(objects: Objects, services: Arc<ServiceClient>) -> Self {
-        let registered = ParsedObjects::new(GROUP, "apiservices", Remote::parse);
-        Self { objects, services, registered, fetched: documents::Fetched::default() }
+        let registered = ParsedObjects::new(GROUP, "apiservices", AggregatedApi::from_api_service);
+        Self { objects, services, registered, document_cache: documents::DocumentCache::default() }
     }
 
     /// The group versions of other servers, in order of preference.
-    fn remotes(&self) -> Vec<Remote> {
+    fn aggregated_apis(&self) -> Vec<AggregatedApi> {
         let registered = self.registered.read(&self.objects.store().snapshot());
         let remotes = registered.iter().filter_map(|service| service.as_ref().as_ref());
-        let mut remotes: Vec<Remote> = remotes.cloned().collect();
+        let mut remotes: Vec<AggregatedApi> = remotes.cloned().collect();
         // Our own documents have the metrics, whoever answers for them.
         let metrics = (resource_metrics::GROUP, resource_metrics::VERSION);
         remotes.retain(|remote| (&*remote.group, &*remote.version) != metrics);
         remotes.sort_by(|a, b| {
-            let priority = |remote: &Remote| (remote.group_priority, remote.version_priority);
+            let priority =
+                |remote: &AggregatedApi| (remote.group_priority, remote.version_priority);
             priority(b).cmp(&priority(a)).then_with(|| a.group.cmp(&b.group))
         });
         remotes
     }
 
     /// The metric that says which of the other servers do not answer.
-    pub(crate) fn metric(&self) -> skiff_metrics::Family {
+    pub(crate) fn unavailable_servers_metric(&self) -> skiff_metrics::Family {
         let help = "1 if the server of an APIService is unavailable.";
         let mut family = skiff_metrics::Family::gauge("aggregator_unavailable_apiservice", help);
-        for Remote { group, version, available, .. } in self.remotes() {
+        for AggregatedApi { group, version, available, .. } in self.aggregated_apis() {
             family.add(&[("name", &format!("{version}.{group}"))], u8::from(!available));
         }
         family
     }
 
     /// The server of a group version, if it is another one.
-    pub(crate) fn find(&self, group: &str, version: &str) -> Option<Remote> {
+    pub(crate) fn find_aggregated_api(&self, group: &str, version: &str) -> Option<AggregatedApi> {
         let name = format!("{version}.{group}");
         let service = self.objects.get(GROUP, "apiservices", "", &name)?;
-        Remote::parse(&service)
+        AggregatedApi::from_api_service(&service)
     }
 
-    fn client(&self, remote: &Remote) -> Result<Arc<Client>, ServiceError> {
-        self.services.client(&remote.server)
+    fn client_for_server(
+        &self,
+        remote: &AggregatedApi,
+    ) -> Result<Arc<HttpsClient>, ServerConfigError> {
+        self.services.client_for_server(&remote.server)
     }
 }
 
@@ -101,7 +106,7 @@ impl Aggregation {
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
-    Service(#[from] ServiceError),
+    Service(#[from] ServerConfigError),
     #[error(transparent)]
     Identity(#[from] crate::error::ApiError),
     #[error(transparent)]
@@ -112,9 +117,9 @@ enum FetchError {
     Status(http::StatusCode),
 }
 
-impl Remote {
+impl AggregatedApi {
     /// Reads an APIService.
-    fn parse(service: &Value) -> Option<Self> {
+    fn from_api_service(service: &Value) -> Option<Self> {
         let spec = &service["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let group = text(&spec["group"]);
@@ -122,23 +127,23 @@ impl Remote {
         if !spec["service"].is_object() || is_served_here(&group, &version) {
             return None;
         }
-        let behind = &spec["service"];
-        let port = behind["port"].as_u64().and_then(|port| u16::try_from(port).ok());
-        let place = Place::Service {
-            namespace: text(&behind["namespace"]),
-            name: text(&behind["name"]),
+        let service_reference = &spec["service"];
+        let port = service_reference["port"].as_u64().and_then(|port| u16::try_from(port).ok());
+        let address = ServerAddress::Service {
+            namespace: text(&service_reference["namespace"]),
+            name: text(&service_reference["name"]),
             port: port.unwrap_or(443),
         };
         let trust = match spec["insecureSkipTLSVerify"] == true {
-            true => Trust::Anything,
-            false => Trust::of_bundle(&spec["caBundle"]),
+            true => TrustedAuthorities::Anything,
+            false => TrustedAuthorities::from_ca_bundle(&spec["caBundle"]),
         };
         Some(Self {
             group,
             version,
             group_priority: spec["groupPriorityMinimum"].as_i64().unwrap_or(0),
             version_priority: spec["versionPriority"].as_i64().unwrap_or(0),
-            server: Server { place, trust, front_proxy: true },
+            server: ServerConfig { address, trust, front_proxy: true },
             available: conditions::is_true(conditions::of(&service["status"]), "Available"),
         })
     }
@@ -173,7 +178,7 @@ mod tests {
             (service("custom.metrics.k8s.io", "v1beta1", behind), true),
         ];
         for (service, expected) in cases {
-            assert_eq!(Remote::parse(&service).is_some(), expected, "{service}");
+            assert_eq!(AggregatedApi::from_api_service(&service).is_some(), expected, "{service}");
         }
     }
 }

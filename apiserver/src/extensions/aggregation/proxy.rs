@@ -7,20 +7,20 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, he
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
-use super::{Aggregation, Remote};
+use super::{AggregatedApi, Aggregation};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
-use crate::stream::proxy::{forwarded_request, forwarded_response, remove_headers};
+use crate::stream::proxy::{forwarded_request, forwarded_response, remove_headers_with_prefix};
 use crate::stream::{Streams, is_upgrade};
 
 /// Time-out for the headers of a response. Only watches and streams reach it: other requests
 /// have a shorter one.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
+const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(120);
 
-const USER: HeaderName = HeaderName::from_static("x-remote-user");
-const UID: HeaderName = HeaderName::from_static("x-remote-uid");
-const GROUP: HeaderName = HeaderName::from_static("x-remote-group");
-const EXTRA: &str = "x-remote-extra-";
+const USER_HEADER: HeaderName = HeaderName::from_static("x-remote-user");
+const UID_HEADER: HeaderName = HeaderName::from_static("x-remote-uid");
+const GROUP_HEADER: HeaderName = HeaderName::from_static("x-remote-group");
+const EXTRA_HEADER_PREFIX: &str = "x-remote-extra-";
 
 /// Characters that are escaped in the name of an extra header.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -41,35 +41,36 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 
 impl Aggregation {
     /// Forwards an authorized request of `user`.
-    pub(crate) async fn forward(
+    pub(crate) async fn forward_request(
         &self,
-        remote: &Remote,
+        remote: &AggregatedApi,
         user: &UserInfo,
         streams: &Streams,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, ApiError> {
         let unreachable =
             |why: String| ApiError::unavailable(format!("error trying to reach service: {why}"));
-        let client = self.client(remote).map_err(|error| unreachable(error.to_string()))?;
+        let client =
+            self.client_for_server(remote).map_err(|error| unreachable(error.to_string()))?;
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
         let upgrade = is_upgrade(request.headers())
             .then(|| request.headers().get(header::UPGRADE).cloned())
             .flatten();
         let upgraded = hyper::upgrade::on(&mut request);
         let mut forwarded = forwarded_request(request, &path)?;
-        identify(forwarded.headers_mut(), user)?;
+        set_identity_headers(forwarded.headers_mut(), user)?;
         if let Some(protocol) = upgrade {
             let headers = forwarded.headers_mut();
             headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
             headers.insert(header::UPGRADE, protocol);
         }
-        let answered = timeout(ANSWER_TIMEOUT, client.send(forwarded, &path)).await;
+        let answered = timeout(RESPONSE_HEADERS_TIMEOUT, client.send(forwarded, &path)).await;
         let mut response = answered
             .map_err(|_| unreachable("no answer in time".to_owned()))?
             .map_err(|error| unreachable(error.to_string()))?;
         let status = response.status();
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(streams.join(upgraded, &mut response));
+            return Ok(streams.join_upgraded_connections(upgraded, &mut response));
         }
         if status.is_redirection() && response.headers().contains_key(header::LOCATION) {
             // The client would send its credentials wherever the server wants.
@@ -83,25 +84,29 @@ impl Aggregation {
 
 /// Names the user in the headers that aggregated API servers read. Headers with these names
 /// from the client are removed.
-pub(super) fn identify(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), ApiError> {
-    remove_headers(headers, "x-remote-");
-    let value = |text: &str| {
+pub(super) fn set_identity_headers(
+    headers: &mut HeaderMap,
+    user: &UserInfo,
+) -> Result<(), ApiError> {
+    remove_headers_with_prefix(headers, "x-remote-");
+    let header_value = |text: &str| {
         HeaderValue::from_bytes(text.as_bytes())
             .map_err(|_| ApiError::bad_request("the user's name or group cannot be forwarded"))
     };
-    headers.insert(USER, value(&user.name)?);
+    headers.insert(USER_HEADER, header_value(&user.name)?);
     if !user.uid.is_empty() {
-        headers.insert(UID, value(&user.uid)?);
+        headers.insert(UID_HEADER, header_value(&user.uid)?);
     }
     for group in &user.groups {
-        headers.append(GROUP, value(group)?);
+        headers.append(GROUP_HEADER, header_value(group)?);
     }
     for (key, values) in &user.extra {
-        let name = format!("{EXTRA}{}", utf8_percent_encode(key, ESCAPED)).to_ascii_lowercase();
+        let name = format!("{EXTRA_HEADER_PREFIX}{}", utf8_percent_encode(key, ESCAPED))
+            .to_ascii_lowercase();
         let name = HeaderName::from_bytes(name.as_bytes())
             .map_err(|_| ApiError::bad_request("the user's attributes cannot be forwarded"))?;
-        for one in values {
-            headers.append(name.clone(), value(one)?);
+        for extra_value in values {
+            headers.append(name.clone(), header_value(extra_value)?);
         }
     }
     Ok(())
@@ -121,7 +126,7 @@ mod tests {
         }
         let mut user = UserInfo::new("jane", ["dev", "system:authenticated"]);
         user.extra.insert("example.com/scope".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
-        identify(&mut headers, &user).unwrap();
+        set_identity_headers(&mut headers, &user).unwrap();
         let all = |name: &str| -> Vec<&str> {
             headers.get_all(name).iter().map(|value| value.to_str().unwrap()).collect()
         };
@@ -131,6 +136,6 @@ mod tests {
         assert_eq!((all("x-remote-uid").len(), all("x-remote-extra-a").len()), (0, 0));
         assert_eq!(all("accept"), ["forged"]);
         let user = UserInfo::new("a\nb", []);
-        assert_eq!(identify(&mut headers, &user).unwrap_err().code, 400);
+        assert_eq!(set_identity_headers(&mut headers, &user).unwrap_err().code, 400);
     }
 }

@@ -33,15 +33,15 @@ pub(crate) const GROUP: &str = "apiextensions.k8s.io";
 pub(crate) const PLURAL: &str = "customresourcedefinitions";
 
 /// The served kinds.
-pub(crate) struct Kinds {
+pub(crate) struct KindRegistry {
     store: Store,
-    state: Mutex<State>,
-    current: watch::Sender<Served>,
+    state: Mutex<RefreshState>,
+    current: watch::Sender<ServedKinds>,
 }
 
 /// The kinds at one time. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Served {
+pub(crate) struct ServedKinds {
     /// Built-in and custom kinds.
     pub(crate) catalogue: Arc<Catalogue>,
     /// All definitions by their store keys.
@@ -49,16 +49,18 @@ pub(crate) struct Served {
 }
 
 #[derive(Default)]
-struct State {
-    seen: Revision,
+struct RefreshState {
+    seen_revision: Revision,
     entries: Entries,
 }
 
-impl Kinds {
+impl KindRegistry {
     /// Reads the definitions in the store; [`Kinds::follow`] applies later changes.
     pub(crate) fn new(store: Store) -> Self {
-        let served =
-            Served { catalogue: Arc::new(Catalogue::with_custom([])), definitions: Arc::default() };
+        let served = ServedKinds {
+            catalogue: Arc::new(Catalogue::with_custom([])),
+            definitions: Arc::default(),
+        };
         let current = watch::Sender::new(served);
         let kinds = Self { store, state: Mutex::default(), current };
         kinds.refresh(&kinds.store.snapshot());
@@ -66,18 +68,18 @@ impl Kinds {
     }
 
     /// The kinds that are served now.
-    pub(crate) fn current(&self) -> Served {
+    pub(crate) fn current(&self) -> ServedKinds {
         self.current.borrow().clone()
     }
 
     /// The kinds by this master's newest state, which a client may know already.
-    pub(crate) fn newest(&self) -> Served {
+    pub(crate) fn newest(&self) -> ServedKinds {
         self.refresh(&self.store.snapshot());
         self.current()
     }
 
     /// Wakes when a definition has changed.
-    pub(crate) fn changes(&self) -> watch::Receiver<Served> {
+    pub(crate) fn subscribe_to_changes(&self) -> watch::Receiver<ServedKinds> {
         self.current.subscribe()
     }
 
@@ -106,48 +108,49 @@ impl Kinds {
     /// Applies the definitions of a state, unless a newer one is known.
     /// After a panic the known kinds stay, and a later state is tried again.
     pub(crate) fn refresh(&self, snapshot: &Snapshot) {
-        let _ = catch(Work::Controller, || "custom kinds".to_owned(), || self.apply(snapshot));
+        let _ =
+            catch(Work::Controller, || "custom kinds".to_owned(), || self.apply_snapshot(snapshot));
     }
 
     /// A definition that causes a panic is left out, so that the others are served.
-    fn apply(&self, snapshot: &Snapshot) {
+    fn apply_snapshot(&self, snapshot: &Snapshot) {
         let mut state = self.state.lock();
-        if snapshot.revision() <= state.seen {
+        if snapshot.revision() <= state.seen_revision {
             return;
         }
-        state.seen = snapshot.revision();
+        state.seen_revision = snapshot.revision();
         let known = self.current();
         let mut changed = false;
         let mut definitions = BTreeMap::new();
-        for entry in snapshot.range(&range()) {
-            let same = known.definitions.get(&entry.key);
-            if let Some(same) = same.filter(|same| same.revision == entry.modified.0) {
-                definitions.insert(entry.key.clone(), same.clone());
+        for entry in snapshot.range(&crd_key_range()) {
+            let previous = known.definitions.get(&entry.key);
+            if let Some(unchanged) = previous.filter(|crd| crd.revision == entry.modified.0) {
+                definitions.insert(entry.key.clone(), unchanged.clone());
                 continue;
             }
             changed = true;
             let read = || Definition::read(Arc::new(entry.value.clone()), entry.modified.0);
             let name = || format!("definition {}", entry.key);
             match catch(Work::Controller, name, read).unwrap_or_else(|bug| Err(bug.to_string())) {
-                Ok(read) => _ = definitions.insert(entry.key.clone(), Arc::new(read)),
+                Ok(definition) => _ = definitions.insert(entry.key.clone(), Arc::new(definition)),
                 Err(error) => tracing::error!(key = %entry.key, error, "a definition is damaged"),
             }
         }
         if !changed && definitions.len() == known.definitions.len() {
             return;
         }
-        let served = definitions.values().filter(|definition| definition.established);
+        let established = definitions.values().filter(|definition| definition.established);
         let mut entries: Vec<&'static Resource> = Vec::new();
-        for definition in served {
+        for definition in established {
             let name = || format!("definition {}", definition.name);
-            let own = catch(Work::Controller, name, || state.entries.of(definition));
-            entries.extend(own.unwrap_or_default());
+            let crd_entries = catch(Work::Controller, name, || state.entries.of(definition));
+            entries.extend(crd_entries.unwrap_or_default());
         }
         // Discovery shows groups and versions in this order, and clients prefer the first.
         entries.sort_by(|a, b| {
             a.group.cmp(b.group).then_with(|| version::compare(a.version, b.version))
         });
-        self.current.send_replace(Served {
+        self.current.send_replace(ServedKinds {
             catalogue: Arc::new(Catalogue::with_custom(entries)),
             definitions: Arc::new(definitions),
         });
@@ -155,12 +158,12 @@ impl Kinds {
     }
 
     /// Follows the store until cancelled or the store has ended.
-    pub(crate) async fn follow(&self, cancel: CancellationToken) {
+    pub(crate) async fn follow_store(&self, cancel: CancellationToken) {
         let follow = async {
             loop {
                 let snapshot = self.store.snapshot();
                 self.refresh(&snapshot);
-                match self.follow_from(snapshot.revision()).await {
+                match self.watch_until_error(snapshot.revision()).await {
                     error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
                         tracing::info!(%error, "custom kinds are read anew");
                     }
@@ -174,8 +177,8 @@ impl Kinds {
         }
     }
 
-    async fn follow_from(&self, after: Revision) -> StoreError {
-        let mut watch = match self.store.watch(range(), after) {
+    async fn watch_until_error(&self, after: Revision) -> StoreError {
+        let mut watch = match self.store.watch(crd_key_range(), after) {
             Ok(watch) => watch,
             Err(error) => return error,
         };
@@ -188,9 +191,9 @@ impl Kinds {
     }
 
     /// Sets the accepted names and conditions of a definition that is being written.
-    pub(crate) fn accept(&self, definition: &mut Value, now: &str) {
+    pub(crate) fn set_crd_status(&self, definition: &mut Value, now: &str) {
         self.refresh(&self.store.snapshot());
-        if let Some(status) = self.plan(definition, now)
+        if let Some(status) = self.plan_crd_status(definition, now)
             && let Value::Object(map) = definition
         {
             map.insert("status".to_owned(), status);
@@ -198,7 +201,7 @@ impl Kinds {
     }
 
     /// The new status of a definition, if it changes.
-    fn plan(&self, definition: &Value, now: &str) -> Option<Value> {
+    fn plan_crd_status(&self, definition: &Value, now: &str) -> Option<Value> {
         let name = skiff_api::meta::name(definition);
         let group = definition.pointer("/spec/group").and_then(Value::as_str).unwrap_or_default();
         let mut taken = Taken::default();
@@ -219,16 +222,16 @@ impl Kinds {
 }
 
 /// The keys of all definitions.
-fn range() -> KeyRange {
+fn crd_key_range() -> KeyRange {
     object_keys::range(GROUP, PLURAL, "")
 }
 
 /// Whether an entry is that of definitions.
-pub(crate) fn is_definition(resource: &Resource) -> bool {
+pub(crate) fn is_crd_resource(resource: &Resource) -> bool {
     resource.group == GROUP && resource.plural == PLURAL
 }
 
 /// The key of a definition by its name.
-pub(crate) fn key(name: &str) -> Key {
+pub(crate) fn crd_store_key(name: &str) -> Key {
     Arc::from(object_keys::object(GROUP, PLURAL, "", name))
 }

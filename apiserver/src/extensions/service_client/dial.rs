@@ -20,17 +20,17 @@ use skiff_http::{Stream, TlsStream};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{Place, ServiceError, trust};
+use super::{ServerAddress, ServerConfigError, trust};
 use crate::stored::Objects;
-use crate::stream::MayForward;
-use crate::stream::proxy::{DialError, Target, is_proxyable, service_targets};
+use crate::stream::MayForwardPorts;
+use crate::stream::proxy::{DialError, ProxyTarget, is_proxyable, service_targets};
 
 /// Time-out for one endpoint while others are left, and for the last one.
-const NEXT: Duration = Duration::from_secs(3);
-const LAST: Duration = Duration::from_secs(10);
+const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of endpoints that are tried for one connection.
-const ATTEMPTS: usize = 3;
+const MAX_ENDPOINT_ATTEMPTS: usize = 3;
 
 /// The reason why a connection could not be made, with the name of the hop.
 #[derive(Debug, thiserror::Error)]
@@ -45,10 +45,10 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    async fn dial(&self, place: &Place) -> Result<Box<dyn Stream>, ConnectError> {
-        match place {
-            Place::Host { host, port } => dial_host(host, *port).await,
-            Place::Service { namespace, name, port } => {
+    async fn dial(&self, address: &ServerAddress) -> Result<Box<dyn Stream>, ConnectError> {
+        match address {
+            ServerAddress::Host { host, port } => dial_host(host, *port).await,
+            ServerAddress::Service { namespace, name, port } => {
                 let service = self.objects.get("", "services", namespace, name);
                 let service =
                     service.ok_or_else(|| ConnectError(format!("service {name:?} not found")))?;
@@ -56,22 +56,22 @@ impl Dialer {
                     let host = text(&service["spec"]["externalName"]);
                     return dial_host(host, *port).await;
                 }
-                let targets = self.targets(&service, namespace, *port)?;
-                self.dial_first(&targets, namespace).await
+                let targets = self.endpoints_to_try(&service, namespace, *port)?;
+                self.dial_first_reachable(&targets, namespace).await
             }
         }
     }
 
     /// The endpoints of a service's port in the order in which they are tried.
-    fn targets(
+    fn endpoints_to_try(
         &self,
         service: &Value,
         namespace: &str,
         port: u16,
-    ) -> Result<Vec<Target>, ConnectError> {
+    ) -> Result<Vec<ProxyTarget>, ConnectError> {
         let name = text(&service["metadata"]["name"]);
         let ports = service["spec"]["ports"].as_array().into_iter().flatten();
-        if !ports.into_iter().any(|one| one["port"] == port) {
+        if !ports.into_iter().any(|service_port| service_port["port"] == port) {
             return Err(ConnectError(format!("no service port {port} found for service {name:?}")));
         }
         let slices = self.objects.list("discovery.k8s.io", "endpointslices", namespace);
@@ -81,13 +81,13 @@ impl Dialer {
             return Err(ConnectError(format!("no endpoints available for service {name:?}")));
         }
         targets.shuffle(&mut rand::rng());
-        targets.sort_by_key(|target| !self.is_local(target));
-        targets.truncate(ATTEMPTS);
+        targets.sort_by_key(|target| !self.is_local_endpoint(target));
+        targets.truncate(MAX_ENDPOINT_ATTEMPTS);
         Ok(targets)
     }
 
     /// Whether the target runs on this master's machine.
-    fn is_local(&self, target: &Target) -> bool {
+    fn is_local_endpoint(&self, target: &ProxyTarget) -> bool {
         let node =
             target.pod.as_ref().and_then(|(node, _)| self.objects.get("", "nodes", "", node));
         let addresses = node.as_ref().and_then(|node| node["status"]["addresses"].as_array());
@@ -95,15 +95,16 @@ impl Dialer {
         addresses.into_iter().flatten().any(|address| address["address"] == local)
     }
 
-    async fn dial_first(
+    async fn dial_first_reachable(
         &self,
-        targets: &[Target],
+        targets: &[ProxyTarget],
         namespace: &str,
     ) -> Result<Box<dyn Stream>, ConnectError> {
         let mut failures = Vec::new();
-        for (nth, target) in targets.iter().enumerate() {
-            let limit = if nth + 1 < targets.len() { NEXT } else { LAST };
-            let dial = target.dial(&self.objects, &self.agents, namespace, Some(MayForward));
+        for (index, target) in targets.iter().enumerate() {
+            let limit =
+                if index + 1 < targets.len() { SHORT_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+            let dial = target.dial(&self.objects, &self.agents, namespace, Some(MayForwardPorts));
             let dialled = timeout(limit, dial).await;
             let why = match dialled {
                 Ok(Ok(stream)) => return Ok(stream),
@@ -111,7 +112,7 @@ impl Dialer {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let why = in_go(&why);
+            let why = with_go_wording(&why);
             let address = target.address;
             failures.push(match &target.pod {
                 Some((node, pod)) => {
@@ -127,19 +128,19 @@ impl Dialer {
 async fn dial_host(host: &str, port: u16) -> Result<Box<dyn Stream>, ConnectError> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let failed = |why: String| ConnectError(format!("dial tcp {host}:{port}: {why}"));
-    match timeout(LAST, TcpStream::connect((host, port))).await {
+    match timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await {
         Ok(Ok(stream)) => {
             stream.set_nodelay(true).map_err(|error| failed(error.to_string()))?;
             Ok(Box::new(stream))
         }
-        Ok(Err(error)) => Err(failed(in_go(&error.to_string()))),
+        Ok(Err(error)) => Err(failed(with_go_wording(&error.to_string()))),
         Err(_) => Err(failed("timed out".to_owned())),
     }
 }
 
 /// The system's text for a refused connection in the words of Go's clients, which people
 /// search for.
-fn in_go(why: &str) -> String {
+fn with_go_wording(why: &str) -> String {
     why.replace("Connection refused (os error 111)", "connect: connection refused")
 }
 
@@ -147,7 +148,7 @@ fn in_go(why: &str) -> String {
 #[derive(Clone)]
 pub(super) struct Connector {
     dialer: Arc<Dialer>,
-    place: Place,
+    address: ServerAddress,
     name: ServerName<'static>,
     tls: Arc<rustls::ClientConfig>,
 }
@@ -155,13 +156,13 @@ pub(super) struct Connector {
 impl Connector {
     pub(super) fn new(
         dialer: Arc<Dialer>,
-        place: Place,
+        address: ServerAddress,
         host: String,
         tls: Arc<rustls::ClientConfig>,
-    ) -> Result<Self, ServiceError> {
-        let name =
-            skiff_http::server_name(&host).map_err(|_| ServiceError::HostName(host.clone()))?;
-        Ok(Self { dialer, place, name, tls })
+    ) -> Result<Self, ServerConfigError> {
+        let name = skiff_http::server_name(&host)
+            .map_err(|_| ServerConfigError::HostName(host.clone()))?;
+        Ok(Self { dialer, address, name, tls })
     }
 }
 
@@ -176,12 +177,12 @@ impl tower::Service<Uri> for Connector {
 
     /// Connects to the client's server; the URL only repeats its name.
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Self { dialer, place, name, tls } = self.clone();
+        let Self { dialer, address, name, tls } = self.clone();
         Box::pin(async move {
-            let stream = dialer.dial(&place).await?;
-            match timeout(LAST, skiff_http::connect_tls(tls, name, stream)).await {
+            let stream = dialer.dial(&address).await?;
+            match timeout(CONNECT_TIMEOUT, skiff_http::connect_tls(tls, name, stream)).await {
                 Ok(Ok(stream)) => Ok(TlsConnection(TokioIo::new(stream))),
-                Ok(Err(error)) => Err(ConnectError(trust::explain(&error))),
+                Ok(Err(error)) => Err(ConnectError(trust::describe_handshake_failure(&error))),
                 Err(_) => Err(ConnectError("net/http: TLS handshake timeout".to_owned())),
             }
         })

@@ -29,41 +29,41 @@ use skiff_http::{IDLE, Pool};
 use crate::pki::tls::CurrentCertificate;
 use crate::stored::Objects;
 use dial::{ConnectError, Connector};
-pub(crate) use trust::Trust;
+pub(crate) use trust::TrustedAuthorities;
 
 /// Greatest size of a response that is read as a whole.
-const MAX_RESPONSE: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// A server, and how to recognize it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Server {
-    pub(crate) place: Place,
-    pub(crate) trust: Trust,
+pub(crate) struct ServerConfig {
+    pub(crate) address: ServerAddress,
+    pub(crate) trust: TrustedAuthorities,
     /// Whether the API server shows its front-proxy certificate.
     pub(crate) front_proxy: bool,
 }
 
 /// Address of a server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Place {
+pub(crate) enum ServerAddress {
     /// A port of a service.
     Service { namespace: String, name: String, port: u16 },
     /// Host and port of a URL.
     Host { host: String, port: u16 },
 }
 
-impl Place {
+impl ServerAddress {
     /// Host and port as they appear in URLs.
     pub(crate) fn authority(&self) -> String {
         match self {
-            Self::Service { port, .. } => format!("{}:{port}", self.host()),
+            Self::Service { port, .. } => format!("{}:{port}", self.host_name()),
             Self::Host { host, port: 443 } => host.clone(),
             Self::Host { host, port } => format!("{host}:{port}"),
         }
     }
 
     /// The name that the server's certificate must have.
-    fn host(&self) -> String {
+    fn host_name(&self) -> String {
         match self {
             Self::Service { namespace, name, .. } => format!("{name}.{namespace}.svc"),
             Self::Host { host, .. } => host.clone(),
@@ -76,18 +76,18 @@ pub(crate) struct ServiceClient {
     dialer: Arc<dial::Dialer>,
     front_proxy: Arc<CurrentCertificate>,
     /// Each with the time when it was last asked for.
-    clients: Mutex<HashMap<Server, (Arc<Client>, Instant)>>,
+    clients: Mutex<HashMap<ServerConfig, (Arc<HttpsClient>, Instant)>>,
 }
 
 /// A client of one server.
-pub(crate) struct Client {
+pub(crate) struct HttpsClient {
     authority: String,
     http: Pool<Connector, Body>,
 }
 
 /// The configuration of a server from which no client can be made.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub(crate) enum ServiceError {
+pub(crate) enum ServerConfigError {
     #[error("Unparsable URL: {0}")]
     Url(String),
     #[error("the URL {0:?} has no host")]
@@ -102,7 +102,7 @@ pub(crate) enum ServiceError {
 
 /// An answer of a webhook that breaks the rules of its review.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InvalidAnswer {
+pub(crate) enum InvalidWebhookResponse {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error("expected response.uid={expected:?}, got {got:?}")]
@@ -126,7 +126,7 @@ pub(crate) struct CallError {
     why: String,
     /// Whether the connection ended before an answer. This happens to kept connections
     /// when their server restarts.
-    lost: bool,
+    is_connection_lost: bool,
 }
 
 impl ServiceClient {
@@ -143,26 +143,31 @@ impl ServiceClient {
     }
 
     /// The client of a server. Fails if the CA bundle has no certificate.
-    pub(crate) fn client(&self, server: &Server) -> Result<Arc<Client>, ServiceError> {
+    pub(crate) fn client_for_server(
+        &self,
+        server: &ServerConfig,
+    ) -> Result<Arc<HttpsClient>, ServerConfigError> {
         let mut clients = self.clients.lock();
-        if let Some((client, asked)) = clients.get_mut(server) {
-            *asked = Instant::now();
+        if let Some((client, last_requested)) = clients.get_mut(server) {
+            *last_requested = Instant::now();
             return Ok(Arc::clone(client));
         }
-        clients
-            .retain(|_, (client, asked)| Arc::strong_count(client) > 1 || asked.elapsed() < IDLE);
+        clients.retain(|_, (client, last_requested)| {
+            Arc::strong_count(client) > 1 || last_requested.elapsed() < IDLE
+        });
         let identity = server.front_proxy.then(|| Arc::clone(&self.front_proxy));
-        let tls = trust::client_config(&server.trust, identity)?;
+        let tls = trust::tls_client_config(&server.trust, identity)?;
         let dialer = Arc::clone(&self.dialer);
-        let connector = Connector::new(dialer, server.place.clone(), server.place.host(), tls)?;
+        let connector =
+            Connector::new(dialer, server.address.clone(), server.address.host_name(), tls)?;
         let http = skiff_http::pool(connector);
-        let client = Arc::new(Client { authority: server.place.authority(), http });
+        let client = Arc::new(HttpsClient { authority: server.address.authority(), http });
         clients.insert(server.clone(), (Arc::clone(&client), Instant::now()));
         Ok(client)
     }
 }
 
-impl Client {
+impl HttpsClient {
     /// Sends a request to `path`, which may have a query. Waits for the headers of the
     /// response without a limit.
     pub(crate) async fn send(
@@ -177,14 +182,17 @@ impl Client {
         *request.version_mut() = http::Version::HTTP_11;
         let answered = self.http.request(request).await;
         answered.map_err(|error| {
-            let lost = !error.is_connect();
-            CallError { lost, ..CallError::new(&method, &url, explain(&error)) }
+            let is_connection_lost = !error.is_connect();
+            CallError {
+                is_connection_lost,
+                ..CallError::new(&method, &url, describe_root_cause(&error))
+            }
         })
     }
 
     /// Posts a review and reads the answer, both within `limit`. Reviews are safe to repeat,
     /// so that a lost connection is replaced.
-    pub(crate) async fn post(
+    pub(crate) async fn post_review(
         &self,
         path: &str,
         body: &Value,
@@ -206,20 +214,23 @@ impl Client {
         };
         let call = async {
             let response = match self.send(request()?, &path).await {
-                Err(error) if error.lost => self.send(request()?, &path).await?,
+                Err(error) if error.is_connection_lost => self.send(request()?, &path).await?,
                 response => response?,
             };
             let status = response.status();
             let location = response.headers().get(header::LOCATION);
             if status.is_redirection() {
-                let to = location.and_then(|to| to.to_str().ok()).unwrap_or("nowhere");
-                return Err(fail(format!("{status} to {to}: redirects are not followed")));
+                let destination =
+                    location.and_then(|destination| destination.to_str().ok()).unwrap_or("nowhere");
+                return Err(fail(format!("{status} to {destination}: redirects are not followed")));
             }
-            let body = read(response.into_body()).await.map_err(|error| fail(error.to_string()))?;
+            let body = read_limited_body(response.into_body())
+                .await
+                .map_err(|error| fail(error.to_string()))?;
             match status.is_success() {
                 true => skiff_json::read(&body)
                     .map_err(|error| fail(format!("the answer is no JSON: {error}"))),
-                false => Err(fail(refusal(status, &body))),
+                false => Err(fail(describe_error_response(status, &body))),
             }
         };
         let done = tokio::time::timeout(limit, call).await;
@@ -238,19 +249,22 @@ impl CallError {
             Method::DELETE => "Delete",
             _ => "Send",
         };
-        Self { method, url: url.to_owned(), why: why.into(), lost: false }
+        Self { method, url: url.to_owned(), why: why.into(), is_connection_lost: false }
     }
 }
 
 /// Server and path of a `clientConfig`, by URL or by service.
-pub(crate) fn target(config: &Value) -> Result<(Server, String), ServiceError> {
-    let trust = Trust::of_bundle(&config["caBundle"]);
-    let (place, path) = match config["url"].as_str() {
+pub(crate) fn parse_client_config(
+    config: &Value,
+) -> Result<(ServerConfig, String), ServerConfigError> {
+    let trust = TrustedAuthorities::from_ca_bundle(&config["caBundle"]);
+    let (address, path) = match config["url"].as_str() {
         Some(url) => {
-            let uri = url.parse::<Uri>().map_err(|error| ServiceError::Url(error.to_string()))?;
-            let host = uri.host().ok_or_else(|| ServiceError::NoHost(url.into()))?;
+            let uri =
+                url.parse::<Uri>().map_err(|error| ServerConfigError::Url(error.to_string()))?;
+            let host = uri.host().ok_or_else(|| ServerConfigError::NoHost(url.into()))?;
             let port = uri.port_u16().unwrap_or(443);
-            (Place::Host { host: host.to_owned(), port }, uri.path().to_owned())
+            (ServerAddress::Host { host: host.to_owned(), port }, uri.path().to_owned())
         }
         None => {
             let service = &config["service"];
@@ -259,27 +273,27 @@ pub(crate) fn target(config: &Value) -> Result<(Server, String), ServiceError> {
             let namespace = text("namespace");
             let name = text("name");
             if name.is_empty() {
-                return Err(ServiceError::NoServer);
+                return Err(ServerConfigError::NoServer);
             }
             let path = Some(text("path")).filter(|path| !path.is_empty());
-            let place = Place::Service { namespace, name, port: port.unwrap_or(443) };
-            (place, path.unwrap_or_else(|| "/".to_owned()))
+            let address = ServerAddress::Service { namespace, name, port: port.unwrap_or(443) };
+            (address, path.unwrap_or_else(|| "/".to_owned()))
         }
     };
     // As client-go does. A Go server would answer repeated slashes with a redirect.
     let mut path = Vec::from_iter(path.chars());
     path.dedup_by(|next, last| (*last, *next) == ('/', '/'));
-    Ok((Server { place, trust, front_proxy: false }, String::from_iter(path)))
+    Ok((ServerConfig { address, trust, front_proxy: false }, String::from_iter(path)))
 }
 
 /// Reads a response of limited size.
-pub(crate) async fn read(body: Incoming) -> Result<Bytes, BodyError> {
-    let limited = http_body_util::Limited::new(body, MAX_RESPONSE);
+pub(crate) async fn read_limited_body(body: Incoming) -> Result<Bytes, BodyError> {
+    let limited = http_body_util::Limited::new(body, MAX_RESPONSE_BYTES);
     Ok(limited.collect().await.map_err(BodyError)?.to_bytes())
 }
 
 /// The text of an error response: the message of a `Status`, or the beginning of the body.
-fn refusal(status: StatusCode, body: &[u8]) -> String {
+fn describe_error_response(status: StatusCode, body: &[u8]) -> String {
     let object: Option<Value> = skiff_json::read(body).ok();
     let message = object.as_ref().and_then(|object| object["message"].as_str());
     if let Some(message) = message {
@@ -295,7 +309,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> String {
 
 /// The innermost reason of a failed request: the text of the hop that failed, or of the
 /// HTTP library.
-fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+fn describe_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         if let Some(hop) = source.downcast_ref::<ConnectError>() {

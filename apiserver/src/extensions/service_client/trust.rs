@@ -7,12 +7,12 @@ use rustls::{CertificateError, ClientConfig};
 use rustls_pki_types::CertificateDer;
 use skiff_http::HandshakeFailure;
 
-use super::ServiceError;
+use super::ServerConfigError;
 use crate::pki::tls::CurrentCertificate;
 
 /// The certificates by which a server is recognized.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Trust {
+pub(crate) enum TrustedAuthorities {
     /// Those of a `caBundle`, as PEM.
     Bundle(Vec<u8>),
     /// The authorities of the master's system.
@@ -21,9 +21,9 @@ pub(crate) enum Trust {
     Anything,
 }
 
-impl Trust {
+impl TrustedAuthorities {
     /// Reads a `caBundle` in base64. Without one the system's authorities count.
-    pub(crate) fn of_bundle(bundle: &serde_json::Value) -> Self {
+    pub(crate) fn from_ca_bundle(bundle: &serde_json::Value) -> Self {
         match skiff_json::bytes(bundle) {
             Some(pem) if !pem.is_empty() => Self::Bundle(pem),
             _ => Self::System,
@@ -32,37 +32,37 @@ impl Trust {
 }
 
 /// The TLS configuration for a server. `identity` is the client's certificate.
-pub(super) fn client_config(
-    trust: &Trust,
+pub(super) fn tls_client_config(
+    trust: &TrustedAuthorities,
     identity: Option<Arc<CurrentCertificate>>,
-) -> Result<Arc<ClientConfig>, ServiceError> {
+) -> Result<Arc<ClientConfig>, ServerConfigError> {
     let trust = match trust {
-        Trust::Anything => skiff_http::Trust::Unchecked,
-        Trust::Bundle(pem) => {
-            let own = skiff_http::x509::read_certificates(pem);
-            if own.is_empty() {
-                return Err(ServiceError::Bundle);
+        TrustedAuthorities::Anything => skiff_http::Trust::Unchecked,
+        TrustedAuthorities::Bundle(pem) => {
+            let certificates = skiff_http::x509::read_certificates(pem);
+            if certificates.is_empty() {
+                return Err(ServerConfigError::Bundle);
             }
-            skiff_http::Trust::bundle(own)
+            skiff_http::Trust::bundle(certificates)
         }
-        Trust::System => skiff_http::Trust::bundle(SYSTEM.clone()),
+        TrustedAuthorities::System => skiff_http::Trust::bundle(SYSTEM_AUTHORITIES.clone()),
     };
     Ok(Arc::new(skiff_http::client_config(trust, identity.map(|identity| identity as _), &[])))
 }
 
 /// The system's authorities, read when the first server needs them.
-static SYSTEM: LazyLock<Vec<CertificateDer<'static>>> =
+static SYSTEM_AUTHORITIES: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(skiff_http::system_certificates);
 
 /// The name in the TLS library's notation, such as `DnsName("a.example")`.
-fn bare(name: &str) -> &str {
+fn plain_certificate_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, inner)| inner.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')
 }
 
 /// The text of a failed handshake. Common reasons have the words of Go's clients, which
 /// people search for.
-pub(super) fn explain(error: &io::Error) -> String {
+pub(super) fn describe_handshake_failure(error: &io::Error) -> String {
     use CertificateError::{BadSignature, NotValidForNameContext, UnknownIssuer};
     let why = match HandshakeFailure::of(error) {
         HandshakeFailure::NotTls | HandshakeFailure::Other => return format!("tls: {error}"),
@@ -73,7 +73,11 @@ pub(super) fn explain(error: &io::Error) -> String {
         }
         HandshakeFailure::Certificate(NotValidForNameContext { expected, presented }) => format!(
             "certificate is valid for {}, not {}",
-            presented.iter().map(|name| bare(name)).collect::<Vec<_>>().join(", "),
+            presented
+                .iter()
+                .map(|name| plain_certificate_name(name))
+                .collect::<Vec<_>>()
+                .join(", "),
             expected.to_str()
         ),
         HandshakeFailure::Certificate(other) => other.to_string(),

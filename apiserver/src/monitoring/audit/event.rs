@@ -16,7 +16,7 @@ use crate::request::user::UserInfo;
 
 /// The recorded data of one request.
 #[derive(Default)]
-pub(super) struct Event {
+pub(super) struct AuditEvent {
     pub(super) id: String,
     pub(super) level: &'static str,
     pub(super) uri: String,
@@ -36,9 +36,9 @@ pub(super) struct Event {
     pub(super) omit_managed_fields: bool,
 }
 
-impl Event {
+impl AuditEvent {
     /// The event for one stage of the request.
-    pub(super) fn render(&self, stage: Stage, now: Timestamp) -> Value {
+    pub(super) fn to_json(&self, stage: Stage, now: Timestamp) -> Value {
         let mut event = json!({
             "kind": "Event",
             "apiVersion": "audit.k8s.io/v1",
@@ -47,7 +47,7 @@ impl Event {
             "stage": stage.name(),
             "requestURI": self.uri,
             "verb": self.info.verb,
-            "user": user(&self.user),
+            "user": user_to_json(&self.user),
             "requestReceivedTimestamp": rfc3339_micro(self.received),
             "stageTimestamp": rfc3339_micro(now),
         });
@@ -56,18 +56,21 @@ impl Event {
                 event.put(&[key], value);
             }
         };
-        put("impersonatedUser", self.impersonated.as_ref().map(user));
+        put("impersonatedUser", self.impersonated.as_ref().map(user_to_json));
         put("sourceIPs", self.source.map(|ip| json!([ip.to_string()])));
-        put("userAgent", text(&self.user_agent));
-        put("objectRef", self.info.is_resource_request.then(|| self.reference()));
-        put("responseStatus", (self.code != 0).then(|| self.outcome()));
-        put("requestObject", self.request.as_ref().map(|object| self.trimmed(object)));
-        put("responseObject", self.response.as_ref().map(|object| self.trimmed(object)));
+        put("userAgent", json_string_if_not_empty(&self.user_agent));
+        put("objectRef", self.info.is_resource_request.then(|| self.object_reference()));
+        put("responseStatus", (self.code != 0).then(|| self.response_status()));
+        put("requestObject", self.request.as_ref().map(|object| self.copy_object_for_log(object)));
+        put(
+            "responseObject",
+            self.response.as_ref().map(|object| self.copy_object_for_log(object)),
+        );
         put("annotations", (!self.annotations.is_empty()).then(|| json!(self.annotations)));
         event
     }
 
-    fn reference(&self) -> Value {
+    fn object_reference(&self) -> Value {
         let info = &self.info;
         let fields = [
             ("resource", &info.resource),
@@ -77,11 +80,11 @@ impl Event {
             ("apiVersion", &info.api_version),
             ("subresource", &info.subresource),
         ];
-        let set = fields.into_iter().filter(|(_, value)| !value.is_empty());
-        set.map(|(key, value)| (key.to_owned(), json!(value))).collect()
+        let non_empty_fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
+        non_empty_fields.map(|(key, value)| (key.to_owned(), json!(value))).collect()
     }
 
-    fn outcome(&self) -> Value {
+    fn response_status(&self) -> Value {
         let mut outcome = json!({ "metadata": {}, "code": self.code });
         if let Some(status) = &self.status {
             for key in ["status", "message", "reason", "details"] {
@@ -93,7 +96,7 @@ impl Event {
         outcome
     }
 
-    fn trimmed(&self, object: &Value) -> Value {
+    fn copy_object_for_log(&self, object: &Value) -> Value {
         let mut object = object.clone();
         if self.omit_managed_fields {
             drop_managed_fields(&mut object);
@@ -110,17 +113,19 @@ fn drop_managed_fields(object: &mut Value) {
     }
 }
 
-fn text(text: &str) -> Option<Value> {
+fn json_string_if_not_empty(text: &str) -> Option<Value> {
     (!text.is_empty()).then(|| json!(text))
 }
 
-fn user(user: &UserInfo) -> Value {
+fn user_to_json(user: &UserInfo) -> Value {
     let mut object = Map::new();
     let mut put = |key: &str, value: Option<Value>| {
-        value.map(|value| object.insert(key.to_owned(), value));
+        if let Some(value) = value {
+            object.insert(key.to_owned(), value);
+        }
     };
-    put("username", text(&user.name));
-    put("uid", text(&user.uid));
+    put("username", json_string_if_not_empty(&user.name));
+    put("uid", json_string_if_not_empty(&user.uid));
     put("groups", (!user.groups.is_empty()).then(|| json!(user.groups)));
     put("extra", (!user.extra.is_empty()).then(|| json!(user.extra)));
     Value::Object(object)
@@ -133,7 +138,7 @@ mod tests {
     #[test]
     fn events_have_upstreams_format() {
         let uri: http::Uri = "/api/v1/namespaces/a/pods/p".parse().unwrap();
-        let mut event = Event {
+        let mut event = AuditEvent {
             id: "1".to_owned(),
             level: "Request",
             uri: uri.to_string(),
@@ -144,9 +149,9 @@ mod tests {
             user_agent: "kubectl".to_owned(),
             request: Some(json!({ "metadata": { "name": "p", "managedFields": [] } })),
             omit_managed_fields: true,
-            ..Event::default()
+            ..AuditEvent::default()
         };
-        let at = Timestamp::new(1, 1_500).unwrap();
+        let stage_time = Timestamp::new(1, 1_500).unwrap();
         let expected = json!({
             "kind": "Event",
             "apiVersion": "audit.k8s.io/v1",
@@ -164,13 +169,13 @@ mod tests {
             "requestReceivedTimestamp": "1970-01-01T00:00:00.000000Z",
             "stageTimestamp": "1970-01-01T00:00:01.000001Z",
         });
-        assert_eq!(event.render(Stage::RequestReceived, at), expected);
+        assert_eq!(event.to_json(Stage::RequestReceived, stage_time), expected);
         event.code = 403;
         event.status = Some(
             json!({ "kind": "Status", "status": "Failure", "message": "no", "reason": "Forbidden" }),
         );
         assert_eq!(
-            event.render(Stage::ResponseComplete, at)["responseStatus"],
+            event.to_json(Stage::ResponseComplete, stage_time)["responseStatus"],
             json!({ "metadata": {}, "code": 403, "status": "Failure", "message": "no", "reason": "Forbidden" })
         );
     }

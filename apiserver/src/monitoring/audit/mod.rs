@@ -25,10 +25,10 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::admission::Recorder;
-use crate::error::{ApiError, OwnError};
+use crate::error::{ApiError, GeneratedByApiServer};
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
-use event::Event;
+use event::AuditEvent;
 use policy::{Level, Policy, Stage};
 
 /// Header with the id of a request, chosen by the client or else by the server.
@@ -68,31 +68,31 @@ pub enum AuditError {
 }
 
 /// The audit log of a server.
-pub(crate) struct Audit {
+pub(crate) struct AuditLog {
     policy: Policy,
     log: Mutex<Box<dyn std::io::Write + Send>>,
 }
 
-impl Audit {
+impl AuditLog {
     /// Reads the policy and opens the log; `-` is the standard output.
     pub(crate) fn open(policy: &Path, log: &Path) -> Result<Self, AuditError> {
-        let read = |source| AuditError::Read { path: policy.to_owned(), source };
-        let bytes = std::fs::read(policy).map_err(read)?;
-        let refuse = |why| AuditError::Policy { path: policy.to_owned(), why };
-        let text = skiff_yaml::decode(&bytes).map_err(|error| refuse(error.to_string()))?;
-        let parsed = Policy::parse(&text).map_err(refuse)?;
+        let read_error = |source| AuditError::Read { path: policy.to_owned(), source };
+        let bytes = std::fs::read(policy).map_err(read_error)?;
+        let policy_error = |why| AuditError::Policy { path: policy.to_owned(), why };
+        let text = skiff_yaml::decode(&bytes).map_err(|error| policy_error(error.to_string()))?;
+        let parsed = Policy::parse(&text).map_err(policy_error)?;
         let sink: Box<dyn std::io::Write + Send> = if log == Path::new("-") {
             Box::new(std::io::stdout())
         } else {
             tracing::warn!(?log, "the audit log only grows; use logrotate with copytruncate");
-            let open = |source| AuditError::Open { path: log.to_owned(), source };
-            Box::new(open_private(log).map_err(open)?)
+            let open_error = |source| AuditError::Open { path: log.to_owned(), source };
+            Box::new(open_private_log_file(log).map_err(open_error)?)
         };
         Ok(Self { policy: parsed, log: Mutex::new(sink) })
     }
 
-    fn write(&self, event: &Event, stage: Stage) {
-        let mut line = event.render(stage, Timestamp::now()).to_string();
+    fn write_event(&self, event: &AuditEvent, stage: Stage) {
+        let mut line = event.to_json(stage, Timestamp::now()).to_string();
         line.push('\n');
         let mut log = self.log.lock();
         // The request goes on: a full disk must not stop a cluster.
@@ -103,15 +103,15 @@ impl Audit {
 }
 
 /// Opens the log with mode 0600, because request bodies may contain secrets.
-fn open_private(path: &Path) -> std::io::Result<File> {
+fn open_private_log_file(path: &Path) -> std::io::Result<File> {
     use std::os::unix::fs::OpenOptionsExt as _;
     File::options().append(true).create(true).mode(0o600).open(path)
 }
 
 /// Collects the audit data of one request while it is served.
 pub(crate) struct AuditContext {
-    audit: Arc<Audit>,
-    event: Event,
+    audit: Arc<AuditLog>,
+    event: AuditEvent,
     level: Level,
     omit_stages: Vec<Stage>,
     long_running: bool,
@@ -119,22 +119,26 @@ pub(crate) struct AuditContext {
 
 impl AuditContext {
     /// Starts recording a request that is not authenticated yet.
-    pub(crate) fn begin(audit: &Arc<Audit>, info: &RequestInfo, request: &Request<Body>) -> Self {
-        let given = request.headers().get(&AUDIT_ID).and_then(|id| id.to_str().ok());
-        let id = given.filter(|id| !id.is_empty() && id.len() <= 64).map(str::to_owned);
-        let text = |name| {
+    pub(crate) fn begin(
+        audit: &Arc<AuditLog>,
+        info: &RequestInfo,
+        request: &Request<Body>,
+    ) -> Self {
+        let client_audit_id = request.headers().get(&AUDIT_ID).and_then(|id| id.to_str().ok());
+        let id = client_audit_id.filter(|id| !id.is_empty() && id.len() <= 64).map(str::to_owned);
+        let header_text = |name| {
             let value =
                 request.headers().get(name).and_then(|value: &HeaderValue| value.to_str().ok());
             value.unwrap_or_default().to_owned()
         };
-        let event = Event {
+        let event = AuditEvent {
             id: id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string()),
             uri: request.uri().path_and_query().map_or_else(String::new, ToString::to_string),
             info: info.clone(),
             source: request.extensions().get::<ClientAddress>().map(|client| client.0),
-            user_agent: text(header::USER_AGENT),
+            user_agent: header_text(header::USER_AGENT),
             received: Timestamp::now(),
-            ..Event::default()
+            ..AuditEvent::default()
         };
         let audit = Arc::clone(audit);
         let mut context =
@@ -154,7 +158,7 @@ impl AuditContext {
 
     /// Records the authenticated user, and the `user` whom the request acts as if
     /// it impersonates another.
-    pub(crate) fn received(
+    pub(crate) fn record_request_received(
         &mut self,
         authenticated: UserInfo,
         user: &UserInfo,
@@ -165,11 +169,11 @@ impl AuditContext {
         self.event.impersonated = (authenticated != *user).then(|| user.clone());
         self.event.user = authenticated;
         self.long_running = long_running;
-        self.write(Stage::RequestReceived);
+        self.write_event_if_enabled(Stage::RequestReceived);
     }
 
     /// Records whether the request was authorized.
-    pub(crate) fn authorized(&mut self, allowed: bool) {
+    pub(crate) fn record_authorization(&mut self, allowed: bool) {
         let decision = if allowed { "allow" } else { "forbid" };
         self.event.annotations.insert("authorization.k8s.io/decision".to_owned(), decision.into());
     }
@@ -190,7 +194,7 @@ impl AuditContext {
     }
 
     /// Records the response and writes the last event.
-    pub(crate) async fn respond(
+    pub(crate) async fn finish_with_response(
         mut self,
         response: Response<Body>,
         recorder: &Recorder,
@@ -207,10 +211,10 @@ impl AuditContext {
         let failed = response.status().is_client_error() || response.status().is_server_error();
         let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if self.long_running && !failed && !upgraded {
-            self.write(Stage::ResponseStarted);
+            self.write_event_if_enabled(Stage::ResponseStarted);
             // The body is dropped once it has been sent, or its client has gone.
             return response.map(|body| {
-                let end = WriteOnDrop(self);
+                let end = WriteFinalEventOnDrop(self);
                 Body::new(body.map_frame(move |frame| {
                     // The closure owns `end`, so that it is dropped with the body.
                     let _owned = &end;
@@ -219,20 +223,25 @@ impl AuditContext {
             });
         }
         // Responses of pods and nodes may be long or endless; they are not recorded.
-        let ours = response.extensions().get::<OwnError>().is_some() || !self.long_running;
-        if self.level >= Level::RequestResponse && ours && !upgraded {
-            response = self.record_response(response).await;
-        } else if failed && self.level > Level::None && ours {
-            response = self.record_response(response).await;
+        let is_local_response =
+            response.extensions().get::<GeneratedByApiServer>().is_some() || !self.long_running;
+        if self.level >= Level::RequestResponse && is_local_response && !upgraded {
+            response = self.record_response_body(response).await;
+        } else if failed && self.level > Level::None && is_local_response {
+            response = self.record_response_body(response).await;
             self.event.response = None;
         }
         let has_panicked = response.extensions().get::<skiff_panics::Panicked>().is_some();
-        self.write(if has_panicked { Stage::Panic } else { Stage::ResponseComplete });
+        self.write_event_if_enabled(if has_panicked {
+            Stage::Panic
+        } else {
+            Stage::ResponseComplete
+        });
         response
     }
 
     /// Records the body of a response, and returns an equal response.
-    async fn record_response(&mut self, response: Response<Body>) -> Response<Body> {
+    async fn record_response_body(&mut self, response: Response<Body>) -> Response<Body> {
         let (parts, body) = response.into_parts();
         let bytes = match body.collect().await {
             Ok(collected) => collected.to_bytes(),
@@ -248,19 +257,19 @@ impl AuditContext {
         Response::from_parts(parts, Body::from(bytes))
     }
 
-    fn write(&self, stage: Stage) {
+    fn write_event_if_enabled(&self, stage: Stage) {
         if self.level > Level::None && !self.omit_stages.contains(&stage) {
-            self.audit.write(&self.event, stage);
+            self.audit.write_event(&self.event, stage);
         }
     }
 }
 
 /// Writes the last event of a long-running request when its body is dropped.
-struct WriteOnDrop(AuditContext);
+struct WriteFinalEventOnDrop(AuditContext);
 
-impl Drop for WriteOnDrop {
+impl Drop for WriteFinalEventOnDrop {
     fn drop(&mut self) {
-        self.0.write(Stage::ResponseComplete);
+        self.0.write_event_if_enabled(Stage::ResponseComplete);
     }
 }
 
@@ -273,15 +282,15 @@ mod tests {
     use super::*;
 
     /// The context of a request under a policy that records responses.
-    fn context(uri: &str, long_running: bool) -> AuditContext {
+    fn recording_context(uri: &str, long_running: bool) -> AuditContext {
         let policy =
             "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse}]}";
         let policy = Policy::parse(policy).unwrap();
-        let audit = Arc::new(Audit { policy, log: Mutex::new(Box::new(std::io::sink())) });
+        let audit = Arc::new(AuditLog { policy, log: Mutex::new(Box::new(std::io::sink())) });
         let request = Request::get(uri).body(Body::empty()).unwrap();
         let info = RequestInfo::parse(request.method(), request.uri());
         let mut context = AuditContext::begin(&audit, &info, &request);
-        context.received(UserInfo::default(), &UserInfo::default(), long_running);
+        context.record_request_received(UserInfo::default(), &UserInfo::default(), long_running);
         context
     }
 
@@ -291,9 +300,9 @@ mod tests {
             futures::stream::repeat(Ok::<_, std::convert::Infallible>("x".repeat(1 << 16)));
         let mut answer = Response::new(Body::from_stream(endless));
         *answer.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-        let context = context("/api/v1/namespaces/a/pods/p/proxy/", true);
+        let context = recording_context("/api/v1/namespaces/a/pods/p/proxy/", true);
         let recorder = Recorder::default();
-        let answered = context.respond(answer, &recorder);
+        let answered = context.finish_with_response(answer, &recorder);
         let answer = tokio::time::timeout(scaled(Duration::from_secs(5)), answered).await.unwrap();
         assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
     }
@@ -302,7 +311,9 @@ mod tests {
     async fn a_long_error_is_recorded_and_sent() {
         let long = "x".repeat(100 << 10);
         let refusal = ApiError::bad_request(long.clone()).into_response();
-        let answer = context("/api/v1/pods", false).respond(refusal, &Recorder::default()).await;
+        let answer = recording_context("/api/v1/pods", false)
+            .finish_with_response(refusal, &Recorder::default())
+            .await;
         assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
         let body = answer.into_body().collect().await.unwrap().to_bytes();
         assert!(body.len() > long.len());

@@ -130,11 +130,11 @@ impl Policy {
         if policy.rules.is_empty() {
             return Err("it has no rules".to_owned());
         }
-        for (at, rule) in policy.rules.iter().enumerate() {
-            let of_resources = !rule.resources.is_empty() || !rule.namespaces.is_empty();
-            if of_resources && !rule.non_resource_urls.is_empty() {
+        for (index, rule) in policy.rules.iter().enumerate() {
+            let applies_to_resources = !rule.resources.is_empty() || !rule.namespaces.is_empty();
+            if applies_to_resources && !rule.non_resource_urls.is_empty() {
                 return Err(format!(
-                    "rule {at} cannot apply to both resources and non-resource URLs"
+                    "rule {index} cannot apply to both resources and non-resource URLs"
                 ));
             }
         }
@@ -160,26 +160,26 @@ impl Policy {
 
 impl Rule {
     fn matches(&self, user: &UserInfo, info: &RequestInfo) -> bool {
-        let lists =
-            |list: &[String], text: &str| list.is_empty() || list.iter().any(|one| one == text);
+        // An empty list in a rule matches every value.
+        let list_matches =
+            |list: &[String], text: &str| list.is_empty() || list.iter().any(|item| item == text);
         let groups = &self.user_groups;
-        if !lists(&self.users, &user.name)
-            || !(groups.is_empty() || groups.iter().any(|group| user.in_group(group)))
-            || !lists(&self.verbs, info.verb)
-        {
+        let user_matches = list_matches(&self.users, &user.name)
+            && (groups.is_empty() || groups.iter().any(|group| user.in_group(group)));
+        if !user_matches || !list_matches(&self.verbs, info.verb) {
             return false;
         }
         if !self.namespaces.is_empty() || !self.resources.is_empty() {
             return info.is_resource_request
-                && lists(&self.namespaces, &info.namespace)
+                && list_matches(&self.namespaces, &info.namespace)
                 && (self.resources.is_empty()
                     || self.resources.iter().any(|resources| resources.matches(info)));
         }
         if !self.non_resource_urls.is_empty() {
             return !info.is_resource_request
-                && self.non_resource_urls.iter().any(|spec| match spec.strip_suffix('*') {
+                && self.non_resource_urls.iter().any(|pattern| match pattern.strip_suffix('*') {
                     Some(prefix) => info.path.starts_with(prefix),
-                    None => info.path == *spec,
+                    None => info.path == *pattern,
                 });
         }
         true
@@ -194,15 +194,16 @@ impl Resources {
         if self.resources.is_empty() {
             return true;
         }
-        let named = self.resource_names.is_empty() || self.resource_names.contains(&info.name);
+        let name_matches =
+            self.resource_names.is_empty() || self.resource_names.contains(&info.name);
         let resource = info.resource.as_str();
         let subresource = info.subresource.as_str();
-        named
-            && self.resources.iter().any(|spec| match spec.split_once('/') {
-                None => spec == "*" || spec == resource && subresource.is_empty(),
+        name_matches
+            && self.resources.iter().any(|pattern| match pattern.split_once('/') {
+                None => pattern == "*" || pattern == resource && subresource.is_empty(),
                 Some(("*", sub)) => !subresource.is_empty() && sub == subresource,
-                Some((own, "*")) => own == resource,
-                Some((own, sub)) => own == resource && sub == subresource,
+                Some((rule_resource, "*")) => rule_resource == resource,
+                Some((rule_resource, sub)) => rule_resource == resource && sub == subresource,
             })
     }
 }

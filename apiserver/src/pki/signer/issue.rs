@@ -8,18 +8,18 @@ use yasna::models::ObjectIdentifier;
 use crate::pki::{CertificateAuthority, Leaf, PkiError, ca};
 
 /// Positions in the signed part of a certificate (RFC 5280, 4.1).
-const ALGORITHM: usize = 2;
-const SUBJECT: usize = 5;
+const ALGORITHM_FIELD_INDEX: usize = 2;
+const SUBJECT_FIELD_INDEX: usize = 5;
 
 /// Returns PEM with the request's key, subject and names, and the purpose and validity of `leaf`.
-pub(super) fn issue(
+pub(super) fn issue_certificate(
     authority: &CertificateAuthority,
     request: &SigningRequest,
     leaf: &Leaf,
     usages: &[String],
 ) -> Result<String, PkiError> {
     let unnamed = Leaf { usage: leaf.usage, validity: leaf.validity, ..Leaf::client("", &[]) };
-    let mut params = ca::params(&unnamed, skiff_clock::now())?;
+    let mut params = ca::leaf_certificate_params(&unnamed, skiff_clock::now())?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = Vec::from_iter(usages.iter().filter_map(|usage| match usage.as_str() {
         "digital signature" => Some(KeyUsagePurpose::DigitalSignature),
@@ -36,31 +36,34 @@ pub(super) fn issue(
     }
     let key = SubjectPublicKeyInfo::from_der(&request.public_key)?;
     let draft = params.signed_by(&key, &authority.issuer)?;
-    let der = with_subject(&draft, &request.subject, authority.issuer.key())?;
+    let der = replace_subject_and_sign(&draft, &request.subject, authority.issuer.key())?;
     let lines = Vec::from_iter(der.chunks(48).map(|line| BASE64_STANDARD.encode(line)));
     Ok(format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n")))
 }
 
 /// Replaces the subject and signs again, because rcgen cannot write a second group.
-fn with_subject(
+fn replace_subject_and_sign(
     draft: &rcgen::Certificate,
     subject: &Subject,
     key: &KeyPair,
 ) -> Result<Vec<u8>, PkiError> {
     let draft = ca::parse(draft.der())?.tbs_certificate;
-    let mut fields =
-        yasna::parse_der(draft.as_ref(), |all| all.collect_sequence_of(|field| field.read_der()))
-            .map_err(|error| PkiError::Certificate(error.to_string()))?;
-    fields[SUBJECT] = sequence(subject.attributes().map(|(kind, values)| attribute(&kind, values)));
-    let algorithm = fields[ALGORITHM].clone();
-    let signed = sequence(fields);
+    let mut fields = yasna::parse_der(draft.as_ref(), |reader| {
+        reader.collect_sequence_of(|field| field.read_der())
+    })
+    .map_err(|error| PkiError::Certificate(error.to_string()))?;
+    fields[SUBJECT_FIELD_INDEX] = encode_der_sequence(
+        subject.attributes().map(|(kind, values)| encode_subject_attribute(&kind, values)),
+    );
+    let algorithm = fields[ALGORITHM_FIELD_INDEX].clone();
+    let signed = encode_der_sequence(fields);
     let signature = key.sign(&signed)?;
     let bits = yasna::construct_der(|der| der.write_bitvec_bytes(&signature, signature.len() * 8));
-    Ok(sequence([signed, algorithm, bits]))
+    Ok(encode_der_sequence([signed, algorithm, bits]))
 }
 
 /// All values of one type form one set, as in Kubernetes.
-fn attribute(kind: &[u64], values: &[String]) -> Vec<u8> {
+fn encode_subject_attribute(kind: &[u64], values: &[String]) -> Vec<u8> {
     let is_printable = |byte: u8| byte.is_ascii_alphanumeric() || b" -.:".contains(&byte);
     yasna::construct_der(|der| {
         der.write_set_of(|set| {
@@ -77,8 +80,10 @@ fn attribute(kind: &[u64], values: &[String]) -> Vec<u8> {
     })
 }
 
-fn sequence(fields: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+fn encode_der_sequence(fields: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     yasna::construct_der(|der| {
-        der.write_sequence(|all| fields.into_iter().for_each(|field| all.next().write_der(&field)));
+        der.write_sequence(|writer| {
+            fields.into_iter().for_each(|field| writer.next().write_der(&field))
+        });
     })
 }

@@ -48,9 +48,10 @@ use skiff_client::{Api, Change, Reflector, warnings};
 use skiff_http::x509::SigningRequest;
 
 use self::plan::{
-    NODE_SERVING, NodeNames, Refusal, Requested, Step, is_open, node_of, plan_request, requested,
+    NODE_SERVING, NamesAndAddresses, RequestedIdentity, SignerRuleViolation, SigningStep,
+    is_pending_for_skiff, node_name_from_user, plan_request, read_requested_identity,
 };
-use self::waiting::{Waiting, reported};
+use self::waiting::{WaitingRequests, reported_addresses};
 use super::Pki;
 use crate::request::user::BOOTSTRAPPERS;
 
@@ -59,24 +60,25 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// Watches and serves requests. `masters` returns the addresses of all masters.
-pub(crate) async fn sign(
+pub(crate) async fn run_signer(
     pki: Arc<Pki>,
     masters: impl Fn() -> Vec<IpAddr> + Send + Sync,
     client: Client,
 ) {
     let api = Api::all(client.clone());
     let nodes = Api::all(client);
-    let mut signer = Signer { pki, masters, api, nodes, waiting: Waiting::default() };
+    let mut signer =
+        SigningController { pki, masters, api, nodes, waiting: WaitingRequests::default() };
     let mut requests =
         Reflector::new(signer.api.clone(), watcher::Config::default()).logging(warnings!());
     let mut retries: FuturesUnordered<BoxFuture<'static, String>> = FuturesUnordered::new();
     // Consecutive failures of each request. Every request in this map has one pending retry.
     let mut failures: HashMap<String, u32> = HashMap::new();
     loop {
-        let (name, is_retry, served) = tokio::select! {
+        let (name, is_retry, result) = tokio::select! {
             change = requests.next() => {
                 match &change {
-                    Change::Delete(gone) => _ = signer.waiting.requests.remove(&gone.name_any()),
+                    Change::Delete(deleted) => _ = signer.waiting.requests.remove(&deleted.name_any()),
                     Change::Listing => signer.waiting.requests.clear(),
                     Change::Put(_) | Change::Listed(_) => {}
                 }
@@ -84,23 +86,23 @@ pub(crate) async fn sign(
                 let name = request.metadata.name.clone().unwrap_or_default();
                 (name, false, signer.apply_request(&request).await)
             }
-            name = signer.waiting.next(&signer.nodes) => {
-                let served = signer.retry(&name).await;
-                (name, false, served)
+            name = signer.waiting.next_request_to_recheck(&signer.nodes) => {
+                let result = signer.reload_and_apply_request(&name).await;
+                (name, false, result)
             }
             Some(name) = retries.next() => {
-                let served = signer.retry(&name).await;
-                (name, true, served)
+                let result = signer.reload_and_apply_request(&name).await;
+                (name, true, result)
             }
         };
-        let Err(error) = served else {
+        let Err(error) = result else {
             failures.remove(&name);
             continue;
         };
         tracing::warn!(name, %error, "cannot serve a certificate signing request, will try again");
         let tries = failures.entry(name.clone()).or_default();
         if is_retry || *tries == 0 {
-            let pause = pause_after(*tries);
+            let pause = retry_delay(*tries);
             *tries += 1;
             retries.push(Box::pin(async move {
                 tokio::time::sleep(pause).await;
@@ -111,22 +113,22 @@ pub(crate) async fn sign(
 }
 
 /// The pause after a failure, for the number of consecutive failures before it.
-fn pause_after(failures: u32) -> Duration {
+fn retry_delay(failures: u32) -> Duration {
     FIRST_PAUSE.saturating_mul(1 << failures.min(16)).min(LONGEST_PAUSE)
 }
 
 /// The authority, and the API objects that it needs.
-struct Signer<M> {
+struct SigningController<M> {
     pki: Arc<Pki>,
     masters: M,
     api: Api<CertificateSigningRequest>,
     nodes: Api<Node>,
-    waiting: Waiting,
+    waiting: WaitingRequests,
 }
 
-impl<M: Fn() -> Vec<IpAddr>> Signer<M> {
+impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
     /// Serves the current state of a request, if it still exists.
-    async fn retry(&mut self, name: &str) -> Result<(), kube::Error> {
+    async fn reload_and_apply_request(&mut self, name: &str) -> Result<(), kube::Error> {
         match self.api.get_opt(name).await? {
             Some(request) => self.apply_request(&request).await,
             None => Ok(()),
@@ -141,37 +143,41 @@ impl<M: Fn() -> Vec<IpAddr>> Signer<M> {
     ) -> Result<(), kube::Error> {
         let name = request.name_any();
         self.waiting.requests.remove(&name);
-        if !is_open(request) {
+        if !is_pending_for_skiff(request) {
             return Ok(());
         }
         let parsed = SigningRequest::from_pem(&request.spec.request.0);
-        let requested =
-            parsed.as_ref().map(requested).map_err(|error| Refusal::Unreadable(error.to_string()));
+        let requested = parsed
+            .as_ref()
+            .map(read_requested_identity)
+            .map_err(|error| SignerRuleViolation::Unreadable(error.to_string()));
         let has_addresses = requested.as_ref().is_ok_and(|names| !names.addresses.is_empty());
-        let own = match node_of(&request.spec.username.clone().unwrap_or_default()) {
-            Some(name) if request.spec.signer_name == NODE_SERVING => {
-                let nodes = match has_addresses {
-                    true => self.nodes.list(&ListParams::default()).await?,
-                    false => Vec::new(),
-                };
-                node_names(name, &nodes)
-            }
-            _ => NodeNames::default(),
-        };
+        let allowed_node_names =
+            match node_name_from_user(&request.spec.username.clone().unwrap_or_default()) {
+                Some(name) if request.spec.signer_name == NODE_SERVING => {
+                    let nodes = match has_addresses {
+                        true => self.nodes.list(&ListParams::default()).await?,
+                        false => Vec::new(),
+                    };
+                    names_owned_by_node(name, &nodes)
+                }
+                _ => NamesAndAddresses::default(),
+            };
         let mut updated = request.clone();
         let status = updated.status.get_or_insert_default();
-        let reserved = reserved(&self.pki, (self.masters)(), is_from_this_machine(request));
-        let joining = joining_node(request, &requested);
-        let mut step = plan_request(request, requested, &own, &reserved);
-        if let (Some(node), Step::Approve(_)) = (joining, &step)
+        let reserved =
+            reserved_api_server_names(&self.pki, (self.masters)(), is_from_this_machine(request));
+        let joining = joining_node_name(request, &requested);
+        let mut step = plan_request(request, requested, &allowed_node_names, &reserved);
+        if let (Some(node), SigningStep::Approve(_)) = (joining, &step)
             && let Some(node) = self.nodes.get_opt(&node).await?
-            && let Some(why) = taken_name(&node, request)
+            && let Some(why) = node_name_conflict(&node, request)
         {
-            step = Step::Fail(why);
+            step = SigningStep::Fail(why);
         }
         let subresource = match step {
-            Step::Wait => return Ok(()),
-            Step::AwaitNode(addresses) => {
+            SigningStep::Wait => return Ok(()),
+            SigningStep::AwaitNode(addresses) => {
                 tracing::info!(
                     name,
                     ?addresses,
@@ -180,36 +186,40 @@ impl<M: Fn() -> Vec<IpAddr>> Signer<M> {
                 self.waiting.requests.insert(name, addresses);
                 return Ok(());
             }
-            Step::Approve(message) => {
+            SigningStep::Approve(message) => {
                 tracing::info!(name, message, "approving certificate signing request");
                 let conditions = status.conditions.get_or_insert_default();
-                conditions.push(condition("Approved", "AutoApproved", message));
+                conditions.push(new_true_condition("Approved", "AutoApproved", message));
                 "approval"
             }
-            Step::Sign(leaf) => {
+            SigningStep::Sign(leaf) => {
                 let Ok(parsed) = parsed else { return Ok(()) };
                 let usages = request.spec.usages.as_deref().unwrap_or_default();
-                match issue::issue(self.pki.ca(), &parsed, &leaf, usages) {
+                match issue::issue_certificate(self.pki.ca(), &parsed, &leaf, usages) {
                     Ok(pem) => {
                         tracing::info!(name, subject = leaf.common_name, "signed a certificate");
                         status.certificate = Some(ByteString(pem.into_bytes()));
                     }
                     Err(error) => {
                         let conditions = status.conditions.get_or_insert_default();
-                        conditions.push(condition("Failed", "SigningError", &error.to_string()));
+                        conditions.push(new_true_condition(
+                            "Failed",
+                            "SigningError",
+                            &error.to_string(),
+                        ));
                     }
                 }
                 "status"
             }
-            Step::Fail(why) => {
+            SigningStep::Fail(why) => {
                 tracing::info!(name, why, "refusing certificate signing request");
                 let conditions = status.conditions.get_or_insert_default();
-                conditions.push(condition("Failed", "SignerValidationFailure", &why));
+                conditions.push(new_true_condition("Failed", "SignerValidationFailure", &why));
                 "status"
             }
         };
-        let how = PostParams::default();
-        match self.api.replace_subresource(subresource, &name, &how, &updated).await {
+        let post_params = PostParams::default();
+        match self.api.replace_subresource(subresource, &name, &post_params, &updated).await {
             Err(kube::Error::Api(status)) if status.is_conflict() || status.is_not_found() => {
                 Ok(())
             }
@@ -224,22 +234,22 @@ pub const BOOT_ID: &str = "skiff.dev/boot-id";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Name of the node that a machine with a join token wants to become.
-fn joining_node(
+fn joining_node_name(
     request: &CertificateSigningRequest,
-    requested: &Result<Requested, Refusal>,
+    requested: &Result<RequestedIdentity, SignerRuleViolation>,
 ) -> Option<String> {
     let by_token = request.spec.groups.iter().flatten().any(|group| group == BOOTSTRAPPERS);
     let requested = requested.as_ref().ok().filter(|_| by_token)?;
-    node_of(&requested.common_name).map(str::to_owned)
+    node_name_from_user(&requested.common_name).map(str::to_owned)
 }
 
 /// Refuses the name of a living node to another machine: both would run the same pods. A
 /// machine that has lost its data gets its name back.
-fn taken_name(node: &Node, request: &CertificateSigningRequest) -> Option<String> {
-    let asking = request.metadata.annotations.as_ref()?.get(BOOT_ID)?;
-    let present = &node.status.as_ref()?.node_info.as_ref()?.boot_id;
+fn node_name_conflict(node: &Node, request: &CertificateSigningRequest) -> Option<String> {
+    let request_boot_id = request.metadata.annotations.as_ref()?.get(BOOT_ID)?;
+    let node_boot_id = &node.status.as_ref()?.node_info.as_ref()?.boot_id;
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    (is_ready(node) && present != asking).then(|| {
+    (is_ready(node) && node_boot_id != request_boot_id).then(|| {
         format!(
             "another machine is the node {name}, and it is Ready; choose another --node-name, or \
              delete the node first"
@@ -249,23 +259,25 @@ fn taken_name(node: &Node, request: &CertificateSigningRequest) -> Option<String
 
 /// A node's name, and the addresses that only this node reports. With the address of
 /// another node it could impersonate that node.
-fn node_names(name: &str, nodes: &[Node]) -> NodeNames {
-    let is_own = |node: &&Node| node.metadata.name.as_deref() == Some(name);
-    let (own, others): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(is_own);
-    let others: HashSet<IpAddr> = others.into_iter().flat_map(reported).collect();
-    let addresses = own.into_iter().flat_map(reported);
-    NodeNames {
+fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
+    let is_requester = |node: &&Node| node.metadata.name.as_deref() == Some(name);
+    let (requester, other_nodes): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(is_requester);
+    let other_addresses: HashSet<IpAddr> =
+        other_nodes.into_iter().flat_map(reported_addresses).collect();
+    let addresses = requester.into_iter().flat_map(reported_addresses);
+    NamesAndAddresses {
         dns_names: [name.to_owned()].into(),
-        addresses: addresses.filter(|address| !others.contains(address)).collect(),
+        addresses: addresses.filter(|address| !other_addresses.contains(address)).collect(),
     }
 }
 
 /// Whether a request has this machine's boot id. It is random, and the API shows it only if
 /// the machine is a node.
 fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
-    let asking = request.metadata.annotations.as_ref().and_then(|all| all.get(BOOT_ID));
-    let own = std::fs::read_to_string(BOOT_ID_FILE);
-    own.is_ok_and(|own| asking.map(String::as_str) == Some(own.trim()))
+    let request_boot_id =
+        request.metadata.annotations.as_ref().and_then(|annotations| annotations.get(BOOT_ID));
+    let Ok(local_boot_id) = std::fs::read_to_string(BOOT_ID_FILE) else { return false };
+    request_boot_id.map(String::as_str) == Some(local_boot_id.trim())
 }
 
 /// The names of the API server, and the addresses of all `masters`. A node that `is_local` to
@@ -273,16 +285,16 @@ fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
 ///
 /// The host names and further addresses of the other masters are not known here. So a join token
 /// can get a serving certificate for one of those names.
-fn reserved(pki: &Pki, masters: Vec<IpAddr>, is_local: bool) -> NodeNames {
-    let leaf = super::serving_leaf(&pki.config, &pki.addresses.lock());
+fn reserved_api_server_names(pki: &Pki, masters: Vec<IpAddr>, is_local: bool) -> NamesAndAddresses {
+    let leaf = super::serving_certificate_spec(&pki.config, &pki.addresses.lock());
     let host = super::host_name().filter(|_| is_local);
-    NodeNames {
+    NamesAndAddresses {
         dns_names: leaf.dns_names.into_iter().filter(|name| Some(name) != host.as_ref()).collect(),
         addresses: leaf.addresses.into_iter().chain(masters).collect(),
     }
 }
 
-fn condition(kind: &str, reason: &str, message: &str) -> Condition {
+fn new_true_condition(kind: &str, reason: &str, message: &str) -> Condition {
     Condition {
         type_: kind.to_owned(),
         status: "True".to_owned(),

@@ -21,7 +21,7 @@ const NODE_PREFIX: &str = "system:node:";
 
 /// The next step for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum SigningStep {
     /// Nothing: the request is finished, waits for a user, or has another signer.
     Wait,
     /// Nothing, until the node alone reports these addresses or a user approves.
@@ -36,7 +36,7 @@ pub(super) enum Step {
 
 /// A rule of its signer that a request breaks.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum SignerRuleViolation {
     #[error("{0}")]
     Unreadable(String),
     #[error("a node's client certificate has no alternative names")]
@@ -65,7 +65,7 @@ pub(super) enum Refusal {
 
 /// Subject and names in a request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Requested {
+pub(super) struct RequestedIdentity {
     pub(super) common_name: String,
     pub(super) organizations: Vec<String>,
     pub(super) dns_names: Vec<String>,
@@ -76,71 +76,78 @@ pub(super) struct Requested {
 
 /// Names and addresses for a node's serving certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct NodeNames {
+pub(super) struct NamesAndAddresses {
     pub(super) dns_names: HashSet<String>,
     pub(super) addresses: HashSet<IpAddr>,
 }
 
-/// Decides the next step for a request. `own` are the names of the requesting node, and
+/// Decides the next step for a request. `node_names` are the names of the requesting node, and
 /// `reserved` those of the API server, which no node can get.
 pub(super) fn plan_request(
     request: &CertificateSigningRequest,
-    requested: Result<Requested, Refusal>,
-    own: &NodeNames,
-    reserved: &NodeNames,
-) -> Step {
+    requested: Result<RequestedIdentity, SignerRuleViolation>,
+    node_names: &NamesAndAddresses,
+    reserved: &NamesAndAddresses,
+) -> SigningStep {
     let spec = &request.spec;
     let signer = spec.signer_name.as_str();
-    if !is_open(request) {
-        return Step::Wait;
+    if !is_pending_for_skiff(request) {
+        return SigningStep::Wait;
     }
     let approved = has_condition(request, "Approved");
     let user = spec.username.as_deref().unwrap_or_default();
-    let in_group = |group: &str| spec.groups.iter().flatten().any(|one| one == group);
+    let in_group = |group: &str| spec.groups.iter().flatten().any(|member_of| member_of == group);
     let is_from_machine = signer != USER_CLIENT && (in_group(NODES) || in_group(BOOTSTRAPPERS));
     let usages: BTreeSet<&str> = spec.usages.iter().flatten().map(String::as_str).collect();
     let checked = requested.and_then(|requested| {
         let leaf = match signer {
-            NODE_CLIENT => node_client(&requested, &usages),
-            NODE_SERVING => node_serving(&requested, &usages, reserved),
-            _ => user_client(&requested, &usages),
+            NODE_CLIENT => plan_node_client_certificate(&requested, &usages),
+            NODE_SERVING => plan_node_serving_certificate(&requested, &usages, reserved),
+            _ => plan_user_client_certificate(&requested, &usages),
         };
         leaf.map(|leaf| (requested, leaf))
     });
     let (requested, leaf) = match checked {
         Ok(checked) => checked,
         // No user approves for a machine, and its agent shows the reason.
-        Err(why) if approved || is_from_machine => return Step::Fail(why.to_string()),
-        Err(_) => return Step::Wait,
+        Err(why) if approved || is_from_machine => return SigningStep::Fail(why.to_string()),
+        Err(_) => return SigningStep::Wait,
     };
     if approved {
-        let asked = spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
-        let validity =
-            asked.map_or(LEAF_VALIDITY, Duration::from_secs).clamp(MIN_VALIDITY, LEAF_VALIDITY);
-        return Step::Sign(Leaf { validity, ..leaf });
+        let requested_seconds =
+            spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
+        let validity = requested_seconds
+            .map_or(LEAF_VALIDITY, Duration::from_secs)
+            .clamp(MIN_VALIDITY, LEAF_VALIDITY);
+        return SigningStep::Sign(Leaf { validity, ..leaf });
     }
     let is_node = in_group(NODES) && user == requested.common_name;
     match signer {
         NODE_CLIENT if in_group(BOOTSTRAPPERS) => {
-            Step::Approve("a bootstrap token asks for a node's client certificate")
+            SigningStep::Approve("a bootstrap token asks for a node's client certificate")
         }
-        NODE_CLIENT if is_node => Step::Approve("a node renews its client certificate"),
+        NODE_CLIENT if is_node => SigningStep::Approve("a node renews its client certificate"),
         NODE_SERVING if is_node => {
-            let is_own = |name: &String| own.dns_names.contains(name) && !names_service(name);
-            if !requested.dns_names.iter().all(is_own) {
-                Step::Wait
-            } else if requested.addresses.iter().all(|address| own.addresses.contains(address)) {
-                Step::Approve("a node asks for its own names")
+            let belongs_to_node =
+                |name: &String| node_names.dns_names.contains(name) && !is_service_dns_name(name);
+            if !requested.dns_names.iter().all(belongs_to_node) {
+                SigningStep::Wait
+            } else if requested
+                .addresses
+                .iter()
+                .all(|address| node_names.addresses.contains(address))
+            {
+                SigningStep::Approve("a node asks for its own names")
             } else {
-                Step::AwaitNode(requested.addresses)
+                SigningStep::AwaitNode(requested.addresses)
             }
         }
-        _ => Step::Wait,
+        _ => SigningStep::Wait,
     }
 }
 
 /// Whether a request is for one of our signers, and not finished.
-pub(super) fn is_open(request: &CertificateSigningRequest) -> bool {
+pub(super) fn is_pending_for_skiff(request: &CertificateSigningRequest) -> bool {
     matches!(request.spec.signer_name.as_str(), NODE_CLIENT | NODE_SERVING | USER_CLIENT)
         && request.status.as_ref().is_none_or(|status| status.certificate.is_none())
         && !has_condition(request, "Denied")
@@ -148,40 +155,43 @@ pub(super) fn is_open(request: &CertificateSigningRequest) -> bool {
 }
 
 fn has_condition(request: &CertificateSigningRequest, kind: &str) -> bool {
-    let all = request.status.as_ref().and_then(|status| status.conditions.as_deref());
-    conditions::find(all.unwrap_or_default(), kind).is_some()
+    let status_conditions = request.status.as_ref().and_then(|status| status.conditions.as_deref());
+    conditions::find(status_conditions.unwrap_or_default(), kind).is_some()
 }
 
-fn node_client(requested: &Requested, usages: &BTreeSet<&str>) -> Result<Leaf, Refusal> {
+fn plan_node_client_certificate(
+    requested: &RequestedIdentity,
+    usages: &BTreeSet<&str>,
+) -> Result<Leaf, SignerRuleViolation> {
     let name = check_node_subject(requested)?;
     if !requested.dns_names.is_empty() || !requested.addresses.is_empty() || requested.other_names {
-        return Err(Refusal::ClientWithNames);
+        return Err(SignerRuleViolation::ClientWithNames);
     }
     check_usages(usages, "client auth")?;
     Ok(Leaf::client(&format!("{NODE_PREFIX}{name}"), &[NODES]))
 }
 
-fn node_serving(
-    requested: &Requested,
+fn plan_node_serving_certificate(
+    requested: &RequestedIdentity,
     usages: &BTreeSet<&str>,
-    reserved: &NodeNames,
-) -> Result<Leaf, Refusal> {
+    reserved: &NamesAndAddresses,
+) -> Result<Leaf, SignerRuleViolation> {
     check_node_subject(requested)?;
     if requested.dns_names.is_empty() && requested.addresses.is_empty() {
-        return Err(Refusal::ServerWithoutNames);
+        return Err(SignerRuleViolation::ServerWithoutNames);
     }
     if requested.other_names {
-        return Err(Refusal::OtherNames);
+        return Err(SignerRuleViolation::OtherNames);
     }
     // With such a certificate a node could impersonate the API server.
     for name in &requested.dns_names {
-        if reserved.dns_names.iter().any(|reserved| is_valid_for(name, reserved)) {
-            return Err(Refusal::ReservedName(name.clone()));
+        if reserved.dns_names.iter().any(|reserved| certificate_name_matches_host(name, reserved)) {
+            return Err(SignerRuleViolation::ReservedName(name.clone()));
         }
     }
     let mut addresses = requested.addresses.iter().map(IpAddr::to_canonical);
     if let Some(address) = addresses.find(|address| reserved.addresses.contains(address)) {
-        return Err(Refusal::ReservedAddress(address));
+        return Err(SignerRuleViolation::ReservedAddress(address));
     }
     check_usages(usages, "server auth")?;
     let leaf = Leaf::server(
@@ -194,23 +204,26 @@ fn node_serving(
 
 /// Whether TLS clients accept a certificate with `name` for `host`. They ignore case and a
 /// final dot, and `*` stands for the first label.
-fn is_valid_for(name: &str, host: &str) -> bool {
+fn certificate_name_matches_host(name: &str, host: &str) -> bool {
     let [name, host] = [name, host].map(|text| text.trim_end_matches('.').to_ascii_lowercase());
     name == host || host.split_once('.').is_some_and(|(_, domain)| name == format!("*.{domain}"))
 }
 
 /// Whether a name has the form of a Service's, as that of a webhook: `NAME.NAMESPACE.svc…`.
-fn names_service(name: &str) -> bool {
+fn is_service_dns_name(name: &str) -> bool {
     name.split('.').nth(2) == Some("svc")
 }
 
-fn user_client(requested: &Requested, usages: &BTreeSet<&str>) -> Result<Leaf, Refusal> {
+fn plan_user_client_certificate(
+    requested: &RequestedIdentity,
+    usages: &BTreeSet<&str>,
+) -> Result<Leaf, SignerRuleViolation> {
     if requested.organizations.iter().any(|group| group == MASTERS) {
-        return Err(Refusal::ReservedGroup);
+        return Err(SignerRuleViolation::ReservedGroup);
     }
     // Agents trust the first name, and masters' stores the second.
     if [AGENT_CLIENT_USER, PEER_USER].contains(&requested.common_name.as_str()) {
-        return Err(Refusal::ReservedUser(requested.common_name.clone()));
+        return Err(SignerRuleViolation::ReservedUser(requested.common_name.clone()));
     }
     check_usages(usages, "client auth")?;
     let groups: Vec<&str> = requested.organizations.iter().map(String::as_str).collect();
@@ -218,37 +231,40 @@ fn user_client(requested: &Requested, usages: &BTreeSet<&str>) -> Result<Leaf, R
 }
 
 /// The node's name from the subject. Fails if the subject is not a node's.
-fn check_node_subject(requested: &Requested) -> Result<&str, Refusal> {
+fn check_node_subject(requested: &RequestedIdentity) -> Result<&str, SignerRuleViolation> {
     if requested.organizations != [NODES] {
-        return Err(Refusal::NodeGroup);
+        return Err(SignerRuleViolation::NodeGroup);
     }
-    match node_of(&requested.common_name) {
+    match node_name_from_user(&requested.common_name) {
         Some(name) if dns1123_subdomain(name).is_empty() => Ok(name),
-        Some(name) => Err(Refusal::NodeName(name.into())),
-        None => Err(Refusal::NodePrefix),
+        Some(name) => Err(SignerRuleViolation::NodeName(name.into())),
+        None => Err(SignerRuleViolation::NodePrefix),
     }
 }
 
-fn check_usages(usages: &BTreeSet<&str>, required: &'static str) -> Result<(), Refusal> {
+fn check_usages(
+    usages: &BTreeSet<&str>,
+    required: &'static str,
+) -> Result<(), SignerRuleViolation> {
     let allowed = |usage: &&str| {
         *usage == required || matches!(*usage, "digital signature" | "key encipherment")
     };
     if !usages.contains(required) || !usages.iter().all(allowed) {
-        return Err(Refusal::Usages(required));
+        return Err(SignerRuleViolation::Usages(required));
     }
     Ok(())
 }
 
-pub(super) fn node_of(user: &str) -> Option<&str> {
+pub(super) fn node_name_from_user(user: &str) -> Option<&str> {
     user.strip_prefix(NODE_PREFIX).filter(|name| !name.is_empty())
 }
 
 /// Reads subject and names from a request.
-pub(super) fn requested(request: &SigningRequest) -> Requested {
-    let mut requested = Requested {
+pub(super) fn read_requested_identity(request: &SigningRequest) -> RequestedIdentity {
+    let mut requested = RequestedIdentity {
         common_name: request.subject.common_name().to_owned(),
         organizations: request.subject.organizations().to_vec(),
-        ..Requested::default()
+        ..RequestedIdentity::default()
     };
     for name in &request.names {
         match name {

@@ -12,8 +12,13 @@ use crate::pki::{AGENT_CLIENT_USER, Leaf, PEER_USER, PkiConfig};
 use crate::request::user::{MASTERS, NODES};
 use tokio::sync::mpsc;
 
-fn names(name: &str, organization: &str, dns_names: &[&str], addresses: &[&str]) -> Requested {
-    Requested {
+fn requested_identity(
+    name: &str,
+    organization: &str,
+    dns_names: &[&str],
+    addresses: &[&str],
+) -> RequestedIdentity {
+    RequestedIdentity {
         common_name: name.to_owned(),
         organizations: vec![organization.to_owned()],
         dns_names: dns_names.iter().map(|name| (*name).to_owned()).collect(),
@@ -22,7 +27,7 @@ fn names(name: &str, organization: &str, dns_names: &[&str], addresses: &[&str])
     }
 }
 
-fn request(
+fn signing_request(
     signer: &str,
     user: &str,
     group: &str,
@@ -35,22 +40,23 @@ fn request(
     request.spec.groups = Some(vec![group.to_owned()]);
     request.spec.usages = Some(vec!["digital signature".to_owned(), usage.to_owned()]);
     request.status.get_or_insert_default().conditions =
-        Some(conditions.iter().map(|kind| condition(kind, "", "")).collect());
+        Some(conditions.iter().map(|kind| new_true_condition(kind, "", "")).collect());
     request
 }
 
 #[test]
 fn requests_are_checked_by_signer() {
-    let own = NodeNames {
+    let node_names = NamesAndAddresses {
         dns_names: ["n1", "hook.a.svc"].map(str::to_owned).into(),
         addresses: ["192.0.2.1".parse().unwrap()].into(),
     };
-    let reserved = NodeNames {
+    let reserved = NamesAndAddresses {
         dns_names: ["kubernetes", "API.example.com"].map(str::to_owned).into(),
         addresses: ["192.0.2.10".parse().unwrap()].into(),
     };
-    let node = |name: &str| names(name, NODES, &[], &[]);
-    let serving = |dns: &[&str], ips: &[&str]| names("system:node:n1", NODES, dns, ips);
+    let node = |name: &str| requested_identity(name, NODES, &[], &[]);
+    let serving =
+        |dns: &[&str], ips: &[&str]| requested_identity("system:node:n1", NODES, dns, ips);
     let boot = ("system:bootstrap:abcdef", BOOTSTRAPPERS);
     let n1 = ("system:node:n1", NODES);
     let jane = ("jane", "dev");
@@ -61,7 +67,7 @@ fn requests_are_checked_by_signer() {
         ("a node as another", NODE_CLIENT, n1, node("system:node:n2"), "client auth", "wait"),
         ("a user as a node", NODE_CLIENT, jane, node("system:node:n1"), "client auth", "wait"),
         ("a user with a node's name", NODE_CLIENT, ("system:node:n1", "dev"), node("system:node:n1"), "client auth", "wait"),
-        ("a bootstrapper as master", NODE_CLIENT, boot, names("system:node:n1", MASTERS, &[], &[]), "client auth", "fail"),
+        ("a bootstrapper as master", NODE_CLIENT, boot, requested_identity("system:node:n1", MASTERS, &[], &[]), "client auth", "fail"),
         ("a bootstrapper as a user", NODE_CLIENT, boot, node("admin"), "client auth", "fail"),
         ("a client that serves", NODE_CLIENT, boot, node("system:node:n1"), "server auth", "fail"),
         ("a client with names", NODE_CLIENT, boot, serving(&["n1"], &[]), "client auth", "fail"),
@@ -80,25 +86,27 @@ fn requests_are_checked_by_signer() {
         ("a wildcard as a node", NODE_CLIENT, boot, node("system:node:*.default.svc"), "client auth", "fail"),
         ("no name", NODE_SERVING, n1, serving(&[], &[]), "server auth", "fail"),
         ("a bootstrapper serves", NODE_SERVING, boot, serving(&["n1"], &[]), "server auth", "wait"),
-        ("a user without approval", USER_CLIENT, jane, names("jane", "dev", &[], &[]), "client auth", "wait"),
-        ("a user in system:masters", USER_CLIENT, jane, names("jane", MASTERS, &[], &[]), "client auth", "fail if approved"),
-        ("a user named as the API server", USER_CLIENT, jane, names(AGENT_CLIENT_USER, "dev", &[], &[]), "client auth", "fail if approved"),
-        ("a user named as a master's store", USER_CLIENT, jane, names(PEER_USER, "dev", &[], &[]), "client auth", "fail if approved"),
-        ("a user that serves", USER_CLIENT, jane, names("jane", "dev", &[], &[]), "server auth", "fail if approved"),
-        ("another signer", "example.com/mine", jane, names("jane", "dev", &[], &[]), "client auth", "wait"),
+        ("a user without approval", USER_CLIENT, jane, requested_identity("jane", "dev", &[], &[]), "client auth", "wait"),
+        ("a user in system:masters", USER_CLIENT, jane, requested_identity("jane", MASTERS, &[], &[]), "client auth", "fail if approved"),
+        ("a user named as the API server", USER_CLIENT, jane, requested_identity(AGENT_CLIENT_USER, "dev", &[], &[]), "client auth", "fail if approved"),
+        ("a user named as a master's store", USER_CLIENT, jane, requested_identity(PEER_USER, "dev", &[], &[]), "client auth", "fail if approved"),
+        ("a user that serves", USER_CLIENT, jane, requested_identity("jane", "dev", &[], &[]), "server auth", "fail if approved"),
+        ("another signer", "example.com/mine", jane, requested_identity("jane", "dev", &[], &[]), "client auth", "wait"),
     ];
     for (name, signer, (user, group), requested, usage, expected) in cases {
         let plan = |conditions: &[&str]| {
-            let request = request(signer, user, group, usage, conditions);
-            plan_request(&request, Ok(requested.clone()), &own, &reserved)
+            let request = signing_request(signer, user, group, usage, conditions);
+            plan_request(&request, Ok(requested.clone()), &node_names, &reserved)
         };
         let step = match plan(&[]) {
-            Step::Wait if matches!(plan(&["Approved"]), Step::Fail(_)) => "fail if approved",
-            Step::AwaitNode(_) => "await node",
-            Step::Wait => "wait",
-            Step::Approve(_) => "approve",
-            Step::Sign(_) => "sign",
-            Step::Fail(_) => "fail",
+            SigningStep::Wait if matches!(plan(&["Approved"]), SigningStep::Fail(_)) => {
+                "fail if approved"
+            }
+            SigningStep::AwaitNode(_) => "await node",
+            SigningStep::Wait => "wait",
+            SigningStep::Approve(_) => "approve",
+            SigningStep::Sign(_) => "sign",
+            SigningStep::Fail(_) => "fail",
         };
         assert_eq!(step, expected, "{name}");
     }
@@ -106,35 +114,35 @@ fn requests_are_checked_by_signer() {
 
 #[test]
 fn only_approved_requests_are_signed() {
-    let none = NodeNames::default();
-    let requested = names("jane", "dev", &[], &[]);
+    let none = NamesAndAddresses::default();
+    let requested = requested_identity("jane", "dev", &[], &[]);
     let plan = |conditions: &[&str]| {
-        let request = request(USER_CLIENT, "jane", "dev", "client auth", conditions);
+        let request = signing_request(USER_CLIENT, "jane", "dev", "client auth", conditions);
         plan_request(&request, Ok(requested.clone()), &none, &none)
     };
-    let Step::Sign(leaf) = plan(&["Approved"]) else { panic!("not signed") };
+    let SigningStep::Sign(leaf) = plan(&["Approved"]) else { panic!("not signed") };
     assert_eq!(leaf, Leaf::client("jane", &["dev"]));
     for conditions in [&["Denied"][..], &["Approved", "Denied"], &["Approved", "Failed"], &[]] {
-        assert_eq!(plan(conditions), Step::Wait, "{conditions:?}");
+        assert_eq!(plan(conditions), SigningStep::Wait, "{conditions:?}");
     }
 }
 
 #[test]
 fn requested_validity_is_limited() {
-    let none = NodeNames::default();
-    for (asked, given) in [
+    let none = NamesAndAddresses::default();
+    for (requested_seconds, expected_validity) in [
         (None, LEAF_VALIDITY),
         (Some(60), MIN_VALIDITY),
         (Some(7200), Duration::from_secs(7200)),
         (Some(i32::MAX), LEAF_VALIDITY),
     ] {
-        let mut request = request(USER_CLIENT, "jane", "dev", "client auth", &["Approved"]);
-        request.spec.expiration_seconds = asked;
-        let requested = names("jane", "dev", &[], &[]);
-        let Step::Sign(leaf) = plan_request(&request, Ok(requested), &none, &none) else {
+        let mut request = signing_request(USER_CLIENT, "jane", "dev", "client auth", &["Approved"]);
+        request.spec.expiration_seconds = requested_seconds;
+        let requested = requested_identity("jane", "dev", &[], &[]);
+        let SigningStep::Sign(leaf) = plan_request(&request, Ok(requested), &none, &none) else {
             panic!()
         };
-        assert_eq!(leaf.validity, given);
+        assert_eq!(leaf.validity, expected_validity);
     }
 }
 
@@ -147,16 +155,19 @@ fn requests_are_parsed_and_signed() {
     params.distinguished_name.push(DnType::CommonName, "system:node:n1");
     let pem = params.serialize_request(&key).unwrap().pem().unwrap();
     let parsed = SigningRequest::from_pem(pem.as_bytes()).unwrap();
-    assert_eq!(requested(&parsed), names("system:node:n1", NODES, &["n1"], &[]));
+    assert_eq!(
+        read_requested_identity(&parsed),
+        requested_identity("system:node:n1", NODES, &["n1"], &[])
+    );
 
     let made = CertificateAuthority::generate(Timestamp::now()).unwrap();
     let ca = CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap();
     let leaf = Leaf { dns_names: vec!["n1".into()], ..Leaf::client("system:node:n1", &[NODES]) };
-    let signed = issue::issue(&ca, &parsed, &leaf, &[]).unwrap();
+    let signed = issue::issue_certificate(&ca, &parsed, &leaf, &[]).unwrap();
     assert_eq!(ca.renewal_reason(&signed, &leaf, Timestamp::now()), None);
 }
 
-fn pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {
+fn open_pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {
     let pki = Pki::open(PkiConfig {
         data_dir: dir.path().to_owned(),
         advertise: [127, 0, 0, 1].into(),
@@ -171,24 +182,27 @@ fn pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {
 fn the_addresses_of_every_master_are_reserved() {
     let dir = tempfile::tempdir().unwrap();
     let other = "192.0.2.11".parse().unwrap();
-    let reserved = reserved(&pki_in(&dir), vec![other], false);
-    let own = NodeNames { addresses: [other].into(), ..NodeNames::default() };
-    let requested = names("system:node:n1", NODES, &[], &["192.0.2.11"]);
-    let request = request(NODE_SERVING, "system:node:n1", NODES, "server auth", &[]);
-    let step = plan_request(&request, Ok(requested), &own, &reserved);
-    assert_eq!(step, Step::Fail("192.0.2.11 is an address of the API server".to_owned()));
+    let reserved = reserved_api_server_names(&open_pki_in(&dir), vec![other], false);
+    let node_names =
+        NamesAndAddresses { addresses: [other].into(), ..NamesAndAddresses::default() };
+    let requested = requested_identity("system:node:n1", NODES, &[], &["192.0.2.11"]);
+    let request = signing_request(NODE_SERVING, "system:node:n1", NODES, "server auth", &[]);
+    let step = plan_request(&request, Ok(requested), &node_names, &reserved);
+    assert_eq!(step, SigningStep::Fail("192.0.2.11 is an address of the API server".to_owned()));
 }
 
 #[test]
 fn the_host_name_is_only_for_a_node_on_the_master() {
     let dir = tempfile::tempdir().unwrap();
-    let pki = pki_in(&dir);
+    let pki = open_pki_in(&dir);
     let host = crate::pki::host_name().unwrap();
-    let own = std::fs::read_to_string(BOOT_ID_FILE).unwrap();
-    for (boot, refused) in [(None, true), (Some("other"), true), (Some(own.trim()), false)] {
+    let local_boot_id = std::fs::read_to_string(BOOT_ID_FILE).unwrap();
+    for (boot, refused) in
+        [(None, true), (Some("other"), true), (Some(local_boot_id.trim()), false)]
+    {
         let mut request = CertificateSigningRequest::default();
         request.metadata.annotations = boot.map(|boot| [(BOOT_ID.into(), boot.into())].into());
-        let reserved = reserved(&pki, Vec::new(), is_from_this_machine(&request));
+        let reserved = reserved_api_server_names(&pki, Vec::new(), is_from_this_machine(&request));
         assert_eq!(reserved.dns_names.contains(&host), refused, "{boot:?}");
     }
 }
@@ -204,65 +218,68 @@ fn shared_addresses_belong_to_no_node() {
         serde_json::from_value(node).unwrap()
     };
     let nodes = [node("n1", &["192.0.2.1", "192.0.2.2"]), node("n2", &["192.0.2.2"])];
-    let names = node_names("n1", &nodes);
+    let names = names_owned_by_node("n1", &nodes);
     assert_eq!(names.addresses, ["192.0.2.1".parse().unwrap()].into());
     assert_eq!(names.dns_names, ["n1".to_owned()].into());
-    assert_eq!(node_names("n3", &nodes).addresses, HashSet::new());
+    assert_eq!(names_owned_by_node("n3", &nodes).addresses, HashSet::new());
 }
 
 #[test]
 fn pauses_grow_up_to_a_minute() {
-    let pauses = [0, 1, 2, 6, 7, 40].map(|failures| pause_after(failures).as_millis());
+    let pauses = [0, 1, 2, 6, 7, 40].map(|failures| retry_delay(failures).as_millis());
     assert_eq!(pauses, [500, 1000, 2000, 32_000, 60_000, 60_000]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_writes_are_retried() {
-    let mut wanted = request(USER_CLIENT, "jane", "dev", "client auth", &["Approved"]);
-    wanted.metadata.name = Some("janes".to_owned());
+    let mut approved_request =
+        signing_request(USER_CLIENT, "jane", "dev", "client auth", &["Approved"]);
+    approved_request.metadata.name = Some("janes".to_owned());
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, "jane");
     let pem = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
-    wanted.spec.request = ByteString(pem.into_bytes());
+    approved_request.spec.request = ByteString(pem.into_bytes());
 
     // An API server with one request, whose third write succeeds.
     let (wrote_tx, mut wrote_rx) = mpsc::unbounded_channel();
     let writes = Arc::new(AtomicU32::new(0));
-    let service = tower::service_fn(move |asked: http::Request<Body>| {
-        let wanted = wanted.clone();
+    let service = tower::service_fn(move |http_request: http::Request<Body>| {
+        let approved_request = approved_request.clone();
         let wrote_tx = wrote_tx.clone();
         let writes = Arc::clone(&writes);
         async move {
-            let path = asked.uri().path().to_owned();
-            let watches = asked.uri().query().is_some_and(|query| query.contains("watch"));
-            let (code, body) = match (asked.method().as_str(), path.rsplit('/').next()) {
+            let path = http_request.uri().path().to_owned();
+            let watches = http_request.uri().query().is_some_and(|query| query.contains("watch"));
+            let (code, body) = match (http_request.method().as_str(), path.rsplit('/').next()) {
                 ("GET", Some("certificatesigningrequests")) if watches => {
                     std::future::pending().await
                 }
                 ("GET", Some("certificatesigningrequests")) => {
                     let list = serde_json::json!({
-                        "metadata": { "resourceVersion": "1" }, "items": [wanted],
+                        "metadata": { "resourceVersion": "1" }, "items": [approved_request],
                     });
                     (200, list.to_string())
                 }
-                ("GET", Some("janes")) => (200, serde_json::to_string(&wanted).unwrap()),
+                ("GET", Some("janes")) => (200, serde_json::to_string(&approved_request).unwrap()),
                 ("PUT", Some("status")) if writes.fetch_add(1, Ordering::Relaxed) < 2 => {
                     (500, "no space left".to_owned())
                 }
                 ("PUT", Some("status")) => {
-                    let body = asked.into_body().collect_bytes().await.unwrap();
+                    let body = http_request.into_body().collect_bytes().await.unwrap();
                     let _ = wrote_tx.send(body.clone());
                     (200, String::from_utf8(body.to_vec()).unwrap())
                 }
-                _ => panic!("{} {path}", asked.method()),
+                _ => panic!("{} {path}", http_request.method()),
             };
-            let answer = http::Response::builder().status(code).body(Body::from(body.into_bytes()));
-            Ok::<_, std::io::Error>(answer.unwrap())
+            let response =
+                http::Response::builder().status(code).body(Body::from(body.into_bytes()));
+            Ok::<_, std::io::Error>(response.unwrap())
         }
     });
     let dir = tempfile::tempdir().unwrap();
-    let signing = tokio::spawn(sign(pki_in(&dir), Vec::new, Client::new(service, "default")));
+    let signing =
+        tokio::spawn(run_signer(open_pki_in(&dir), Vec::new, Client::new(service, "default")));
     let wrote = wrote_rx.recv().await.unwrap();
     let wrote: CertificateSigningRequest = serde_json::from_slice(&wrote).unwrap();
     assert!(wrote.status.unwrap().certificate.is_some());
@@ -270,7 +287,7 @@ async fn failed_writes_are_retried() {
 }
 
 #[test]
-fn a_living_node_keeps_its_name() {
+fn a_ready_node_keeps_its_name() {
     let request = |boot: Option<&str>| {
         let mut request = CertificateSigningRequest::default();
         request.metadata.annotations = boot.map(|boot| [(BOOT_ID.into(), boot.into())].into());
@@ -303,6 +320,6 @@ fn a_living_node_keeps_its_name() {
         ("a successor of a dead one", "Unknown", Some("two"), false),
         ("an older agent", "True", None, false),
     ] {
-        assert_eq!(taken_name(&node(ready), &request(boot)).is_some(), taken, "{name}");
+        assert_eq!(node_name_conflict(&node(ready), &request(boot)).is_some(), taken, "{name}");
     }
 }

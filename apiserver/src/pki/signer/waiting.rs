@@ -12,7 +12,7 @@ use skiff_client::{Api, Change, Reflector};
 
 /// The waiting requests.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct WaitingRequests {
     /// The addresses that each request asks for.
     pub(super) requests: HashMap<String, Vec<IpAddr>>,
     /// Requests that are to be served again.
@@ -22,9 +22,9 @@ pub(super) struct Waiting {
     reported: HashMap<String, HashSet<IpAddr>>,
 }
 
-impl Waiting {
+impl WaitingRequests {
     /// Returns a request after a node has gained or lost one of its addresses. Cancel-safe.
-    pub(super) async fn next(&mut self, api: &Api<Node>) -> String {
+    pub(super) async fn next_request_to_recheck(&mut self, api: &Api<Node>) -> String {
         if self.requests.is_empty() {
             *self = Self::default();
             return std::future::pending().await;
@@ -37,8 +37,11 @@ impl Waiting {
             }
             let changed = match nodes.next().await {
                 Change::Put(node) => {
-                    let new: HashSet<_> = reported(&node).collect();
-                    &self.reported.insert(node.name_any(), new.clone()).unwrap_or_default() ^ &new
+                    let new: HashSet<_> = reported_addresses(&node).collect();
+                    let old =
+                        self.reported.insert(node.name_any(), new.clone()).unwrap_or_default();
+                    // The symmetric difference contains the added and the removed addresses.
+                    &old ^ &new
                 }
                 Change::Delete(node) => self.reported.remove(&node.name_any()).unwrap_or_default(),
                 Change::Listing => {
@@ -48,8 +51,9 @@ impl Waiting {
                 // Anything may have happened before the list.
                 Change::Listed(_) => self.requests.values().flatten().copied().collect(),
             };
-            for (name, asked) in &self.requests {
-                if !nodes.is_listing() && asked.iter().any(|address| changed.contains(address)) {
+            for (name, requested) in &self.requests {
+                if !nodes.is_listing() && requested.iter().any(|address| changed.contains(address))
+                {
                     self.due.push(name.clone());
                 }
             }
@@ -58,7 +62,7 @@ impl Waiting {
 }
 
 /// The addresses in a Node's status.
-pub(super) fn reported(node: &Node) -> impl Iterator<Item = IpAddr> {
+pub(super) fn reported_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     addresses
         .filter(|address| address.type_.ends_with("IP"))

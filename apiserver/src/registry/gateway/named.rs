@@ -13,41 +13,50 @@ use crate::stored::object_keys;
 use crate::stored::parsed::ParsedObjects;
 
 /// Named objects by their keys; `None` for one that does not exist.
-pub(super) type Named = BTreeMap<String, Option<Arc<Entry>>>;
+pub(super) type ReferencedObjects = BTreeMap<String, Option<Arc<Entry>>>;
 
 /// The routes' references, parsed once for all gateways. Empty until the first one asks.
-pub(crate) struct Routes([ParsedObjects<Summary>; SOURCES.len()]);
+pub(crate) struct RouteReferences([ParsedObjects<Summary>; SOURCES.len()]);
 
-impl Routes {
+impl RouteReferences {
     pub(crate) fn new() -> Self {
         Self(SOURCES.map(|(group, plural, summarize)| ParsedObjects::new(group, plural, summarize)))
     }
 
     /// The named objects of one kind.
-    pub(super) fn named(&self, snapshot: &Snapshot, kind: &str, plural: &str) -> Named {
+    pub(super) fn referenced_by_gateway(
+        &self,
+        snapshot: &Snapshot,
+        kind: &str,
+        plural: &str,
+    ) -> ReferencedObjects {
         let summaries = Vec::from_iter(self.0.iter().flat_map(|source| source.read(snapshot)));
-        let own = snapshot.get(&object_keys::object("", "configmaps", NAMESPACE, NAME));
-        let own = settings(&own.and_then(|entry| decode(&entry)).unwrap_or_default());
-        let all = named(&Vec::from_iter(summaries.iter().map(Arc::as_ref).chain([&own])));
-        let all = all.into_iter().filter(|object| object.kind == kind);
-        all.map(|object| entry(snapshot, plural, &object.namespace, &object.name)).collect()
+        let settings_entry = snapshot.get(&object_keys::object("", "configmaps", NAMESPACE, NAME));
+        let settings_summary =
+            settings(&settings_entry.and_then(|entry| decode(&entry)).unwrap_or_default());
+        let references =
+            named(&Vec::from_iter(summaries.iter().map(Arc::as_ref).chain([&settings_summary])));
+        let references = references.into_iter().filter(|object| object.kind == kind);
+        references
+            .map(|object| look_up_object(snapshot, plural, &object.namespace, &object.name))
+            .collect()
     }
 
     /// The mesh's settings, and the ConfigMaps that TrafficPolicies name.
-    pub(super) fn of_mesh(&self, snapshot: &Snapshot) -> Named {
-        let policies = self.0.iter().zip(SOURCES).filter(|(_, of)| of.0 == POLICY_GROUP);
+    pub(super) fn referenced_by_mesh(&self, snapshot: &Snapshot) -> ReferencedObjects {
+        let policies = self.0.iter().zip(SOURCES).filter(|(_, (group, ..))| *group == POLICY_GROUP);
         let policies = Vec::from_iter(policies.flat_map(|(source, _)| source.read(snapshot)));
         named(&Vec::from_iter(policies.iter().map(Arc::as_ref)))
             .into_iter()
             .filter(|object| object.kind == "ConfigMap")
             .map(|object| (&*object.namespace, &*object.name))
             .chain([(mesh::NAMESPACE, mesh::NAME)])
-            .map(|(namespace, name)| entry(snapshot, "configmaps", namespace, name))
+            .map(|(namespace, name)| look_up_object(snapshot, "configmaps", namespace, name))
             .collect()
     }
 }
 
-fn entry(
+fn look_up_object(
     snapshot: &Snapshot,
     plural: &str,
     namespace: &str,
@@ -59,20 +68,22 @@ fn entry(
 }
 
 /// The keys whose changes can affect the named objects of a kind.
-pub(super) fn ranges(plural: &str) -> Vec<KeyRange> {
+pub(super) fn ranges_to_watch(plural: &str) -> Vec<KeyRange> {
     let kinds = SOURCES.iter().map(|(group, plural, _)| (*group, *plural)).chain([("", plural)]);
     let settings = KeyRange::one(&object_keys::object("", "configmaps", NAMESPACE, NAME));
     kinds.map(|(group, plural)| object_keys::range(group, plural, "")).chain([settings]).collect()
 }
 
 /// Whether an event changes a named object, the settings, or the references of a route.
-pub(super) fn affects(event: &Event, named: &Named) -> bool {
+pub(super) fn affects_referenced_objects(event: &Event, referenced: &ReferencedObjects) -> bool {
     let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) else { return false };
     let Some((group, plural, namespace, name)) = object_keys::split(&entry.key) else {
         return false;
     };
-    let Some((.., summarize)) = SOURCES.iter().find(|of| (of.0, of.1) == (group, plural)) else {
-        return named.contains_key(&*entry.key)
+    let Some((.., summarize)) =
+        SOURCES.iter().find(|source| (source.0, source.1) == (group, plural))
+    else {
+        return referenced.contains_key(&*entry.key)
             || (plural, namespace, name) == ("configmaps", NAMESPACE, NAME);
     };
     let [old, new] = [&event.previous, &event.entry]

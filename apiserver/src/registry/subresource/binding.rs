@@ -8,45 +8,50 @@ use skiff_api::catalogue::{self, FieldError, FieldReason};
 use skiff_api::conditions;
 use skiff_api::untyped::{Place as _, text};
 
-use super::created;
+use super::created_status;
 use crate::admission::plugins::pod_topology;
 use crate::error::ApiError;
-use crate::registry::verbs::update::{BINDING, check_uid};
+use crate::registry::verbs::update::{BINDING_PART, check_uid};
 use crate::registry::{Call, Registry, body, decode, view};
 use crate::stored::object;
 
 impl Registry {
     /// POST of a Binding, to its pod or to the collection `bindings`.
-    pub(crate) async fn bind(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
-        let mut binding = decode::BINDING.parse(call, &body::read(body).await?)?;
-        let pod = &object::meta(&binding, "name").to_owned();
+    pub(crate) async fn bind_pod(
+        &self,
+        call: &Call,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        let mut binding = decode::BINDING.parse_request_body(call, &body::read(body).await?)?;
+        let pod_name = &object::meta(&binding, "name").to_owned();
         if !call.info.subresource.is_empty() {
-            decode::check_name(call, &binding)?;
+            decode::check_name_matches_path(call, &binding)?;
             if binding["target"]["kind"] == "Node" {
                 let node = text(&binding["target"]["name"]).to_owned();
-                pod_topology::copy_labels(&self.admission.objects, &node, &mut binding);
+                pod_topology::copy_topology_labels(&self.admission.objects, &node, &mut binding);
             }
-        } else if pod.is_empty() || pod.contains('/') {
+        } else if pod_name.is_empty() || pod_name.contains('/') {
             return Err(ApiError::bad_request("metadata.name: Required value: the pod to bind"));
         }
         let pods = catalogue::find("", "v1", "pods").ok_or_else(ApiError::no_such_resource)?;
-        let binding = self.review_sent(&call.with_name(pod), binding).await?;
-        let call = Call { reviewed: true, ..call.with_object(pods, pod) };
-        let at = object::timestamp(Timestamp::now());
-        self.replace(&call, pod, BINDING, |old, _| plan_bind(&call, old, &binding, &at)).await?;
-        view::value(&call, StatusCode::CREATED, &created())
+        let binding = self.review_unstored_object(&call.with_name(pod_name), binding).await?;
+        let call = Call { reviewed: true, ..call.with_resource_and_name(pods, pod_name) };
+        let now = object::timestamp(Timestamp::now());
+        self.replace(&call, pod_name, BINDING_PART, |old, _| plan_bind(&call, old, &binding, &now))
+            .await?;
+        view::value_response(&call, StatusCode::CREATED, &created_status())
     }
 }
 
 /// Assigns a pod to its node.
-fn plan_bind(call: &Call, old: &Value, binding: &Value, at: &str) -> Result<Value, ApiError> {
+fn plan_bind(call: &Call, old: &Value, binding: &Value, now: &str) -> Result<Value, ApiError> {
     let name = call.info.name.as_str();
-    let refuse = |why: String| ApiError::conflict("", "pods/binding", name, &why);
+    let conflict = |why: String| ApiError::conflict("", "pods/binding", name, &why);
     let target = binding.get("target").unwrap_or(&Value::Null);
     if let Some(kind) = target.get("kind").and_then(Value::as_str)
         && !matches!(kind, "" | "Node" | "Minion")
     {
-        return Err(invalid_binding(
+        return Err(invalid_binding_error(
             name,
             "target.kind",
             FieldReason::NotSupported,
@@ -56,17 +61,23 @@ fn plan_bind(call: &Call, old: &Value, binding: &Value, at: &str) -> Result<Valu
     }
     let node = target.get("name").and_then(Value::as_str).unwrap_or_default();
     if node.is_empty() {
-        return Err(invalid_binding(name, "target.name", FieldReason::Required, Value::Null, ""));
+        return Err(invalid_binding_error(
+            name,
+            "target.name",
+            FieldReason::Required,
+            Value::Null,
+            "",
+        ));
     }
     check_uid(call, name, object::meta(binding, "uid"), object::meta(old, "uid"))?;
     if object::is_deleting(old) {
-        return Err(refuse(format!("pod {name} is being deleted, cannot be assigned to a host")));
+        return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
     }
-    if let Some(taken) = old["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
-        return Err(refuse(format!("pod {name} is already assigned to node {taken:?}")));
+    if let Some(assigned_node) = old["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
+        return Err(conflict(format!("pod {name} is already assigned to node {assigned_node:?}")));
     }
     if old["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
-        return Err(refuse(format!("pod {name} has non-empty .spec.schedulingGates")));
+        return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
     }
     let mut new = old.clone();
     let metadata = object::meta_mut(&mut new)?;
@@ -81,12 +92,12 @@ fn plan_bind(call: &Call, old: &Value, binding: &Value, at: &str) -> Result<Valu
     if let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) {
         status.remove("nominatedNodeName");
     }
-    let condition = json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": at});
+    let condition = json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": now});
     conditions::set_last(conditions::of_mut(new.place(&["status"])), condition);
     Ok(new)
 }
 
-fn invalid_binding(
+fn invalid_binding_error(
     name: &str,
     field: &str,
     reason: FieldReason,

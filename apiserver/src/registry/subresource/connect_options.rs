@@ -8,24 +8,25 @@ use skiff_api::untyped::{Place as _, items, truthy};
 
 use crate::registry::Call;
 
-const FIELDS: [&str; 7] = ["container", "command", "stdin", "stdout", "stderr", "tty", "ports"];
+const OPTION_FIELDS: [&str; 7] =
+    ["container", "command", "stdin", "stdout", "stderr", "tty", "ports"];
 
 /// The options of a call with this query.
-pub(crate) fn of(call: &Call, query: &str) -> Value {
+pub(crate) fn options_from_request(call: &Call, query: &str) -> Value {
     let mut options = match call.info.subresource.as_str() {
         "proxy" => json!({ "path": format!("/{}", call.info.rest) }),
-        _ => read(query),
+        _ => parse_query(query),
     };
     let subresource = call.resource.subresource(&call.info.subresource);
-    options.put(&["kind"], json!(subresource.map(|one| one.kind)));
+    options.put(&["kind"], json!(subresource.map(|subresource| subresource.kind)));
     options.put(&["apiVersion"], "v1");
     options
 }
 
 /// The query for the options of an exec, attach or port forwarding.
-pub(crate) fn query(options: &Value) -> String {
+pub(crate) fn options_to_query(options: &Value) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
-    for field in FIELDS {
+    for field in OPTION_FIELDS {
         for value in items(&options[field]).iter().chain([&options[field]]) {
             match value {
                 Value::String(text) => query.append_pair(field, text),
@@ -38,11 +39,11 @@ pub(crate) fn query(options: &Value) -> String {
 }
 
 /// Reads a query, in which the kubelet's names for the fields count too.
-fn read(query: &str) -> Value {
+fn parse_query(query: &str) -> Value {
     let mut options = json!({});
     let mut command = Vec::new();
     let mut ports = Vec::new();
-    let port = |text: &str| text.parse::<u16>().map_or_else(|_| json!(text), Value::from);
+    let parse_port = |text: &str| text.parse::<u16>().map_or_else(|_| json!(text), Value::from);
     for (key, value) in form_urlencoded::parse(query.as_bytes()) {
         match (&*key, truthy(&value)) {
             ("stdin" | "input", true) => options.put(&["stdin"], true),
@@ -51,7 +52,7 @@ fn read(query: &str) -> Value {
             ("tty", true) => options.put(&["tty"], true),
             ("container", _) => options.put(&["container"], &*value),
             ("command", _) => command.push(json!(value)),
-            ("ports" | "port", _) => ports.extend(value.split(',').map(port)),
+            ("ports" | "port", _) => ports.extend(value.split(',').map(parse_port)),
             _ => {}
         }
     }
@@ -75,8 +76,8 @@ mod tests {
             ("ports=1,2&port=3", json!({ "ports": [1, 2, 3] }), "ports=1&ports=2&ports=3"),
             (command, json!({ "command": ["a &", ""] }), command),
         ] {
-            assert_eq!(read(given), reviewed);
-            assert_eq!(query(&reviewed), sent);
+            assert_eq!(parse_query(given), reviewed);
+            assert_eq!(options_to_query(&reviewed), sent);
         }
     }
 }

@@ -25,55 +25,65 @@ use crate::request::user::UserInfo;
 use crate::stored::object;
 
 /// Greatest number of evictions that the controller has not processed, as upstream.
-const MAX_DISRUPTED: usize = 2000;
+const MAX_DISRUPTED_PODS: usize = 2000;
 
 /// Attempts to evict a pod that changes meanwhile.
-const ATTEMPTS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
-const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
+const BUDGET_VIOLATION_MESSAGE: &str =
+    "Cannot evict pod as it would violate the pod's disruption budget.";
 
 /// Condition for an eviction.
 #[derive(Debug, PartialEq)]
-enum Permission {
+enum EvictionPermission {
     /// The pod can be deleted.
-    Free,
+    Allowed,
     /// The pod can be deleted if it has not changed since.
-    FreeUnlessChanged,
+    AllowedIfUnchanged,
     /// The budget of this name must allow a disruption.
-    Budget(String),
+    NeedsBudget(String),
 }
 
 impl Registry {
     /// POST of an Eviction.
-    pub(crate) async fn evict(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
+    pub(crate) async fn evict_pod(
+        &self,
+        call: &Call,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
-        let eviction = decode::EVICTION.parse(call, &bytes)?;
+        let eviction = decode::EVICTION.parse_request_body(call, &bytes)?;
         let name = call.info.name.as_str();
-        decode::check_name(call, &eviction)?;
-        let info = Self::admission_info(call, name);
-        let attributes = self.attributes(call, &info, Operation::Create, None);
+        decode::check_name_matches_path(call, &eviction)?;
+        let info = Self::request_info_for_admission(call, name);
+        let attributes = self.admission_attributes(call, &info, Operation::Create, None);
         self.admission.check(&attributes, &eviction)?;
         let eviction = self.admission.review(&attributes, eviction).await?;
-        let options = DeleteOptions::read(&call.options, &eviction["deleteOptions"])?;
+        let options =
+            DeleteOptions::from_query_and_body(&call.options, &eviction["deleteOptions"])?;
 
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             match self.try_evict(call, &options).await {
                 // The pod changed before it was deleted. Unless the client requires this
                 // version, another attempt decides again.
-                Err(lost) if lost.reason == "Conflict" && options.resource_version.is_none() => {}
+                Err(error) if error.reason == "Conflict" && options.resource_version.is_none() => {}
                 Ok(()) => {
-                    return view::value(call, StatusCode::CREATED, &super::created());
+                    return view::value_response(
+                        call,
+                        StatusCode::CREATED,
+                        &super::created_status(),
+                    );
                 }
                 Err(refused) => return Err(refused),
             }
         }
-        Err(call.modified(name))
+        Err(call.object_modified_error(name))
     }
 
     async fn try_evict(&self, call: &Call, options: &DeleteOptions) -> Result<(), ApiError> {
         let name = call.info.name.as_str();
-        let snapshot = self.latest().await?;
-        let entry = snapshot.get(&call.key(name)).ok_or_else(|| call.not_found(name))?;
+        let snapshot = self.latest_snapshot().await?;
+        let entry = snapshot.get(&call.store_key(name)).ok_or_else(|| call.not_found(name))?;
         let pod = object::decode_entry(&entry)?;
         // A deletion that is going to fail must not use up a disruption.
         check_uid(
@@ -82,9 +92,10 @@ impl Registry {
             options.uid.as_deref().unwrap_or_default(),
             object::meta(&pod, "uid"),
         )?;
-        let kind = catalogue::find("policy", "v1", "poddisruptionbudgets")
+        let budget_resource = catalogue::find("policy", "v1", "poddisruptionbudgets")
             .ok_or_else(ApiError::no_such_resource)?;
-        let range = KeyRange::prefix(&key::collection(kind, &call.info.namespace));
+        let range =
+            KeyRange::prefix(&key::collection_prefix(budget_resource, &call.info.namespace));
         let budgets = snapshot.range(&range).filter_map(|entry| object::decode_entry(entry).ok());
         let budgets: Vec<Value> = budgets.collect();
 
@@ -97,21 +108,21 @@ impl Registry {
             "lastTransitionTime": object::timestamp(Timestamp::now()),
         });
         let mut options = DeleteOptions { condition: Some(condition), ..options.clone() };
-        match permission(&pod, &budgets)? {
-            Permission::Free => {}
-            Permission::FreeUnlessChanged => {
+        match eviction_permission(&pod, &budgets)? {
+            EvictionPermission::Allowed => {}
+            EvictionPermission::AllowedIfUnchanged => {
                 options.resource_version.get_or_insert_with(|| entry.modified.to_string());
             }
-            Permission::Budget(budget) => {
-                let mut asked = call.with_object(kind, &budget);
-                asked.info.subresource = "status".to_owned();
-                asked.options.dry_run |= options.dry_run;
+            EvictionPermission::NeedsBudget(budget) => {
+                let mut budget_call = call.with_resource_and_name(budget_resource, &budget);
+                budget_call.info.subresource = "status".to_owned();
+                budget_call.options.dry_run |= options.dry_run;
                 // The server manages the budget's status, not the evicting client.
-                asked.user = UserInfo::loopback();
-                asked.options.field_manager = "kube-apiserver".to_owned();
-                let at = object::timestamp(Timestamp::now());
-                let disrupt = |old: &Value, _: &_| plan_disruption(old, name, &at);
-                self.replace(&asked, &budget, Part::Status, disrupt).await?;
+                budget_call.user = UserInfo::loopback();
+                budget_call.options.field_manager = "kube-apiserver".to_owned();
+                let now = object::timestamp(Timestamp::now());
+                let disrupt = |old: &Value, _: &_| plan_disruption(old, name, &now);
+                self.replace(&budget_call, &budget, Part::Status, disrupt).await?;
             }
         }
         let mut deletion = call.with_name(name);
@@ -122,17 +133,17 @@ impl Registry {
 }
 
 /// The condition for the eviction of `pod`.
-fn permission(pod: &Value, budgets: &[Value]) -> Result<Permission, ApiError> {
+fn eviction_permission(pod: &Value, budgets: &[Value]) -> Result<EvictionPermission, ApiError> {
     // A finished or terminating pod does not count as healthy.
     let phase = text(&pod["status"]["phase"]);
     if is_terminal_phase(phase) || object::is_deleting(pod) {
-        return Ok(Permission::Free);
+        return Ok(EvictionPermission::Allowed);
     }
     if phase == "Pending" {
-        return Ok(Permission::FreeUnlessChanged);
+        return Ok(EvictionPermission::AllowedIfUnchanged);
     }
-    let mut covering = budgets.iter().filter(|budget| covers(budget, pod));
-    let Some(budget) = covering.next() else { return Ok(Permission::Free) };
+    let mut covering = budgets.iter().filter(|budget| budget_selects_pod(budget, pod));
+    let Some(budget) = covering.next() else { return Ok(EvictionPermission::Allowed) };
     if covering.next().is_some() {
         return Err(ApiError::internal(
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does \
@@ -142,15 +153,16 @@ fn permission(pod: &Value, budgets: &[Value]) -> Result<Permission, ApiError> {
     let count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     let healthy = count("currentHealthy");
     let desired = count("desiredHealthy");
-    let always = budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
-    if !is_ready(pod) && (always || healthy >= desired && desired > 0) {
-        return Ok(Permission::FreeUnlessChanged);
+    let always_allows_unhealthy = budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
+    let has_enough_healthy = healthy >= desired && desired > 0;
+    if !is_ready(pod) && (always_allows_unhealthy || has_enough_healthy) {
+        return Ok(EvictionPermission::AllowedIfUnchanged);
     }
-    Ok(Permission::Budget(object::meta(budget, "name").to_owned()))
+    Ok(EvictionPermission::NeedsBudget(object::meta(budget, "name").to_owned()))
 }
 
 /// Whether a budget covers a pod. An empty selector covers all pods, a missing one none.
-fn covers(budget: &Value, pod: &Value) -> bool {
+fn budget_selects_pod(budget: &Value, pod: &Value) -> bool {
     let selector = &budget["spec"]["selector"];
     !selector.is_null()
         && LabelSelector::from_value(selector).is_ok_and(|selector| selector.matches_object(pod))
@@ -161,29 +173,31 @@ fn is_ready(pod: &Value) -> bool {
 }
 
 /// Subtracts one allowed disruption from a budget, and adds the pod to its list.
-fn plan_disruption(budget: &Value, pod: &str, at: &str) -> Result<Value, ApiError> {
+fn plan_disruption(budget: &Value, pod: &str, now: &str) -> Result<Value, ApiError> {
     let name = object::meta(budget, "name");
     let status = &budget["status"];
     let count = |field: &str| status[field].as_i64().unwrap_or(0);
     let forbidden = |why: &str| ApiError::forbidden("policy", "poddisruptionbudgets", name, why);
     if count("observedGeneration") < budget["metadata"]["generation"].as_i64().unwrap_or(0) {
         let why = format!("The disruption budget {name} is still being processed by the server.");
-        return Err(too_many(why, Some(10)));
+        return Err(budget_violation_error(why, Some(10)));
     }
     let allowed = count("disruptionsAllowed");
     if allowed < 0 {
         return Err(forbidden("pdb disruptions allowed is negative"));
     }
-    if status["disruptedPods"].as_object().is_some_and(|pods| pods.len() > MAX_DISRUPTED) {
+    if status["disruptedPods"].as_object().is_some_and(|pods| pods.len() > MAX_DISRUPTED_PODS) {
         return Err(forbidden(
             "DisruptedPods map too big - too many evictions not confirmed by PDB controller",
         ));
     }
     let condition = conditions::find(conditions::of(status), "DisruptionAllowed");
-    if let Some(failed) = condition.filter(|one| allowed == 0 && one["reason"] == "SyncFailed") {
+    if let Some(failed) =
+        condition.filter(|condition| allowed == 0 && condition["reason"] == "SyncFailed")
+    {
         let cause = text(&failed["message"]);
         let why = format!("The disruption budget {name} cannot be computed: {cause}");
-        return Err(too_many(why, None));
+        return Err(budget_violation_error(why, None));
     }
     if allowed == 0 {
         let desired = count("desiredHealthy");
@@ -191,23 +205,24 @@ fn plan_disruption(budget: &Value, pod: &str, at: &str) -> Result<Value, ApiErro
         let why = format!(
             "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
         );
-        return Err(too_many(why, None));
+        return Err(budget_violation_error(why, None));
     }
     let mut new = budget.clone();
     new.put(&["status", "disruptionsAllowed"], json!(allowed - 1));
-    new.put(&["status", "disruptedPods", pod], json!(at));
+    new.put(&["status", "disruptedPods", pod], json!(now));
     if let Some(mut condition) = condition.filter(|_| allowed == 1).cloned() {
         condition.put(&["status"], "False");
         condition.put(&["reason"], "InsufficientPods");
-        condition.put(&["lastTransitionTime"], at);
+        condition.put(&["lastTransitionTime"], now);
         conditions::set(conditions::of_mut(new.place(&["status"])), condition);
     }
     Ok(new)
 }
 
 /// A 429 error, after which clients such as `kubectl drain` wait and retry.
-fn too_many(why: String, retry_after_seconds: Option<u32>) -> ApiError {
-    let mut error = ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", REFUSED);
+fn budget_violation_error(why: String, retry_after_seconds: Option<u32>) -> ApiError {
+    let mut error =
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", BUDGET_VIOLATION_MESSAGE);
     error.retry_after_seconds = retry_after_seconds;
     error.causes = vec![Cause { reason: "DisruptionBudget", message: why, field: String::new() }];
     error
@@ -217,14 +232,14 @@ fn too_many(why: String, retry_after_seconds: Option<u32>) -> ApiError {
 mod tests {
     use super::*;
 
-    fn pod(phase: &str, ready: &str) -> Value {
+    fn pod_with_status(phase: &str, ready: &str) -> Value {
         json!({
             "metadata": {"name": "p", "labels": {"app": "web"}},
             "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]},
         })
     }
 
-    fn budget(name: &str, app: &str, allowed: i64) -> Value {
+    fn budget_for_app(name: &str, app: &str, allowed: i64) -> Value {
         json!({
             "metadata": {"name": name, "generation": 1},
             "spec": {"selector": {"matchLabels": {"app": app}}},
@@ -237,50 +252,50 @@ mod tests {
 
     #[test]
     fn only_healthy_pods_with_a_budget_need_its_permission() {
-        let web = budget("web", "web", 0);
-        let with = |mut budget: Value, at: &str, value: Value| {
-            *budget.pointer_mut(at).unwrap() = value;
+        let web = budget_for_app("web", "web", 0);
+        let with_field = |mut budget: Value, pointer: &str, value: Value| {
+            *budget.pointer_mut(pointer).unwrap() = value;
             budget
         };
-        let all = with(web.clone(), "/spec/selector", json!({}));
-        let none = with(web.clone(), "/spec/selector", Value::Null);
-        let healthy = with(web.clone(), "/status/currentHealthy", json!(3));
+        let all = with_field(web.clone(), "/spec/selector", json!({}));
+        let none = with_field(web.clone(), "/spec/selector", Value::Null);
+        let healthy = with_field(web.clone(), "/status/currentHealthy", json!(3));
         let mut always = web.clone();
         always["spec"]["unhealthyPodEvictionPolicy"] = json!("AlwaysAllow");
-        let ask = || Permission::Budget("web".to_owned());
-        let running = pod("Running", "True");
-        let unready = pod("Running", "False");
+        let needs_budget = || EvictionPermission::NeedsBudget("web".to_owned());
+        let running = pod_with_status("Running", "True");
+        let unready = pod_with_status("Running", "False");
         #[rustfmt::skip]
         let cases = [
-            ("no budget", &running, vec![], Permission::Free),
-            ("another's budget", &running, vec![budget("db", "db", 0)], Permission::Free),
-            ("its budget", &running, vec![web.clone(), budget("db", "db", 0)], ask()),
-            ("a budget for all", &running, vec![all], ask()),
-            ("a budget for none", &running, vec![none], Permission::Free),
-            ("finished", &pod("Succeeded", "False"), vec![web.clone()], Permission::Free),
-            ("pending", &pod("Pending", "False"), vec![web.clone()], Permission::FreeUnlessChanged),
-            ("unready, too few healthy", &unready, vec![web.clone()], ask()),
-            ("unready, enough healthy", &unready, vec![healthy], Permission::FreeUnlessChanged),
-            ("unready, always allowed", &unready, vec![always], Permission::FreeUnlessChanged),
+            ("no budget", &running, vec![], EvictionPermission::Allowed),
+            ("another's budget", &running, vec![budget_for_app("db", "db", 0)], EvictionPermission::Allowed),
+            ("its budget", &running, vec![web.clone(), budget_for_app("db", "db", 0)], needs_budget()),
+            ("a budget for all", &running, vec![all], needs_budget()),
+            ("a budget for none", &running, vec![none], EvictionPermission::Allowed),
+            ("finished", &pod_with_status("Succeeded", "False"), vec![web.clone()], EvictionPermission::Allowed),
+            ("pending", &pod_with_status("Pending", "False"), vec![web.clone()], EvictionPermission::AllowedIfUnchanged),
+            ("unready, too few healthy", &unready, vec![web.clone()], needs_budget()),
+            ("unready, enough healthy", &unready, vec![healthy], EvictionPermission::AllowedIfUnchanged),
+            ("unready, always allowed", &unready, vec![always], EvictionPermission::AllowedIfUnchanged),
         ];
         for (name, pod, budgets, expected) in cases {
-            assert_eq!(permission(pod, &budgets).unwrap(), expected, "{name}");
+            assert_eq!(eviction_permission(pod, &budgets).unwrap(), expected, "{name}");
         }
-        let two = [web, budget("other", "web", 1)];
-        assert_eq!(permission(&running, &two).unwrap_err().code.as_u16(), 500);
+        let two = [web, budget_for_app("other", "web", 1)];
+        assert_eq!(eviction_permission(&running, &two).unwrap_err().code.as_u16(), 500);
     }
 
     #[test]
     fn evictions_use_up_allowed_disruptions() {
-        let at = "2026-01-01T00:00:00Z";
-        let taken = plan_disruption(&budget("web", "web", 1), "p", at).unwrap();
-        assert_eq!(taken["status"]["disruptionsAllowed"], 0);
-        assert_eq!(taken["status"]["disruptedPods"], json!({"p": at}));
+        let now = "2026-01-01T00:00:00Z";
+        let used_up = plan_disruption(&budget_for_app("web", "web", 1), "p", now).unwrap();
+        assert_eq!(used_up["status"]["disruptionsAllowed"], 0);
+        assert_eq!(used_up["status"]["disruptedPods"], json!({"p": now}));
 
-        let refused = plan_disruption(&taken, "q", at).unwrap_err().to_value();
+        let refused = plan_disruption(&used_up, "q", now).unwrap_err().to_value();
         assert_eq!(
             (refused["code"].clone(), refused["message"].clone()),
-            (json!(429), json!(REFUSED))
+            (json!(429), json!(BUDGET_VIOLATION_MESSAGE))
         );
         let cause = &refused["details"]["causes"][0];
         assert_eq!(cause["reason"], "DisruptionBudget");
@@ -289,17 +304,17 @@ mod tests {
             "The disruption budget web needs 3 healthy pods and has 2 currently"
         );
 
-        let mut failed = taken;
+        let mut failed = used_up;
         failed["status"]["conditions"] =
             json!([{"type": "DisruptionAllowed", "reason": "SyncFailed", "message": "no scale"}]);
-        let refused = plan_disruption(&failed, "q", at).unwrap_err();
+        let refused = plan_disruption(&failed, "q", now).unwrap_err();
         assert!(refused.causes[0].message.ends_with("no scale"));
 
-        let mut stale = budget("web", "web", 1);
+        let mut stale = budget_for_app("web", "web", 1);
         stale["metadata"]["generation"] = json!(2);
-        let refused = plan_disruption(&stale, "p", at).unwrap_err();
+        let refused = plan_disruption(&stale, "p", now).unwrap_err();
         assert_eq!((refused.code.as_u16(), refused.retry_after_seconds), (429, Some(10)));
-        let negative = plan_disruption(&budget("web", "web", -1), "p", at).unwrap_err();
+        let negative = plan_disruption(&budget_for_app("web", "web", -1), "p", now).unwrap_err();
         assert_eq!(negative.code.as_u16(), 403);
     }
 }

@@ -29,29 +29,30 @@ impl Registry {
         let subresource = call.resource.subresource(name).ok_or_else(ApiError::no_such_resource)?;
         let is_stream = matches!(name, "log" | "exec" | "attach" | "portforward" | "proxy");
         // A proxied server may support a method that the API does not have.
-        let is_proxied = name == "proxy" && call.info.verb == "options";
-        if !subresource.verbs.contains(&call.info.verb) && !is_proxied {
+        let is_proxied_options = name == "proxy" && call.info.verb == "options";
+        if !subresource.verbs.contains(&call.info.verb) && !is_proxied_options {
             return Err(ApiError::method_not_allowed());
         }
         if !is_stream {
-            super::verbs::patch::check_type(&call)?;
-            call.options.check(call.info.verb, managed::is_apply(&call))?;
+            super::verbs::patch::check_patch_media_type(&call)?;
+            call.options
+                .validate_for_write(call.info.verb, managed::is_server_side_apply(&call))?;
         }
         match (name, call.info.verb) {
-            _ if is_stream => Box::pin(self.stream(call, parts, body)).await,
-            ("scale", _) => self.scale(&call, body).await,
-            ("binding", _) => self.bind(&call, body).await,
-            ("eviction", _) => Box::pin(self.evict(&call, body)).await,
-            ("token", _) => self.token(&call, body).await,
+            _ if is_stream => Box::pin(self.serve_stream(call, parts, body)).await,
+            ("scale", _) => self.serve_scale(&call, body).await,
+            ("binding", _) => self.bind_pod(&call, body).await,
+            ("eviction", _) => Box::pin(self.evict_pod(&call, body)).await,
+            ("token", _) => self.create_token(&call, body).await,
             (_, "get") => self.get(&call).await,
-            (_, "update") => view::reply(&call, self.update(&call, body).await?).await,
-            (_, "patch") => view::reply(&call, self.patch(&call, body).await?).await,
+            (_, "update") => view::response_to_write(&call, self.update(&call, body).await?).await,
+            (_, "patch") => view::response_to_write(&call, self.patch(&call, body).await?).await,
             _ => Err(ApiError::method_not_allowed()),
         }
     }
 
     /// Connects a stream to an agent.
-    async fn stream(
+    async fn serve_stream(
         &self,
         call: Call,
         mut parts: http::request::Parts,
@@ -64,39 +65,48 @@ impl Registry {
             }
             _ => call.info.name.clone(),
         };
-        let entry =
-            self.latest().await?.get(&call.key(&name)).ok_or_else(|| call.not_found(&name))?;
+        let entry = self
+            .latest_snapshot()
+            .await?
+            .get(&call.store_key(&name))
+            .ok_or_else(|| call.not_found(&name))?;
         let object = object::decode_entry(&entry)?;
         if call.info.subresource != "log" {
             if call.options.dry_run {
                 return Err(ApiError::bad_request("dryRun is not supported"));
             }
-            let info = Self::admission_info(&call, &name);
-            let attributes = self.attributes(&call, &info, Operation::Connect, None);
-            let options = connect_options::of(&call, parts.uri.query().unwrap_or_default());
+            let info = Self::request_info_for_admission(&call, &name);
+            let attributes = self.admission_attributes(&call, &info, Operation::Connect, None);
+            let options =
+                connect_options::options_from_request(&call, parts.uri.query().unwrap_or_default());
             let options = self.admission.review(&attributes, options).await?;
             if call.info.subresource != "proxy" {
-                let uri = format!("{}?{}", parts.uri.path(), connect_options::query(&options));
+                let uri =
+                    format!("{}?{}", parts.uri.path(), connect_options::options_to_query(&options));
                 parts.uri =
                     uri.parse().map_err(|_| ApiError::bad_request("the query is too long"))?;
             } else if attributes.may_forward_ports() {
-                parts.extensions.insert(crate::stream::MayForward);
+                parts.extensions.insert(crate::stream::MayForwardPorts);
             }
         }
         self.streams.connect(&call.info, &object, Request::from_parts(parts, body)).await
     }
 
     /// Lets webhooks review a new object that is only sent. Returns it with their changes.
-    pub(super) async fn review_sent(&self, call: &Call, object: Value) -> Result<Value, ApiError> {
-        let info = Self::admission_info(call, &call.info.name);
-        let attributes = self.attributes(call, &info, Operation::Create, None);
+    pub(super) async fn review_unstored_object(
+        &self,
+        call: &Call,
+        object: Value,
+    ) -> Result<Value, ApiError> {
+        let info = Self::request_info_for_admission(call, &call.info.name);
+        let attributes = self.admission_attributes(call, &info, Operation::Create, None);
         self.admission.review(&attributes, object).await
     }
 
     /// POST of a TokenRequest.
-    async fn token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
+    async fn create_token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
-        let mut request = decode::TOKEN_REQUEST.parse(call, &bytes)?;
+        let mut request = decode::TOKEN_REQUEST.parse_request_body(call, &bytes)?;
         let name = call.info.name.as_str();
         let given = object::meta(&request, "name");
         if !given.is_empty() && given != name {
@@ -105,25 +115,25 @@ impl Registry {
             return Err(ApiError::invalid("authentication.k8s.io", "TokenRequest", name, errors));
         }
         // This read also catches up with an account or pod that another master has just written.
-        let account = self.latest().await?.get(&call.key(name));
+        let account = self.latest_snapshot().await?.get(&call.store_key(name));
         let account = object::decode_entry(&*account.ok_or_else(|| call.not_found(name))?)?;
         check_uid(call, name, object::meta(&request, "uid"), object::meta(&account, "uid"))?;
         // A node only gets tokens for its own pods.
-        let info = Self::admission_info(call, &call.info.name);
-        let attributes = self.attributes(call, &info, Operation::Create, None);
+        let info = Self::request_info_for_admission(call, &call.info.name);
+        let attributes = self.admission_attributes(call, &info, Operation::Create, None);
         self.admission.check(&attributes, &request)?;
         request.put(&["metadata", "name"], name);
-        self.authenticator.default_token_request(&mut request)?;
+        self.authenticator.set_token_request_defaults(&mut request)?;
         let request = self.admission.review(&attributes, request).await?;
-        let answer =
+        let response =
             self.authenticator.request_token(&call.info.namespace, &call.info.name, request)?;
-        view::value(call, StatusCode::CREATED, &answer)
+        view::value_response(call, StatusCode::CREATED, &response)
     }
 }
 
 /// The response to a create without a resulting object, as upstream.
-pub(super) fn created() -> Value {
-    let mut status = delete::success(Value::Null);
+pub(super) fn created_status() -> Value {
+    let mut status = delete::success_status(Value::Null);
     status.put(&["code"], json!(201));
     status
 }

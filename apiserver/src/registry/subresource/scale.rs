@@ -8,31 +8,38 @@ use skiff_api::untyped::Place as _;
 
 use crate::error::ApiError;
 use crate::registry::decode::SCALE;
-use crate::registry::verbs::apply::Configuration;
+use crate::registry::verbs::apply::ApplyConfiguration;
 use crate::registry::verbs::patch::PatchRequest;
 use crate::registry::{Call, Registry, body, managed, view};
 use crate::stored::object;
-use crate::stored::scale::{apply_to, is_unset, paths, scale_of};
+use crate::stored::scale::{apply_scale_to, is_replicas_unset, scale_of, scale_paths};
 
 /// Stands for missing replicas during a patch, since a Scale cannot tell them from 0.
-const UNSET: i32 = i32::MIN;
+const UNSET_REPLICAS: i32 = i32::MIN;
 
 impl Registry {
     /// GET, PUT or PATCH of a Scale.
-    pub(crate) async fn scale(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
-        let paths = paths(call.resource).ok_or_else(ApiError::no_such_resource)?;
+    pub(crate) async fn serve_scale(
+        &self,
+        call: &Call,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        let paths = scale_paths(call.resource).ok_or_else(ApiError::no_such_resource)?;
         let value = match call.info.verb {
             "get" => {
-                let entry = self.entry(call, &call.info.name).await?;
-                let object = call.converter.value(object::decode_entry(&entry)?).await?;
-                if is_unset(call.stored, paths, &object) {
-                    return Err(ApiError::internal(about_replicas(paths, "does not exist")));
+                let entry = self.read_entry(call, &call.info.name).await?;
+                let object = call.converter.convert_value(object::decode_entry(&entry)?).await?;
+                if is_replicas_unset(call.stored, paths, &object) {
+                    return Err(ApiError::internal(replicas_field_message(
+                        paths,
+                        "does not exist",
+                    )));
                 }
                 scale_of(call.stored, paths, &object)
             }
             _ => self.write_scale(call, paths, body).await?,
         };
-        view::scale(call, value)
+        view::scale_response(call, value)
     }
 
     /// PUT or PATCH of a Scale.
@@ -46,33 +53,37 @@ impl Registry {
         let name = call.info.name.as_str();
         let part = Part::Other("scale");
         let mut warnings = Vec::new();
-        let written = if managed::is_apply(call) {
-            let config = Configuration::of_scale(call, paths, &bytes, &mut warnings)?;
+        let written = if managed::is_server_side_apply(call) {
+            let config = ApplyConfiguration::from_scale(call, paths, &bytes, &mut warnings)?;
             self.replace(call, name, part, |old, _| config.apply_to(call, old)).await?
         } else if call.info.verb == "patch" {
-            let patch = PatchRequest::read(call, SCALE, &bytes)?;
-            let make = |old: &Value, _: &_| {
+            let patch = PatchRequest::from_body(call, SCALE, &bytes)?;
+            let make_scaled = |old: &Value, _: &_| {
                 let mut scale = scale_of(call.stored, paths, old);
-                if is_unset(call.stored, paths, old) {
-                    scale.put(&["spec", "replicas"], UNSET);
+                if is_replicas_unset(call.stored, paths, old) {
+                    scale.put(&["spec", "replicas"], UNSET_REPLICAS);
                 }
                 let wanted = patch.apply_to(call, scale, &mut warnings)?;
-                if wanted["spec"]["replicas"] == UNSET {
-                    return Err(ApiError::bad_request(about_replicas(paths, "cannot be empty")));
+                if wanted["spec"]["replicas"] == UNSET_REPLICAS {
+                    return Err(ApiError::bad_request(replicas_field_message(
+                        paths,
+                        "cannot be empty",
+                    )));
                 }
                 plan_scale(old, &wanted, paths)
             };
-            self.replace(call, name, part, make).await?
+            self.replace(call, name, part, make_scaled).await?
         } else {
-            let wanted = SCALE.parse(call, &bytes)?;
+            let wanted = SCALE.parse_request_body(call, &bytes)?;
             self.replace(call, name, part, |old, _| plan_scale(old, &wanted, paths)).await?
         };
-        call.warn(warnings);
-        Ok(scale_of(call.stored, paths, &object::decode(&call.converter.read(written).await?)?))
+        call.record_warnings(warnings);
+        let written = object::decode(&call.converter.convert_bytes(written).await?)?;
+        Ok(scale_of(call.stored, paths, &written))
     }
 }
 
-fn about_replicas(paths: &ScalePaths, problem: &str) -> String {
+fn replicas_field_message(paths: &ScalePaths, problem: &str) -> String {
     format!("the spec replicas field {:?} {problem}", paths.spec_replicas.replace('/', "."))
 }
 
@@ -82,6 +93,6 @@ fn plan_scale(old: &Value, scale: &Value, paths: &ScalePaths) -> Result<Value, A
     for field in ["uid", "resourceVersion"] {
         object::meta_mut(&mut new)?.insert(field.into(), object::meta(scale, field).into());
     }
-    apply_to(scale, paths, &mut new)?;
+    apply_scale_to(scale, paths, &mut new)?;
     Ok(new)
 }

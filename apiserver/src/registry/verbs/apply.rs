@@ -12,18 +12,18 @@ use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 
 use super::create::set_namespace;
-use super::update::part_of;
+use super::update::part_written_by;
 use crate::error::ApiError;
-use crate::registry::body::{self, Source};
-use crate::registry::decode::{SCALE, check_name};
+use crate::registry::body::{self, BodySource};
+use crate::registry::decode::{SCALE, check_name_matches_path};
 use crate::registry::managed::{self, FieldWriter};
-use crate::registry::{Call, Registry, Reply, takeover};
+use crate::registry::{Call, Registry, WriteReply, takeover};
 use crate::stored::{object, scale};
 
 /// Attempts to create or update an object that others delete and create meanwhile.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
-pub(crate) struct Configuration {
+pub(crate) struct ApplyConfiguration {
     /// The configuration as sent.
     sent: Value,
     /// The configuration in the stored version, without fields that belong to other
@@ -36,49 +36,53 @@ pub(crate) struct Configuration {
 
 impl Registry {
     /// PATCH with `application/apply-patch+yaml`. Creates a missing object.
-    pub(crate) async fn apply(&self, call: &Call, bytes: &Bytes) -> Result<Reply, ApiError> {
+    pub(crate) async fn apply(&self, call: &Call, bytes: &Bytes) -> Result<WriteReply, ApiError> {
         let mut warnings = Vec::new();
         // Read the configuration: the fields that this writer has an opinion on.
-        let sent = read(call, bytes, &mut warnings)?;
-        let config = Configuration::new(call, sent)?;
+        let sent = parse_configuration(call, bytes, &mut warnings)?;
+        let config = ApplyConfiguration::new(call, sent)?;
         let name = call.info.name.as_str();
-        let part = part_of(call);
-        let key = call.key(name);
-        for _ in 0..ATTEMPTS {
+        let part = part_written_by(call);
+        let key = call.store_key(name);
+        for _ in 0..MAX_ATTEMPTS {
             // Create the object if it is missing.
-            if part == Part::Main && self.is_missing(&key).await? {
-                match self.create_applied(call, &config).await {
-                    Err(taken) if taken.reason == "AlreadyExists" => {}
-                    made => {
+            if part == Part::Main && self.is_object_missing(&key).await? {
+                match self.create_from_configuration(call, &config).await {
+                    Err(error) if error.reason == "AlreadyExists" => {}
+                    created => {
                         let code = StatusCode::CREATED;
-                        return made.map(|bytes| Reply { code, bytes, warnings });
+                        return created.map(|bytes| WriteReply { code, bytes, warnings });
                     }
                 }
             }
             // Otherwise merge the configuration into it. Start again if it is gone meanwhile.
             let merge = |old: &Value, _: &_| {
-                config.apply_to(call, &takeover::base_of_apply(call, old, &config.stored))
+                config.apply_to(call, &takeover::merge_base_for_apply(call, old, &config.stored))
             };
             match self.replace(call, name, part, merge).await {
-                Err(gone)
+                Err(error)
                     if part == Part::Main
-                        && gone.code == StatusCode::NOT_FOUND
-                        && self.latest().await?.get(&key).is_none() => {}
+                        && error.code == StatusCode::NOT_FOUND
+                        && self.latest_snapshot().await?.get(&key).is_none() => {}
                 written => {
                     let code = StatusCode::OK;
-                    return written.map(|bytes| Reply { code, bytes, warnings });
+                    return written.map(|bytes| WriteReply { code, bytes, warnings });
                 }
             }
         }
-        Err(call.modified(name))
+        Err(call.object_modified_error(name))
     }
 
-    async fn create_applied(&self, call: &Call, config: &Configuration) -> Result<Bytes, ApiError> {
-        self.require_create(call).await?;
+    async fn create_from_configuration(
+        &self,
+        call: &Call,
+        config: &ApplyConfiguration,
+    ) -> Result<Bytes, ApiError> {
+        self.authorize_create(call).await?;
         // Either field means that the client expects an existing object.
         let has = |field| !object::meta(&config.stored, field).is_empty();
         if has("resourceVersion") || has("uid") {
-            return Err(call.modified(&call.info.name));
+            return Err(call.object_modified_error(&call.info.name));
         }
         let mut managers = Managers::default();
         let mut object = managers
@@ -89,13 +93,13 @@ impl Registry {
                 &config.writer.as_ref(),
                 config.force,
             )
-            .map_err(|conflicts| managed::conflict(&conflicts))?;
-        decode(call, &mut object)?;
+            .map_err(|conflicts| managed::apply_conflict_error(&conflicts))?;
+        normalize_merged_object(call, &mut object)?;
         self.create_object(call, object, Some(managers)).await
     }
 }
 
-impl Configuration {
+impl ApplyConfiguration {
     /// Validates a configuration for the object that the call names.
     pub(crate) fn new(call: &Call, sent: Value) -> Result<Self, ApiError> {
         let types = call.stored.behaviour.field_types();
@@ -105,7 +109,7 @@ impl Configuration {
             version: call.resource.version,
             kind: call.resource.kind,
         };
-        expect_type(&sent, wanted)?;
+        check_group_version_kind(&sent, wanted)?;
         if sent.pointer("/metadata/managedFields").is_some_and(|list| !list.is_null()) {
             return Err(ApiError::bad_request("metadata.managedFields must be nil"));
         }
@@ -115,29 +119,30 @@ impl Configuration {
             stored.put(&["apiVersion"], json!(call.stored.api_version()));
             stored.put(&["kind"], json!(call.stored.kind));
         }
-        rules::check(&stored, types.object()).map_err(|why| ill_typed(call, wanted, &why))?;
+        rules::check(&stored, types.object())
+            .map_err(|why| schema_mismatch_error(call, wanted, &why))?;
         if object::meta(&stored, "name").is_empty() {
             stored.put(&["metadata", "name"], call.info.name.as_str());
         }
-        check_name(call, &stored)?;
+        check_name_matches_path(call, &stored)?;
         set_namespace(call, &mut stored)?;
-        call.stored.behaviour.restrict(&mut stored, part_of(call));
+        call.stored.behaviour.restrict(&mut stored, part_written_by(call));
         let force = call.options.force.unwrap_or(false);
-        Ok(Self { sent, stored, types, writer: FieldWriter::of(call), force })
+        Ok(Self { sent, stored, types, writer: FieldWriter::from_call(call), force })
     }
 
     /// Converts an applied Scale to a configuration of the scaled object.
-    pub(crate) fn of_scale(
+    pub(crate) fn from_scale(
         call: &Call,
         paths: &ScalePaths,
         bytes: &Bytes,
         warnings: &mut Vec<String>,
     ) -> Result<Self, ApiError> {
-        let sent = read(call, bytes, warnings)?;
+        let sent = parse_configuration(call, bytes, warnings)?;
         let wanted = meta::Gvk { group: "autoscaling", version: "v1", kind: "Scale" };
-        expect_type(&sent, wanted)?;
+        check_group_version_kind(&sent, wanted)?;
         let shape = SCALE.shape().ok_or_else(ApiError::no_such_resource)?;
-        rules::check(&sent, shape).map_err(|why| ill_typed(call, wanted, &why))?;
+        rules::check(&sent, shape).map_err(|why| schema_mismatch_error(call, wanted, &why))?;
         let mut config = json!({
             "apiVersion": call.resource.api_version(),
             "kind": call.resource.kind,
@@ -149,7 +154,7 @@ impl Configuration {
             }
         }
         if let Some(replicas) = sent.pointer("/spec/replicas") {
-            scale::set(&mut config, paths.spec_replicas, replicas.clone())?;
+            scale::set_at_pointer(&mut config, paths.spec_replicas, replicas.clone())?;
         }
         Self::new(call, config)
     }
@@ -158,7 +163,7 @@ impl Configuration {
     /// managers.
     pub(crate) fn apply_to(&self, call: &Call, old: &Value) -> Result<Value, ApiError> {
         let mut live = old.clone();
-        let before = managed::take(&mut live);
+        let before = managed::take_managed_fields(&mut live);
         let mut managers = before.as_ref().and_then(Managers::parse).unwrap_or_default();
         let writer = self.writer.as_ref();
         let mut apply =
@@ -167,17 +172,18 @@ impl Configuration {
         let applied = match apply(self.force) {
             Err(conflicts) if by_kubectl => {
                 let read = |applied| Self::read_last_applied(call, applied);
-                let left = rules::allowed_conflicts(conflicts, &live, self.types.object(), read);
-                if left.is_empty() { apply(true) } else { Err(left) }
+                let remaining =
+                    rules::allowed_conflicts(conflicts, &live, self.types.object(), read);
+                if remaining.is_empty() { apply(true) } else { Err(remaining) }
             }
             applied => applied,
         };
-        let mut object = applied.map_err(|conflicts| managed::conflict(&conflicts))?;
+        let mut object = applied.map_err(|conflicts| managed::apply_conflict_error(&conflicts))?;
         if by_kubectl && writer.subresource.is_empty() {
             rules::sync_last_applied(&mut object, &self.sent);
         }
-        decode(call, &mut object)?;
-        managed::attach(&mut object, managers)?;
+        normalize_merged_object(call, &mut object)?;
+        managed::attach_managers(&mut object, managers)?;
         Ok(object)
     }
 
@@ -195,52 +201,56 @@ impl Configuration {
 }
 
 /// Reads a configuration in YAML, which includes JSON.
-fn read(call: &Call, bytes: &Bytes, warnings: &mut Vec<String>) -> Result<Value, ApiError> {
+fn parse_configuration(
+    call: &Call,
+    bytes: &Bytes,
+    warnings: &mut Vec<String>,
+) -> Result<Value, ApiError> {
     let is_json = bytes.trim_ascii_start().starts_with(b"{");
-    let refuse = |why: &str| ApiError::bad_request(format!("error decoding YAML: {why}"));
+    let yaml_error = |why: &str| ApiError::bad_request(format!("error decoding YAML: {why}"));
     // A text that begins like JSON may still be YAML in flow style.
     let (value, source) = match is_json.then(|| body::parse_json(bytes)) {
-        Some(Ok(value)) => (value, Source::Json { text: bytes, may_repeat_keys: true }),
+        Some(Ok(value)) => (value, BodySource::Json { text: bytes, may_repeat_keys: true }),
         _ => {
-            let document = body::parse_yaml(bytes).map_err(|error| refuse(&error.message))?;
-            (document.value, Source::Yaml(document.duplicates))
+            let document = body::parse_yaml(bytes).map_err(|error| yaml_error(&error.message))?;
+            (document.value, BodySource::Yaml(document.duplicates))
         }
     };
     if !value.is_object() {
-        return Err(refuse("the configuration is not an object"));
+        return Err(yaml_error("the configuration is not an object"));
     }
     let validation = call.options.field_validation.0;
     // Unknown fields are always refused, so only duplicates are left to report.
-    body::check_problems(validation, || source.problems(&[]), warnings)
+    body::apply_field_validation(validation, || source.find_field_problems(&[]), warnings)
         .map_err(|why| ApiError::bad_request(format!("error strict decoding YAML: {why}")))?;
     Ok(value)
 }
 
 /// Normalizes the merged object as its type.
-fn decode(call: &Call, object: &mut Value) -> Result<(), ApiError> {
+fn normalize_merged_object(call: &Call, object: &mut Value) -> Result<(), ApiError> {
     call.stored.behaviour.normalize(object).map(drop).map_err(ApiError::bad_request)
 }
 
-fn expect_type(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), ApiError> {
+fn check_group_version_kind(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), ApiError> {
     let gvk = meta::gvk(sent);
     if gvk == Some(wanted) {
         return Ok(());
     }
-    let shown = gvk.map_or_else(|| "/, Kind=".to_owned(), show);
+    let shown = gvk.map_or_else(|| "/, Kind=".to_owned(), format_gvk);
     Err(ApiError::bad_request(format!("invalid object type: {shown}")))
 }
 
 /// A 500 as upstream, although the client caused it.
-fn ill_typed(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiError {
+fn schema_mismatch_error(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiError {
     let namespace = &call.info.namespace;
     let name = &call.info.name;
-    let kind = show(kind);
+    let kind = format_gvk(kind);
     let message =
         format!("failed to create typed patch object ({namespace}/{name}; {kind}): {why}");
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", message)
 }
 
 /// A kind in Go's format: `apps/v1, Kind=Deployment`, `/v1, Kind=Pod`.
-fn show(gvk: meta::Gvk<'_>) -> String {
+fn format_gvk(gvk: meta::Gvk<'_>) -> String {
     format!("{}/{}, Kind={}", gvk.group, gvk.version, gvk.kind)
 }

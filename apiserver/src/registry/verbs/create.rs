@@ -8,6 +8,7 @@ use http::StatusCode;
 use jiff::Timestamp;
 use rand::Rng as _;
 use serde_json::Value;
+use skiff_api::catalogue::FieldError;
 use skiff_api::custom::Kind;
 use skiff_api::managed::Managers;
 use skiff_api::validation::meta::finalizer_warnings;
@@ -17,37 +18,43 @@ use crate::admission::{Attributes, Operation, cel_policy};
 use crate::allocate::Allocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
-use crate::registry::{Call, Registry, Reply, body, managed};
+use crate::registry::{Call, Registry, WriteReply, body, managed};
 use crate::request::info::RequestInfo;
 use crate::request::user::CONTROLLER_MANAGER;
 use crate::stored::{Objects, object, workload};
 
 /// Time that a refusal waits for the newest roles.
-const CATCH_UP: Duration = Duration::from_millis(500);
+const ROLE_CACHE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Length of a generated suffix.
-const SUFFIX: usize = 5;
+const NAME_SUFFIX_LENGTH: usize = 5;
 
 /// Greatest length of `generateName`, so that the generated name is a valid label. A
 /// longer one is cut.
-const MAX_BASE: usize = 63 - SUFFIX;
+const MAX_NAME_PREFIX_LENGTH: usize = 63 - NAME_SUFFIX_LENGTH;
 
 impl Registry {
     /// POST to a collection.
-    pub(crate) async fn create(&self, call: &Call, body: Body) -> Result<Reply, ApiError> {
-        if !call.info.name.is_empty()
-            || (call.resource.namespaced && call.info.namespace.is_empty())
-        {
+    pub(crate) async fn create(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
+        // The path must refer to a collection. If the kind is namespaced, the path must also
+        // specify the namespace.
+        let has_name = !call.info.name.is_empty();
+        let lacks_namespace = call.resource.namespaced && call.info.namespace.is_empty();
+        if has_name || lacks_namespace {
             return Err(ApiError::method_not_allowed());
         }
-        let bytes = body::read(body).await?;
+
+        let body_bytes = body::read(body).await?;
         let mut warnings = Vec::new();
-        let object = self.decode_body(call, &bytes, &mut warnings)?;
-        let bytes = match self.create_object(call, object, None).await {
-            Ok(created) => created,
-            Err(refused) => Box::pin(self.create_over_stand_in(call, &bytes, refused)).await?,
+        let object = self.decode_body(call, &body_bytes, &mut warnings)?;
+
+        let stored_bytes = match self.create_object(call, object, None).await {
+            Ok(stored_bytes) => stored_bytes,
+            // If the name belongs to an object that Skiff provides in place of an add-on, the
+            // new object may replace it. All other errors are returned unchanged.
+            Err(error) => Box::pin(self.create_over_stand_in(call, &body_bytes, error)).await?,
         };
-        Ok(Reply { code: StatusCode::CREATED, bytes, warnings })
+        Ok(WriteReply { code: StatusCode::CREATED, bytes: stored_bytes, warnings })
     }
 
     /// Creates a decoded object, for a POST, or for an update or apply of a missing
@@ -56,143 +63,229 @@ impl Registry {
         &self,
         call: &Call,
         mut object: Value,
-        applied: Option<Managers>,
+        applied_managers: Option<Managers>,
     ) -> Result<Bytes, ApiError> {
-        let behaviour = call.stored.behaviour;
-        let kind = custom_kind(call)?;
-        let seen = self.store.revision();
+        let custom_kind = current_custom_kind(call)?;
+        let start_revision = self.store.revision();
 
-        // Default: fill in what the client left out, and note the fields that it manages.
-        let given = managed::take(&mut object);
-        let unversioned = check_unversioned(call, &object);
-        let mut name_base = set_metadata(call, &mut object)?;
-        match &kind {
-            Some(kind) if applied.is_some() => kind.default_applied(&mut object),
-            _ => behaviour.default(&mut object),
+        // Default: fill in the fields that the client omitted, and record which fields the client
+        // manages. The `resourceVersion` is checked now, because the next line removes it. An
+        // error from that check is reported only after validation.
+        let sent_managed_fields = managed::take_managed_fields(&mut object);
+        let resource_version_check = check_no_resource_version(call, &object);
+        let mut name_prefix = set_server_metadata(call, &mut object)?;
+        let is_apply = applied_managers.is_some();
+        fill_in_defaults(call, custom_kind.as_ref(), is_apply, &mut object);
+        let managers = applied_managers
+            .unwrap_or_else(|| managed::managers_of_new_object(call, &object, sent_managed_fields));
+
+        // Mutate: admission may change the object. Derived fields are computed afterwards. For
+        // example, a pod's QoS class depends on the resource requests that a LimitRange adds.
+        let unmutated = object.clone();
+        let info = self
+            .run_mutating_admission(call, &mut object, &unmutated, &mut name_prefix, start_revision)
+            .await?;
+        call.stored.behaviour.prepare_create(&mut object);
+        self.set_status_if_crd(call, &mut object);
+
+        // Validate: the rules of the kind, and then admission, may reject the final object.
+        validate_new_object(call, &self.admission.objects, &object, unmutated)?;
+        resource_version_check?;
+        cel_policy::add_type_check_status(&self.kinds, call.stored, &mut object);
+        let attributes = self.admission_attributes(call, &info, Operation::Create, None);
+        if Allocator::needs_allocations(call.stored) {
+            // A Service gets its cluster IPs and node ports before validating admission runs, so
+            // a separate function performs the remaining steps.
+            managed::attach_managers(&mut object, managers)?;
+            let creation =
+                self.create_service(call, &attributes, object, name_prefix, start_revision);
+            return Box::pin(creation).await;
         }
-        let managers = applied.unwrap_or_else(|| managed::of_created(call, &object, given));
+        self.run_validating_admission(&attributes, &object, start_revision).await?;
 
-        // Mutate: admission may edit the object. Derived fields follow, since a pod's QoS
-        // class depends on the requests that a LimitRange has added.
-        let sent = object.clone();
-        let info = self.mutate_new(call, &mut object, &sent, &mut name_base, seen).await?;
-        behaviour.prepare_create(&mut object);
-        if crds::is_definition(call.stored) {
-            self.kinds.accept(&mut object, &object::timestamp(Timestamp::now()));
-        }
-
-        // Validate: the rules of the kind, and then admission, may refuse the final object.
-        check_new(call, &self.admission.objects, &object, sent).and(unversioned)?;
-        cel_policy::check_types(&self.kinds, call.stored, &mut object);
-        let attributes = self.attributes(call, &info, Operation::Create, None);
-        if Allocator::serves(call.stored) {
-            managed::attach(&mut object, managers)?;
-            return Box::pin(self.create_service(call, &attributes, object, name_base, seen)).await;
-        }
-        self.admit_new(&attributes, &object, seen).await?;
-
-        // Commit: write it to the store, if its name is still free.
-        if let Some(kind) = &kind {
-            // The status was dropped, and readers expect its default.
+        // Commit: write the object to the store, unless its name is already taken.
+        if let Some(kind) = &custom_kind {
+            // The status that the client sent was dropped, but readers expect the default status.
             kind.default_stored(&mut object);
         }
-        managed::attach(&mut object, managers)?;
-        self.commit_new(call, &attributes, object, kind, name_base).await
+        managed::attach_managers(&mut object, managers)?;
+        self.commit_new_object(call, &attributes, object, custom_kind, name_prefix).await
+    }
+
+    /// If the new object is a CRD, sets the accepted names and the conditions in its status.
+    fn set_status_if_crd(&self, call: &Call, object: &mut Value) {
+        if crds::is_crd_resource(call.stored) {
+            self.kinds.set_crd_status(object, &object::timestamp(Timestamp::now()));
+        }
     }
 
     /// Runs mutating admission. Returns the request as validating admission will see it,
     /// with the object's final name.
-    async fn mutate_new(
+    async fn run_mutating_admission(
         &self,
         call: &Call,
         object: &mut Value,
-        sent: &Value,
-        name_base: &mut Option<String>,
-        seen: Revision,
+        unmutated: &Value,
+        name_prefix: &mut Option<String>,
+        start_revision: Revision,
     ) -> Result<RequestInfo, ApiError> {
-        let mut info = Self::admission_info(call, object::meta(object, "name"));
+        let mut info = Self::request_info_for_admission(call, object::meta(object, "name"));
         let attributes = Attributes {
-            generated_name: name_base.is_some(),
-            ..self.attributes(call, &info, Operation::Create, None)
+            generated_name: name_prefix.is_some(),
+            ..self.admission_attributes(call, &info, Operation::Create, None)
         };
-        let changed = match self.admission.mutate(&attributes, object).await {
-            Err(refused) if self.is_outdated(&refused, seen).await? => {
-                // A webhook would add its sidecar twice.
-                object.clone_from(sent);
+
+        let changed_by_webhook = match self.admission.mutate(&attributes, object).await {
+            Ok(changed) => changed,
+            Err(rejection) => {
+                if !self.should_retry_admission(&rejection, start_revision).await? {
+                    return Err(rejection);
+                }
+                // Start again from the original object. Otherwise a webhook that adds a sidecar
+                // container would add the sidecar twice.
+                object.clone_from(unmutated);
                 self.admission.mutate(&attributes, object).await?
             }
-            result => result?,
         };
-        if changed {
+
+        // A webhook can change any field, including the namespace and the name.
+        if changed_by_webhook {
             set_namespace(call, object)?;
-            if object::meta(object, "name") != info.name {
-                // A webhook has named the object.
-                *name_base = None;
-                object::meta(object, "name").clone_into(&mut info.name);
-            }
-            let base = object::meta(object, "generateName").to_owned();
-            let is_new = name_base.as_ref().map_or(info.name.is_empty(), |old| *old != base);
-            if is_new && !base.is_empty() {
-                info.name = generated_name(&base);
-                object::meta_mut(object)?.insert("name".into(), info.name.clone().into());
-                *name_base = Some(base);
-            }
-            if name_base.is_some() {
-                // A namespace has its name in a label, and webhooks have not seen the name.
-                call.stored.behaviour.default(object);
-            }
+            update_name_after_webhook(call, object, &mut info, name_prefix)?;
         }
         Ok(info)
     }
 
     /// Runs validating admission.
-    pub(crate) async fn admit_new(
+    pub(crate) async fn run_validating_admission(
         &self,
         attributes: &Attributes<'_>,
         object: &Value,
-        seen: Revision,
+        start_revision: Revision,
     ) -> Result<(), ApiError> {
-        match self.admission.validate(attributes, object).await {
-            Err(refused) if self.is_outdated(&refused, seen).await? => {
-                self.admission.validate(attributes, object).await
-            }
-            result => result,
+        let Err(rejection) = self.admission.validate(attributes, object).await else {
+            return Ok(());
+        };
+        if !self.should_retry_admission(&rejection, start_revision).await? {
+            return Err(rejection);
         }
+        self.admission.validate(attributes, object).await
     }
 
     /// Whether a refusal at revision `seen` may not hold in the newest state, with which
     /// this catches up. Another master may have created what was missing.
-    async fn is_outdated(&self, refused: &ApiError, seen: Revision) -> Result<bool, ApiError> {
-        if refused.by_webhook {
+    async fn should_retry_admission(
+        &self,
+        rejection: &ApiError,
+        start_revision: Revision,
+    ) -> Result<bool, ApiError> {
+        if rejection.by_webhook {
             return Ok(false);
         }
-        let newest = self.latest().await?.revision();
-        self.authorizer.policy_cache().catch_up(CATCH_UP).await;
-        Ok(newest > seen)
+        let newest_revision = self.latest_snapshot().await?.revision();
+        self.authorizer.policy_cache().catch_up(ROLE_CACHE_TIMEOUT).await;
+        Ok(newest_revision > start_revision)
     }
 }
 
-/// Validates a new object by the rules of its kind. `sent` is the object before admission.
-fn check_new(call: &Call, objects: &Objects, object: &Value, sent: Value) -> Result<(), ApiError> {
-    let is_controller = call.user.name == CONTROLLER_MANAGER;
+/// Gives default values to the fields that the client omitted.
+fn fill_in_defaults(call: &Call, custom_kind: Option<&Kind>, is_apply: bool, object: &mut Value) {
+    match custom_kind {
+        // In a server-side apply of a custom resource, `null` does not count as an omitted field.
+        Some(kind) if is_apply => kind.default_applied(object),
+        _ => call.stored.behaviour.default(object),
+    }
+}
+
+/// Determines the object's final name after a webhook has changed the object.
+///
+/// Writes this name into `info`. Sets `name_prefix` to the prefix from which the name was
+/// generated, or to `None` if the name was not generated.
+fn update_name_after_webhook(
+    call: &Call,
+    object: &mut Value,
+    info: &mut RequestInfo,
+    name_prefix: &mut Option<String>,
+) -> Result<(), ApiError> {
+    // If a webhook has chosen another name, the name no longer counts as generated.
+    if object::meta(object, "name") != info.name {
+        *name_prefix = None;
+        object::meta(object, "name").clone_into(&mut info.name);
+    }
+
+    // Generate a new name if a webhook has changed the prefix, or if the object has no name.
+    let current_prefix = object::meta(object, "generateName").to_owned();
+    let needs_new_name = match name_prefix.as_ref() {
+        Some(used_prefix) => *used_prefix != current_prefix,
+        None => info.name.is_empty(),
+    };
+    if needs_new_name && !current_prefix.is_empty() {
+        info.name = generated_name(&current_prefix);
+        object::meta_mut(object)?.insert("name".into(), info.name.clone().into());
+        *name_prefix = Some(current_prefix);
+    }
+
+    // Webhooks do not see a generated name, but some defaults depend on the name. For example,
+    // a Namespace has a label that contains its name. So set the defaults again.
+    if name_prefix.is_some() {
+        call.stored.behaviour.default(object);
+    }
+    Ok(())
+}
+
+/// Validates a new object by the rules of its kind, and fails with a 422 if the object is invalid.
+/// `unmutated` is the object as it was before mutating admission.
+fn validate_new_object(
+    call: &Call,
+    objects: &Objects,
+    object: &Value,
+    unmutated: Value,
+) -> Result<(), ApiError> {
     let mut errors = call.stored.behaviour.validate_create(object);
-    // Controllers copy stored templates, and nodes mirror their static pods. Both may be older
-    // than a rule, but that does not excuse the changes of a LimitRange or a webhook.
-    if !errors.is_empty() && (is_controller || call.user.in_group("system:nodes")) {
-        errors = call.stored.validate_derived(object);
-        let is_replica = is_controller && call.stored.plural == "pods";
-        if errors.is_empty() && is_replica && !workload::predates_validation(objects, object) {
-            errors = call.stored.validate_mutations(object, sent);
-        }
+    if !errors.is_empty() && is_from_controller_or_node(call) {
+        errors = validate_derived_object(call, objects, object, unmutated);
     }
     warn_of_finalizers(call, object, &Value::Null);
+
+    // The request may use an old API version, whose rules differ from the stored version's
+    // rules. First remove the errors that the old version tolerates. If the old version has its
+    // own type, then also apply that type's rules, which may be stricter.
     call.resource.excuse(&mut errors);
-    // An old version of its own type may have stricter rules than the stored kind.
-    if errors.is_empty() && call.resource.legacy.is_some_and(|legacy| legacy.own_type) {
-        let shown = object::view(call.resource, object.clone());
-        errors = call.resource.behaviour.validate_create(&shown);
+    let has_own_type = call.resource.legacy.is_some_and(|legacy| legacy.own_type);
+    if errors.is_empty() && has_own_type {
+        let in_old_version = object::convert_to_version(call.resource, object.clone());
+        errors = call.resource.behaviour.validate_create(&in_old_version);
     }
-    call.refuse_invalid(object, errors)
+
+    call.reject_if_invalid(object, errors)
+}
+
+fn is_from_controller_or_node(call: &Call) -> bool {
+    call.user.name == CONTROLLER_MANAGER || call.user.in_group("system:nodes")
+}
+
+/// Validates an object from a controller or a node with more lenient rules, and returns the errors.
+///
+/// Controllers copy stored templates, and nodes create mirror pods from the files of static pods.
+/// Such a template or file may be older than a validation rule, and must continue to work.
+fn validate_derived_object(
+    call: &Call,
+    objects: &Objects,
+    object: &Value,
+    unmutated: Value,
+) -> Vec<FieldError> {
+    let errors = call.stored.validate_derived(object);
+    if !errors.is_empty() {
+        return errors;
+    }
+
+    // An old template does not excuse the errors that a LimitRange or a webhook has added to a
+    // controller's pod. Only workloads that were created before Skiff validated pods are exempt.
+    let is_controller_pod = call.user.name == CONTROLLER_MANAGER && call.stored.plural == "pods";
+    if is_controller_pod && !workload::predates_validation(objects, object) {
+        return call.stored.validate_mutations(object, unmutated);
+    }
+    Vec::new()
 }
 
 /// Warns if a custom object gains a finalizer that most built-in kinds would refuse.
@@ -206,44 +299,50 @@ pub(crate) fn warn_of_finalizers(call: &Call, object: &Value, old: &Value) {
 
 /// The call's kind as it is defined now, if it is a custom one. Refuses new objects while
 /// the definition is being deleted.
-pub(crate) fn custom_kind(call: &Call) -> Result<Option<Kind>, ApiError> {
+pub(crate) fn current_custom_kind(call: &Call) -> Result<Option<Kind>, ApiError> {
     let kind = call.stored.behaviour.custom();
-    if !kind.as_ref().is_some_and(|kind| kind.definition().terminating) {
-        return Ok(kind);
+    let is_terminating = kind.as_ref().is_some_and(|kind| kind.definition().terminating);
+    if is_terminating {
+        let mut error = ApiError::method_not_allowed();
+        "create not allowed while custom resource definition is terminating"
+            .clone_into(&mut error.message);
+        return Err(error);
     }
-    let mut error = ApiError::method_not_allowed();
-    "create not allowed while custom resource definition is terminating"
-        .clone_into(&mut error.message);
-    Err(error)
+    Ok(kind)
 }
 
 /// Refuses to store a copy that still has its revision. As upstream, a dry run passes, and 0 and
 /// values that are no number count as unset.
-fn check_unversioned(call: &Call, object: &Value) -> Result<(), ApiError> {
-    match object::meta(object, "resourceVersion").parse::<u64>() {
-        Ok(1..) if !call.options.dry_run => {
-            Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"))
-        }
-        _ => Ok(()),
+fn check_no_resource_version(call: &Call, object: &Value) -> Result<(), ApiError> {
+    let resource_version = object::meta(object, "resourceVersion").parse::<u64>().unwrap_or(0);
+    if resource_version != 0 && !call.options.dry_run {
+        return Err(ApiError::bad_request(
+            "resourceVersion should not be set on objects to be created",
+        ));
     }
+    Ok(())
 }
 
 /// Sets the metadata that the server controls: namespace, uid, creation time and a
 /// generated name. Returns `generateName` if it was used.
-fn set_metadata(call: &Call, object: &mut Value) -> Result<Option<String>, ApiError> {
+fn set_server_metadata(call: &Call, object: &mut Value) -> Result<Option<String>, ApiError> {
     set_namespace(call, object)?;
-    let generate = object::meta(object, "generateName").to_owned();
+    let name_prefix = object::meta(object, "generateName").to_owned();
     let metadata = object::meta_mut(object)?;
+
+    // Clients cannot choose the values of these fields.
     for field in ["resourceVersion", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"]
     {
         metadata.remove(field);
     }
     metadata.insert("uid".into(), uuid::Uuid::new_v4().to_string().into());
     metadata.insert("creationTimestamp".into(), object::timestamp(Timestamp::now()).into());
-    let unnamed = metadata.get("name").and_then(Value::as_str).is_none_or(str::is_empty);
-    if unnamed && !generate.is_empty() {
-        metadata.insert("name".into(), generated_name(&generate).into());
-        return Ok(Some(generate));
+
+    // Generate a name if the client has sent only a prefix.
+    let name = metadata.get("name").and_then(Value::as_str).unwrap_or_default();
+    if name.is_empty() && !name_prefix.is_empty() {
+        metadata.insert("name".into(), generated_name(&name_prefix).into());
+        return Ok(Some(name_prefix));
     }
     Ok(None)
 }
@@ -268,11 +367,18 @@ pub(crate) fn set_namespace(call: &Call, object: &mut Value) -> Result<(), ApiEr
 }
 
 /// Appends five random characters, without vowels so that they form no words.
-pub(crate) fn generated_name(base: &str) -> String {
+pub(crate) fn generated_name(prefix: &str) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-    let mut name = base[..base.floor_char_boundary(MAX_BASE)].to_owned();
+
+    let prefix_length = prefix.floor_char_boundary(MAX_NAME_PREFIX_LENGTH);
+    let mut name = prefix[..prefix_length].to_owned();
+
     let mut random = rand::rng();
-    name.extend((0..SUFFIX).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())])));
+    name.reserve(NAME_SUFFIX_LENGTH);
+    for _ in 0..NAME_SUFFIX_LENGTH {
+        let index = random.random_range(0..ALPHABET.len());
+        name.push(char::from(ALPHABET[index]));
+    }
     name
 }
 

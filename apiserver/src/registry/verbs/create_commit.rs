@@ -8,59 +8,71 @@ use serde_json::Value;
 use skiff_api::custom::Kind;
 use skiff_store::{Compare, Key, Revision, Snapshot, StoreError, Txn, Write};
 
-use super::create::{custom_kind, generated_name};
+use super::create::{current_custom_kind, generated_name};
 use crate::admission::Attributes;
 use crate::admission::plugins::{namespace_lifecycle, resource_quota};
 use crate::allocate::Allocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
-use crate::registry::{Call, Registry, convert, key, managed, written};
+use crate::registry::{Call, Registry, convert, first_written_value, key, managed};
 use crate::stored::object;
 
 /// Attempts to generate a free name, as upstream.
-const NAME_ATTEMPTS: usize = 8;
+const MAX_NAME_ATTEMPTS: usize = 8;
 
 /// Attempts to allocate addresses and ports while others take them.
-const ALLOCATION_ATTEMPTS: usize = 16;
+const MAX_ALLOCATION_ATTEMPTS: usize = 16;
 
 impl Registry {
     /// Commits a valid object, and tries again where a concurrent write was in the way.
-    pub(crate) async fn commit_new(
+    pub(crate) async fn commit_new_object(
         &self,
         call: &Call,
         attributes: &Attributes<'_>,
         mut object: Value,
-        mut kind: Option<Kind>,
-        name_base: Option<String>,
+        mut custom_kind: Option<Kind>,
+        name_prefix: Option<String>,
     ) -> Result<Bytes, ApiError> {
-        let _lock = self.admission.quota_locks.lock(&self.store.snapshot(), attributes).await;
-        let mut names = 1;
-        let mut allocations = 1;
+        // If a ResourceQuota applies, this master's requests in the namespace commit one at a
+        // time. Otherwise they would conflict when they update the quota's usage.
+        let _quota_lock = self.admission.quota_locks.lock(&self.store.snapshot(), attributes).await;
+
+        let mut name_attempts = 1;
+        let mut allocation_attempts = 1;
         loop {
-            let obstacle = match self.try_create(call, attributes, &object, kind.as_ref()).await? {
-                Attempt::Created(bytes) => return Ok(bytes),
-                Attempt::Blocked(obstacle) => obstacle,
+            let outcome = self.try_create(call, attributes, &object, custom_kind.as_ref()).await?;
+            let obstacle = match outcome {
+                CreateOutcome::Created(bytes) => return Ok(bytes),
+                CreateOutcome::Blocked(obstacle) => obstacle,
             };
-            match (obstacle, &name_base) {
-                (Obstacle::NameTaken, Some(base)) if names < NAME_ATTEMPTS => {
-                    // Admission does not run again, and labels made from the first name keep it.
-                    names += 1;
-                    object::meta_mut(&mut object)?
-                        .insert("name".into(), generated_name(base).into());
-                }
-                (Obstacle::NameTaken, _) => {
-                    return Err(self.already_exists(call, object::meta(&object, "name")));
-                }
-                (Obstacle::NoNamespace, _) => {
+
+            // Prepare the next attempt, or give up if another attempt cannot help.
+            match obstacle {
+                CreateObstacle::NameTaken => match &name_prefix {
+                    Some(prefix) if name_attempts < MAX_NAME_ATTEMPTS => {
+                        // Try another random name. Admission does not run again, so labels that
+                        // were derived from the first name keep their values.
+                        name_attempts += 1;
+                        let metadata = object::meta_mut(&mut object)?;
+                        metadata.insert("name".into(), generated_name(prefix).into());
+                    }
+                    _ => {
+                        let name = object::meta(&object, "name");
+                        return Err(self.already_exists_error(call, name));
+                    }
+                },
+                CreateObstacle::NamespaceMissing => {
                     return Err(ApiError::not_found("", "namespaces", &call.info.namespace));
                 }
-                (Obstacle::DefinitionChanged, _) => {
-                    kind = self.revalidate(call, &mut object).await?
+                CreateObstacle::CrdChanged => {
+                    custom_kind = self.revalidate_with_newest_crd(call, &mut object).await?;
                 }
-                (Obstacle::AllocationTaken, _) if allocations < ALLOCATION_ATTEMPTS => {
-                    allocations += 1
+                CreateObstacle::ConcurrentWrite
+                    if allocation_attempts < MAX_ALLOCATION_ATTEMPTS =>
+                {
+                    allocation_attempts += 1;
                 }
-                (Obstacle::AllocationTaken, _) => {
+                CreateObstacle::ConcurrentWrite => {
                     let why = "failed to allocate: too many writes at once, try again";
                     return Err(ApiError::internal(why));
                 }
@@ -74,19 +86,27 @@ impl Registry {
         &self,
         call: &Call,
         attributes: &Attributes<'_>,
-        asked: Value,
-        name_base: Option<String>,
-        seen: Revision,
+        requested: Value,
+        name_prefix: Option<String>,
+        start_revision: Revision,
     ) -> Result<Bytes, ApiError> {
         let mut attempts = 1;
         loop {
-            let service = self.allocate(call, &asked, &mut Txn::default()).await?;
-            let service = service.unwrap_or_else(|| asked.clone());
-            let mut shown = service.clone();
-            managed::take(&mut shown);
-            self.admit_new(attributes, &shown, seen).await?;
-            match self.commit_new(call, attributes, service, None, name_base.clone()).await {
-                Err(taken) if taken.reason == "Invalid" && attempts < ALLOCATION_ATTEMPTS => {
+            // Choose free addresses and ports. The transaction is discarded, because only the
+            // commit below reserves them.
+            let allocated = self.allocate_if_service(call, &requested, &mut Txn::default()).await?;
+            let service = allocated.unwrap_or_else(|| requested.clone());
+
+            // Admission sees the Service without its `managedFields`.
+            let mut service_for_admission = service.clone();
+            managed::take_managed_fields(&mut service_for_admission);
+            self.run_validating_admission(attributes, &service_for_admission, start_revision)
+                .await?;
+
+            // The error "Invalid" means that an address or a port has been taken in the meantime.
+            match self.commit_new_object(call, attributes, service, None, name_prefix.clone()).await
+            {
+                Err(error) if error.reason == "Invalid" && attempts < MAX_ALLOCATION_ATTEMPTS => {
                     attempts += 1;
                 }
                 result => return result,
@@ -100,166 +120,226 @@ impl Registry {
         call: &Call,
         attributes: &Attributes<'_>,
         object: &Value,
-        kind: Option<&Kind>,
-    ) -> Result<Attempt, ApiError> {
-        // Conditions: the namespace is active, the name is free, the definition is the same.
-        let keys = Keys::of(call, object, kind);
+        custom_kind: Option<&Kind>,
+    ) -> Result<CreateOutcome, ApiError> {
+        // Conditions: the namespace is still active, the name is still free, and the CRD of a
+        // custom resource has not changed.
+        let keys = ConditionKeys::new(call, object, custom_kind);
         let mut txn = Txn::default();
-        if let Some(key) = &keys.namespace {
-            let active =
-                |state: &Snapshot| namespace_lifecycle::still_active(state, attributes, key);
-            txn.compares.push(self.plan_or_catch_up(active).await?);
+        if let Some(namespace_key) = &keys.namespace {
+            let plan_condition = |snapshot: &Snapshot| {
+                namespace_lifecycle::active_namespace_condition(snapshot, attributes, namespace_key)
+            };
+            let namespace_is_active = self.plan_with_retry_on_latest(plan_condition).await?;
+            txn.compares.push(namespace_is_active);
         }
-        txn.compares.push(Compare::Absent(keys.own.clone()));
-        txn.compares.extend(kind.map(convert::unchanged));
+        txn.compares.push(Compare::Absent(keys.object.clone()));
+        if let Some(kind) = custom_kind {
+            txn.compares.push(convert::crd_unchanged_condition(kind));
+        }
 
-        // Allocate: a Service takes addresses and ports.
-        let service = self.allocate(call, object, &mut txn).await?;
-        let complete = service.as_ref().unwrap_or(object);
+        // Allocate: a Service reserves its cluster IPs and node ports.
+        let service = self.allocate_if_service(call, object, &mut txn).await?;
+        let final_object = service.as_ref().unwrap_or(object);
 
-        // Quota comes last, so that it only counts objects that pass all other checks.
-        self.plan_or_catch_up(|state| resource_quota::plan(state, attributes, complete))
-            .await?
-            .add_to(&mut txn);
+        // ResourceQuotas come last, so that they count only objects that pass all other checks.
+        let plan_quota = |snapshot: &Snapshot| {
+            resource_quota::plan_quota_updates(snapshot, attributes, final_object)
+        };
+        self.plan_with_retry_on_latest(plan_quota).await?.add_to(&mut txn);
 
+        // A dry run writes nothing. It only predicts the outcome of the commit.
         if call.options.dry_run {
-            return Ok(match keys.obstacle_in(&self.latest().await?) {
-                Some(obstacle) => Attempt::Blocked(obstacle),
-                None => Attempt::Created(object::encode(call.stored, complete, "")?.0),
-            });
+            let newest = self.latest_snapshot().await?;
+            if let Some(obstacle) = keys.predict_obstacle(&newest) {
+                return Ok(CreateOutcome::Blocked(obstacle));
+            }
+            let (bytes, _) = object::encode(call.stored, final_object, "")?;
+            return Ok(CreateOutcome::Created(bytes));
         }
 
-        // Write: the object comes first, so that its entry is the first result.
-        let draft = call.converter.draft(complete).await?;
-        txn.writes.insert(0, Write::Put(keys.own.clone(), draft));
-        if let Err(full) = self.store_quota.admit(call.change(None, complete), &txn).await {
-            // Clients that ensure an object rely on `AlreadyExists`.
-            return keys.obstacle_in(&self.store.snapshot()).map(Attempt::Blocked).ok_or(full);
+        // Write: the object is the transaction's first write, so it is also the first result.
+        let draft = call.converter.to_storage_draft(final_object).await?;
+        txn.writes.insert(0, Write::Put(keys.object.clone(), draft));
+
+        // A full store rejects new objects. But many clients create an object only to ensure that
+        // it exists. These clients rely on the error `AlreadyExists`, so that error has priority.
+        let change = call.change_for_store_quota(None, final_object);
+        if let Err(store_full) = self.store_quota.admit(change, &txn).await {
+            return match keys.predict_obstacle(&self.store.snapshot()) {
+                Some(obstacle) => Ok(CreateOutcome::Blocked(obstacle)),
+                None => Err(store_full),
+            };
         }
+
         match self.commit(call, txn).await {
-            Ok(committed) => Ok(Attempt::Created(written(&committed)?)),
-            Err(StoreError::Conflict { key, .. }) => self.blocked(&keys, &key).await,
-            Err(other) => Err(other.into()),
+            Ok(committed) => Ok(CreateOutcome::Created(first_written_value(&committed)?)),
+            Err(StoreError::Conflict { key, .. }) => {
+                let obstacle = self.diagnose_conflict(&keys, &key).await?;
+                Ok(CreateOutcome::Blocked(obstacle))
+            }
+            Err(error) => Err(error.into()),
         }
     }
 
     /// The result of a commit whose condition on `key` has failed.
-    async fn blocked(&self, keys: &Keys, key: &Key) -> Result<Attempt, ApiError> {
-        let obstacle = keys.obstacle_at(key);
-        let only_changed =
-            matches!(obstacle, Obstacle::NoNamespace) && self.latest().await?.get(key).is_some();
-        Ok(Attempt::Blocked(if only_changed { Obstacle::AllocationTaken } else { obstacle }))
+    async fn diagnose_conflict(
+        &self,
+        keys: &ConditionKeys,
+        failed_key: &Key,
+    ) -> Result<CreateObstacle, ApiError> {
+        let obstacle = keys.obstacle_for_failed_key(failed_key);
+
+        // The condition on the namespace also fails if the namespace was only modified. In that
+        // case the namespace still exists, and another attempt can succeed.
+        if matches!(obstacle, CreateObstacle::NamespaceMissing) {
+            let newest = self.latest_snapshot().await?;
+            if newest.get(failed_key).is_some() {
+                return Ok(CreateObstacle::ConcurrentWrite);
+            }
+        }
+        Ok(obstacle)
     }
 
     /// For a Service, adds its addresses and ports to `txn` and returns it with them.
-    async fn allocate(
+    async fn allocate_if_service(
         &self,
         call: &Call,
         object: &Value,
         txn: &mut Txn,
     ) -> Result<Option<Value>, ApiError> {
-        if !Allocator::serves(call.stored) {
+        if !Allocator::needs_allocations(call.stored) {
             return Ok(None);
         }
-        let plan = |state: &Snapshot| {
+        let plan_allocation = |snapshot: &Snapshot| {
             let mut service = object.clone();
-            Ok((self.allocator.plan_create(state, &mut service)?, service))
+            let allocation = self.allocator.plan_create(snapshot, &mut service)?;
+            Ok((allocation, service))
         };
-        let (plan, service) = self.plan_or_catch_up(plan).await?;
-        plan.add_to(txn);
+        let (allocation, service) = self.plan_with_retry_on_latest(plan_allocation).await?;
+        allocation.add_to(txn);
         Ok(Some(service))
     }
 
     /// Plans on this member's state. Only the newest state can refuse, because another
     /// master may have released what is taken.
-    async fn plan_or_catch_up<T>(
+    async fn plan_with_retry_on_latest<T>(
         &self,
         plan: impl Fn(&Snapshot) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         if let Ok(planned) = plan(&self.store.snapshot()) {
             return Ok(planned);
         }
-        plan(&self.latest().await?)
+        let newest = self.latest_snapshot().await?;
+        plan(&newest)
     }
 
     /// Checks a custom object against the newest definition of its kind, and returns that.
-    async fn revalidate(&self, call: &Call, object: &mut Value) -> Result<Option<Kind>, ApiError> {
-        self.kinds.refresh(&self.latest().await?);
-        // The entry stays when its definition goes.
-        self.resolve(&call.info).await?;
+    async fn revalidate_with_newest_crd(
+        &self,
+        call: &Call,
+        object: &mut Value,
+    ) -> Result<Option<Kind>, ApiError> {
+        self.kinds.refresh(&self.latest_snapshot().await?);
+
+        // A catalogue entry outlives its CRD, so check that the CRD still exists.
+        self.resolve_resource(&call.info).await?;
+        let kind = current_custom_kind(call)?;
+
         let behaviour = call.stored.behaviour;
-        let kind = custom_kind(call)?;
         behaviour.normalize(object).map_err(ApiError::bad_request)?;
         behaviour.default(object);
-        call.refuse_invalid(object, behaviour.validate_create(object))?;
+        let errors = behaviour.validate_create(object);
+        call.reject_if_invalid(object, errors)?;
         Ok(kind)
     }
 
     /// A 409 error. For an object that is being deleted it has upstream's prefix, by
     /// which clients decide to retry.
-    fn already_exists(&self, call: &Call, name: &str) -> ApiError {
-        let group = call.resource.group;
-        let plural = call.resource.plural;
-        let mut error = ApiError::already_exists(group, plural, name);
-        let entry = self.store.snapshot().get(&call.key(name));
-        let found = entry.and_then(|entry| object::decode_entry(&entry).ok());
-        if found.is_some_and(|found| object::is_deleting(&found)) {
+    fn already_exists_error(&self, call: &Call, name: &str) -> ApiError {
+        let mut error = ApiError::already_exists(call.resource.group, call.resource.plural, name);
+
+        let entry = self.store.snapshot().get(&call.store_key(name));
+        if let Some(entry) = entry
+            && let Ok(existing) = object::decode_entry(&entry)
+            && object::is_deleting(&existing)
+        {
             error.message.insert_str(0, "object is being deleted: ");
         }
         error
     }
 }
 
-/// Result of one attempt to create.
-enum Attempt {
-    /// The object is created, with these stored bytes.
+/// The outcome of one attempt to create an object.
+enum CreateOutcome {
+    /// The object was created. The value is the object as it is saved in the store.
     Created(Bytes),
-    /// A condition failed.
-    Blocked(Obstacle),
+    /// Nothing was written, because a condition of the transaction was not met.
+    Blocked(CreateObstacle),
 }
 
-enum Obstacle {
-    NoNamespace,
+/// The reason why an attempt to create an object was blocked.
+enum CreateObstacle {
+    /// The object's namespace does not exist.
+    NamespaceMissing,
+    /// Another object already has the same name.
     NameTaken,
-    /// The definition of a custom kind has changed since it checked the object.
-    DefinitionChanged,
-    /// A concurrent write took an address, a port or the rest of a quota, or changed the
+    /// The CRD has changed since the custom resource was validated against it.
+    CrdChanged,
+    /// A concurrent write took an address or a port, used a ResourceQuota, or modified the
     /// namespace.
-    AllocationTaken,
+    ConcurrentWrite,
 }
 
-/// The keys in the conditions of a creation.
-struct Keys {
-    own: Key,
+/// The store keys that the conditions of a create transaction refer to.
+struct ConditionKeys {
+    /// The key of the new object.
+    object: Key,
+    /// The key of the object's namespace, or `None` if the kind is cluster-scoped.
     namespace: Option<Key>,
-    definition: Option<Key>,
+    /// The key of the kind's CRD, or `None` if the kind is built in.
+    crd: Option<Key>,
 }
 
-impl Keys {
-    fn of(call: &Call, object: &Value, kind: Option<&Kind>) -> Self {
+impl ConditionKeys {
+    fn new(call: &Call, object: &Value, custom_kind: Option<&Kind>) -> Self {
         let namespace = if call.stored.namespaced { call.info.namespace.as_str() } else { "" };
+        let name = object::meta(object, "name");
         Self {
-            own: key::object(call.stored, namespace, object::meta(object, "name")).into(),
-            namespace: (!namespace.is_empty()).then(|| key::namespace(namespace).into()),
-            definition: kind.map(|kind| crds::key(&kind.definition().name)),
+            object: key::object_key(call.stored, namespace, name).into(),
+            namespace: if namespace.is_empty() {
+                None
+            } else {
+                Some(key::namespace_key(namespace).into())
+            },
+            crd: custom_kind.map(|kind| crds::crd_store_key(&kind.definition().name)),
         }
     }
 
-    /// The meaning of a failed condition on `key`.
-    fn obstacle_at(&self, key: &Key) -> Obstacle {
-        match Some(key) {
-            _ if *key == self.own => Obstacle::NameTaken,
-            key if key == self.namespace.as_ref() => Obstacle::NoNamespace,
-            key if key == self.definition.as_ref() => Obstacle::DefinitionChanged,
-            _ => Obstacle::AllocationTaken,
+    /// Returns the obstacle that a failed condition on `failed_key` indicates.
+    fn obstacle_for_failed_key(&self, failed_key: &Key) -> CreateObstacle {
+        if *failed_key == self.object {
+            CreateObstacle::NameTaken
+        } else if self.namespace.as_ref() == Some(failed_key) {
+            CreateObstacle::NamespaceMissing
+        } else if self.crd.as_ref() == Some(failed_key) {
+            CreateObstacle::CrdChanged
+        } else {
+            CreateObstacle::ConcurrentWrite
         }
     }
 
-    /// The obstacle that a commit would meet in `state`, for a dry run.
-    fn obstacle_in(&self, state: &Snapshot) -> Option<Obstacle> {
-        if self.namespace.as_ref().is_some_and(|key| state.get(key).is_none()) {
-            return Some(Obstacle::NoNamespace);
+    /// Predicts whether a missing namespace or a taken name would block a commit on `snapshot`.
+    /// Returns `None` if neither would.
+    fn predict_obstacle(&self, snapshot: &Snapshot) -> Option<CreateObstacle> {
+        if let Some(namespace_key) = &self.namespace
+            && snapshot.get(namespace_key).is_none()
+        {
+            return Some(CreateObstacle::NamespaceMissing);
         }
-        state.get(&self.own).map(|_| Obstacle::NameTaken)
+        if snapshot.get(&self.object).is_some() {
+            return Some(CreateObstacle::NameTaken);
+        }
+        None
     }
 }

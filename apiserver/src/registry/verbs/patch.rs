@@ -11,22 +11,22 @@ use skiff_api::patch::{PatchError, apply_json, apply_merge, apply_strategic, ope
 use skiff_api::shape::Struct;
 
 use super::create::set_namespace;
-use super::update::part_of;
+use super::update::part_written_by;
 use crate::error::{ApiError, invalid_field};
-use crate::registry::decode::{BodyType, check_name};
-use crate::registry::{Call, Registry, Reply, body, managed};
+use crate::registry::decode::{BodyType, check_name_matches_path};
+use crate::registry::{Call, Registry, WriteReply, body, managed};
 use crate::stored::object;
 
-const JSON: &str = "application/json-patch+json";
-const MERGE: &str = "application/merge-patch+json";
-const STRATEGIC: &str = "application/strategic-merge-patch+json";
-pub(crate) const APPLY: &str = "application/apply-patch+yaml";
+const JSON_PATCH: &str = "application/json-patch+json";
+const MERGE_PATCH: &str = "application/merge-patch+json";
+const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
+pub(crate) const APPLY_PATCH: &str = "application/apply-patch+yaml";
 
 /// Fields of an operation in a JSON patch.
-const OPERATION: [&str; 4] = ["from", "op", "path", "value"];
+const OPERATION_FIELDS: [&str; 4] = ["from", "op", "path", "value"];
 
 /// Number of reported unknown fields of these, as upstream.
-const MAX_REPORTED: usize = 100;
+const MAX_REPORTED_FIELDS: usize = 100;
 
 pub(crate) enum Patch {
     Json(Value),
@@ -36,40 +36,49 @@ pub(crate) enum Patch {
 
 impl Registry {
     /// PATCH of an object, or of a subresource with the same type, such as `status`.
-    pub(crate) async fn patch(&self, call: &Call, body: Body) -> Result<Reply, ApiError> {
+    pub(crate) async fn patch(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
         let bytes = body::read(body).await?;
-        if managed::is_apply(call) {
+        if managed::is_server_side_apply(call) {
             return self.apply(call, &bytes).await;
         }
-        let patch = PatchRequest::read(call, BodyType::Of(call.resource), &bytes)?;
+        let patch = PatchRequest::from_body(call, BodyType::Resource(call.resource), &bytes)?;
         let mut warnings = Vec::new();
-        let make = |old: &Value, _: &_| {
+        let make_patched = |old: &Value, _: &_| {
             // Patch the object as the client would read it.
-            let shown = object::view(call.resource, object::full(call.stored, old)?);
+            let shown = object::convert_to_version(
+                call.resource,
+                object::with_empty_fields(call.stored, old)?,
+            );
             patch.apply_to(call, shown, &mut warnings)
         };
-        let bytes = self.replace(call, &call.info.name, part_of(call), make).await?;
-        Ok(Reply { code: StatusCode::OK, bytes, warnings })
+        let bytes =
+            self.replace(call, &call.info.name, part_written_by(call), make_patched).await?;
+        Ok(WriteReply { code: StatusCode::OK, bytes, warnings })
     }
 }
 
 /// The patch of a request.
 pub(crate) struct PatchRequest {
     patch: Patch,
-    of: BodyType,
+    body_type: BodyType,
     /// Repeated and unknown fields of the patch itself.
     problems: Vec<String>,
 }
 
 impl PatchRequest {
-    pub(crate) fn read(call: &Call, of: BodyType, bytes: &[u8]) -> Result<Self, ApiError> {
-        let reader = if of.is_custom() { skiff_json::read } else { skiff_json::read_raw };
+    pub(crate) fn from_body(
+        call: &Call,
+        body_type: BodyType,
+        bytes: &[u8],
+    ) -> Result<Self, ApiError> {
+        let reader =
+            if body_type.is_custom_resource() { skiff_json::read } else { skiff_json::read_raw };
         let patch = Patch::parse(&call.headers, bytes, reader)?;
         let problems = match call.options.field_validation.0 {
             FieldValidation::Ignore => Vec::new(),
-            FieldValidation::Warn | FieldValidation::Strict => patch.problems(bytes),
+            FieldValidation::Warn | FieldValidation::Strict => patch.find_field_problems(bytes),
         };
-        Ok(Self { patch, of, problems })
+        Ok(Self { patch, body_type, problems })
     }
 
     /// Patches an object, checks the result like the body of an update, and converts it to the
@@ -80,11 +89,11 @@ impl PatchRequest {
         shown: Value,
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
-        let based_on = object::meta(&shown, "resourceVersion").to_owned();
-        let mut new = self.patch.apply(shown, self.of.shape())?;
+        let original_version = object::meta(&shown, "resourceVersion").to_owned();
+        let mut new = self.patch.apply(shown, self.body_type.shape())?;
         // The patch has a resourceVersion of its own only if the value changed. Otherwise
         // it applies to any version.
-        if object::meta(&new, "resourceVersion") == based_on {
+        if object::meta(&new, "resourceVersion") == original_version {
             object::meta_mut(&mut new)?.insert("resourceVersion".into(), "".into());
         }
         let validation = call.options.field_validation.0;
@@ -92,32 +101,37 @@ impl PatchRequest {
             FieldValidation::Strict => new.to_string(),
             _ => String::new(),
         };
-        let invalid = |why: String| invalid_patch(&patched, &why);
-        match (&self.patch, self.of) {
+        let invalid = |why: String| invalid_patch_error(&patched, &why);
+        match (&self.patch, self.body_type) {
             // Clients send a whole workload as the patch of its Scale.
-            (Patch::Strategic(_), _) | (_, BodyType::Own { .. }) => self.of.name_type(&mut new),
-            _ => self.of.expect_type(&mut new).map_err(|error| invalid(error.message))?,
+            (Patch::Strategic(_), _) | (_, BodyType::Subresource { .. }) => {
+                self.body_type.set_api_version_and_kind(&mut new)
+            }
+            _ => self
+                .body_type
+                .check_and_set_type(&mut new)
+                .map_err(|error| invalid(error.message))?,
         }
-        let unknown = self.of.decode(&mut new).map_err(invalid)?;
+        let unknown = self.body_type.decode(&mut new).map_err(invalid)?;
         let unknown = unknown.iter().map(|path| unknown_field(path));
         let of_fields = self.problems.iter().cloned().chain(unknown).collect();
         // This runs again after a conflict.
         warnings.clear();
-        body::check_problems(
+        body::apply_field_validation(
             validation,
-            || body::Problems { of_yaml: Vec::new(), of_fields },
+            || body::FieldProblems { duplicate_yaml_keys: Vec::new(), field_messages: of_fields },
             warnings,
         )
         .map_err(|why| invalid(format!("strict decoding error: {why}")))?;
-        check_name(call, &new)?;
+        check_name_matches_path(call, &new)?;
         set_namespace(call, &mut new)?;
         Ok(new)
     }
 }
 
 /// Refuses a patch of an unknown type, before options that depend on the type.
-pub(crate) fn check_type(call: &Call) -> Result<(), ApiError> {
-    let known = [JSON, MERGE, STRATEGIC, APPLY];
+pub(crate) fn check_patch_media_type(call: &Call) -> Result<(), ApiError> {
+    let known = [JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH, APPLY_PATCH];
     if call.info.verb == "patch" && !known.contains(&body::media_type(&call.headers).as_str()) {
         return Err(ApiError::unsupported_media_type(&known));
     }
@@ -129,43 +143,49 @@ impl Patch {
     pub(crate) fn parse(
         headers: &HeaderMap,
         bytes: &[u8],
-        reader: body::Reader,
+        reader: body::JsonReader,
     ) -> Result<Self, ApiError> {
         let media = body::media_type(headers);
-        let object = |value: Value| match value {
+        let require_object = |value: Value| match value {
             Value::Object(_) => Ok(value),
             _ => Err(ApiError::bad_request("the patch is not an object")),
         };
         match media.as_str() {
-            JSON => {
+            JSON_PATCH => {
                 let value = body::parse_json_with(bytes, reader)?;
-                operations(&value).map_err(refused)?;
+                operations(&value).map_err(patch_error_to_api_error)?;
                 Ok(Self::Json(value))
             }
-            MERGE => Ok(Self::Merge(object(body::parse_json_with(bytes, reader)?)?)),
-            STRATEGIC => match body::parse_json(bytes)? {
+            MERGE_PATCH => Ok(Self::Merge(require_object(body::parse_json_with(bytes, reader)?)?)),
+            STRATEGIC_MERGE_PATCH => match body::parse_json(bytes)? {
                 Value::Null => Ok(Self::Strategic(serde_json::json!({}))),
-                patch => Ok(Self::Strategic(object(patch)?)),
+                patch => Ok(Self::Strategic(require_object(patch)?)),
             },
-            _ => Err(ApiError::unsupported_media_type(&[JSON, MERGE, STRATEGIC, APPLY])),
+            _ => Err(ApiError::unsupported_media_type(&[
+                JSON_PATCH,
+                MERGE_PATCH,
+                STRATEGIC_MERGE_PATCH,
+                APPLY_PATCH,
+            ])),
         }
     }
 
     /// Messages about duplicate and unknown fields of the patch, parsed from `bytes`.
-    fn problems(&self, bytes: &[u8]) -> Vec<String> {
+    fn find_field_problems(&self, bytes: &[u8]) -> Vec<String> {
         let repeated = duplicate_fields(bytes);
         match self {
             Self::Json(operations) => {
-                let at = |(nth, operation): (usize, &Value)| {
+                let unknown_fields_of = |(index, operation): (usize, &Value)| -> Vec<String> {
                     let fields = operation.as_object().into_iter().flat_map(|map| map.keys());
-                    let unknown = fields.filter(|field| !OPERATION.contains(&field.as_str()));
-                    unknown.map(|field| unknown_field(&format!("[{nth}].{field}"))).collect()
+                    let unknown =
+                        fields.filter(|field| !OPERATION_FIELDS.contains(&field.as_str()));
+                    unknown.map(|field| unknown_field(&format!("[{index}].{field}"))).collect()
                 };
                 let operations = operations.as_array().into_iter().flatten().enumerate();
-                let unknown = operations.flat_map(|operation| -> Vec<String> { at(operation) });
+                let unknown = operations.flat_map(unknown_fields_of);
                 let repeated = repeated.iter().map(|path| duplicate_field(path));
                 repeated
-                    .chain(unknown.take(MAX_REPORTED))
+                    .chain(unknown.take(MAX_REPORTED_FIELDS))
                     .map(|problem| format!("json patch {problem}"))
                     .collect()
             }
@@ -182,12 +202,15 @@ impl Patch {
         shape: Option<&'static Struct>,
     ) -> Result<Value, ApiError> {
         match self {
-            Self::Json(operations) => apply_json(&mut target, operations).map_err(refused)?,
+            Self::Json(operations) => {
+                apply_json(&mut target, operations).map_err(patch_error_to_api_error)?
+            }
             Self::Merge(patch) => apply_merge(&mut target, patch),
             Self::Strategic(patch) => {
-                let shape =
-                    shape.ok_or_else(|| ApiError::unsupported_media_type(&[JSON, MERGE, APPLY]))?;
-                apply_strategic(&mut target, patch, shape).map_err(refused)?;
+                let shape = shape.ok_or_else(|| {
+                    ApiError::unsupported_media_type(&[JSON_PATCH, MERGE_PATCH, APPLY_PATCH])
+                })?;
+                apply_strategic(&mut target, patch, shape).map_err(patch_error_to_api_error)?;
             }
         }
         Ok(target)
@@ -195,7 +218,7 @@ impl Patch {
 }
 
 /// The error for a patch that cannot be applied.
-fn refused(error: PatchError) -> ApiError {
+fn patch_error_to_api_error(error: PatchError) -> ApiError {
     match error {
         PatchError::Malformed(why) => ApiError::bad_request(why),
         PatchError::Unprocessable(why) | PatchError::TestFailed(why) => {
@@ -209,7 +232,7 @@ fn refused(error: PatchError) -> ApiError {
     }
 }
 
-fn invalid_patch(patched: &str, why: &str) -> ApiError {
+fn invalid_patch_error(patched: &str, why: &str) -> ApiError {
     ApiError::invalid("", "", "", vec![invalid_field("patch", patched.into(), why)])
 }
 
@@ -229,18 +252,18 @@ mod tests {
                 .map_err(|err| err.code.as_u16())
         };
         let cases = [
-            (JSON, "[]", Ok(())),
-            (JSON, "{}", Err(400)),
-            (MERGE, "{}", Ok(())),
-            (MERGE, "[]", Err(400)),
-            (MERGE, "{", Err(400)),
-            (STRATEGIC, "{}", Ok(())),
+            (JSON_PATCH, "[]", Ok(())),
+            (JSON_PATCH, "{}", Err(400)),
+            (MERGE_PATCH, "{}", Ok(())),
+            (MERGE_PATCH, "[]", Err(400)),
+            (MERGE_PATCH, "{", Err(400)),
+            (STRATEGIC_MERGE_PATCH, "{}", Ok(())),
             ("application/json", "{}", Err(415)),
         ];
         for (media, body, expected) in cases {
             assert_eq!(parse(media, body), expected, "{media} {body}");
         }
         let many = format!("[{}]", vec!["{}"; MAX_OPERATIONS + 1].join(","));
-        assert_eq!(parse(JSON, &many), Err(413));
+        assert_eq!(parse(JSON_PATCH, &many), Err(413));
     }
 }

@@ -5,6 +5,8 @@
 //! in the history. If the history no longer has that position, the client gets a 410 and
 //! lists again.
 
+use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,20 +17,20 @@ use rand::Rng as _;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::untyped::Place as _;
-use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
+use skiff_store::{Entry, Event, KeyRange, Revision, Snapshot, StoreError, Watch};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::authz::grant::Grant;
+use crate::authz::grant::WatchGrant;
 use crate::error::ApiError;
-use crate::extensions::crds::{self, Served};
+use crate::extensions::crds::{self, ServedKinds};
 use crate::registry::convert::Converter;
-use crate::registry::filter::Filter;
-use crate::registry::view::View;
+use crate::registry::filter::SelectorFilter;
+use crate::registry::view::ResponseView;
 use crate::registry::{Call, Registry, key};
 use crate::request::negotiate::Form;
-use crate::request::options::{VersionMatch, list_options_invalid};
+use crate::request::options::{ResourceVersionMatch, invalid_list_options_error};
 use crate::request::pod_identity;
 use crate::request::response::json_response;
 use crate::stored::object;
@@ -37,342 +39,467 @@ use crate::stored::object;
 const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
 
 /// Shortest default duration of a watch. The longest is twice this time.
-const TIMEOUT: Duration = Duration::from_secs(1800);
+const MIN_DEFAULT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Approximate size of the chunks of initial events.
-const CHUNK: usize = 64 * 1024;
+const INITIAL_CHUNK_BYTES: usize = 64 * 1024;
 
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 impl Registry {
     /// GET of a collection with `watch=true`.
     pub(crate) async fn watch(&self, call: &Call) -> Result<Response<Body>, ApiError> {
-        let options = &call.options;
-        let send_initial = check_options(call)?;
-        let filter = Filter::of(call)?.with_cache(&self.field_cache);
-        let range = key::selected(call.stored, &call.info.namespace, &call.info.name);
-        let timeout = options.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or_else(|| {
-            // Random, so that clients do not all reconnect at the same time.
-            TIMEOUT.saturating_add(rand::rng().random_range(Duration::ZERO..TIMEOUT))
-        });
-        let mut stream = Stream {
-            view: View::of(call),
+        check_watch_options(call)?;
+        let filter = SelectorFilter::from_call(call)?.with_cache(&self.field_cache);
+        let range = key::selected_range(call.stored, &call.info.namespace, &call.info.name);
+        let timeout = watch_timeout(call);
+
+        let writer = EventWriter { view: ResponseView::from_call(call), needs_table_columns: true };
+        let mut stream = WatchStream {
+            writer,
             converter: call.converter.clone(),
             filter,
-            watch: None,
-            initial: Vec::new().into_iter(),
-            initial_end: None,
-            bookmarks: options.bookmarks,
-            sent: Revision(0),
-            headed: true,
-            deadline: Box::pin(tokio::time::sleep(timeout)),
-            bookmark: Box::pin(tokio::time::sleep(BOOKMARK_PERIOD)),
-            closing: self.closing.clone(),
-            definition: Definition::of(call.stored, self.kinds.changes()),
-            grant: Grant::of(&call.user, &call.info, &self.authorizer),
-            ended: false,
-            failed: None,
+            initial_events: InitialEvents { entries: Vec::new().into_iter(), end_revision: None },
+            store_watch: None,
+            end_conditions: EndConditions {
+                deadline: Box::pin(tokio::time::sleep(timeout)),
+                server_closing: self.closing.clone(),
+                crd: WatchedCrd::for_resource(call.stored, self.kinds.subscribe_to_changes()),
+            },
+            bookmarks: Bookmarks {
+                is_requested: call.options.bookmarks,
+                timer: Box::pin(tokio::time::sleep(BOOKMARK_PERIOD)),
+                last_sent_revision: Revision(0),
+            },
+            grant: WatchGrant::if_reauthorization_needed(&call.user, &call.info, &self.authorizer),
+            start_error: None,
+            has_ended: false,
         };
-        // From here on errors are sent as events, as upstream.
-        if let Err(error) = self.begin_watch(call, send_initial, range, &mut stream).await {
-            stream.failed = Some(error);
+
+        // As in Kubernetes, the response has the status 200 from here on, and an error is sent
+        // as an `ERROR` event.
+        if let Err(error) = self.start_watch(call, range, &mut stream).await {
+            stream.start_error = Some(error);
         }
-        let body = futures::stream::unfold(stream, |mut stream| async move {
-            let chunk = stream.next().await?;
-            Some((Ok::<_, std::convert::Infallible>(chunk), stream))
+
+        // The connection requests the next chunk whenever it is ready to send more data.
+        let chunks = futures::stream::unfold(stream, |mut stream| async move {
+            let chunk = stream.next_chunk().await?;
+            Some((Ok::<_, Infallible>(chunk), stream))
         });
-        Ok(json_response(http::StatusCode::OK, Body::from_stream(body)))
+        Ok(json_response(http::StatusCode::OK, Body::from_stream(chunks)))
     }
 
-    async fn begin_watch(
+    /// Gives `stream` its initial events, if any, and its start position in the store's history.
+    async fn start_watch(
         &self,
         call: &Call,
-        send_initial: Option<bool>,
         range: KeyRange,
-        stream: &mut Stream,
+        stream: &mut WatchStream,
     ) -> Result<(), ApiError> {
-        let wanted = call.options.resource_version.filter(|revision| *revision != 0);
-        let after = match (send_initial, wanted) {
-            (None | Some(false), Some(wanted)) => {
-                // The revision may come from a member that is ahead of this one.
-                self.not_older(Some(wanted)).await?;
-                Revision(wanted)
+        let send_initial_events = call.options.send_initial_events;
+        let start_revision = match call.options.resource_version {
+            // The client already knows the objects at this revision, and wants only later changes.
+            Some(revision) if revision != 0 && send_initial_events != Some(true) => {
+                // The revision may come from a master that is ahead, so catch up if necessary.
+                self.snapshot_not_older_than(Some(revision)).await?;
+                Revision(revision)
             }
-            (asked, wanted) => {
-                let snapshot = match (call.options.resource_version, wanted) {
-                    (Some(0), _) => self.store.snapshot(),
-                    _ => self.latest().await?,
-                };
-                let newest = snapshot.revision();
-                if let Some(wanted) = wanted.filter(|wanted| *wanted > newest.0) {
-                    return Err(StoreError::Future { wanted: Revision(wanted), newest }.into());
-                }
-                if asked != Some(false) {
+
+            // Otherwise the watch starts at a current snapshot. The snapshot's objects become the
+            // initial events, unless the client has turned these events off.
+            resource_version => {
+                let snapshot = self.snapshot_for_watch_start(resource_version).await?;
+                if send_initial_events != Some(false) {
                     let entries: Vec<Arc<Entry>> = snapshot.range(&range).cloned().collect();
-                    stream.initial = entries.into_iter();
+                    stream.initial_events.entries = entries.into_iter();
                 }
-                stream.initial_end = (asked == Some(true) && stream.bookmarks).then_some(newest);
-                newest
+                if send_initial_events == Some(true) && stream.bookmarks.is_requested {
+                    stream.initial_events.end_revision = Some(snapshot.revision());
+                }
+                snapshot.revision()
             }
         };
-        stream.sent = after;
-        let watch = self.store.watch(range, after)?;
-        stream.watch = Some(match stream.filter.tag.clone() {
-            Some(tag) => watch.tagged(tag),
-            None => watch,
-        });
+        stream.bookmarks.last_sent_revision = start_revision;
+
+        // Follow the store's changes after that revision. If the filter has a tag, such as the
+        // name of a node, the store skips the changes of all objects without the tag.
+        let mut store_watch = self.store.watch(range, start_revision)?;
+        if let Some(tag) = stream.filter.tag.clone() {
+            store_watch = store_watch.tagged(tag);
+        }
+        stream.store_watch = Some(store_watch);
         Ok(())
     }
+
+    /// Returns the snapshot at which a watch starts, if the watch does not resume from a revision.
+    async fn snapshot_for_watch_start(
+        &self,
+        resource_version: Option<u64>,
+    ) -> Result<Snapshot, ApiError> {
+        // With `resourceVersion=0`, the client accepts data of any age.
+        if resource_version == Some(0) {
+            return Ok(self.store.snapshot());
+        }
+
+        let snapshot = self.latest_snapshot().await?;
+        let newest = snapshot.revision();
+        if let Some(wanted) = resource_version
+            && wanted > newest.0
+        {
+            return Err(StoreError::Future { wanted: Revision(wanted), newest }.into());
+        }
+        Ok(snapshot)
+    }
 }
 
-/// Refuses contradicting options. Returns `sendInitialEvents`.
-fn check_options(call: &Call) -> Result<Option<bool>, ApiError> {
+/// Checks that the options `sendInitialEvents` and `resourceVersionMatch=NotOlderThan` are either
+/// both present or both absent. A watch allows no other value of `resourceVersionMatch`.
+fn check_watch_options(call: &Call) -> Result<(), ApiError> {
     let options = &call.options;
-    let refuse = |field: &str, detail: &str| Err(list_options_invalid(field, "", detail));
-    match (options.send_initial_events, options.version_match) {
-        (Some(_), None) => refuse(
-            "resourceVersionMatch",
-            "resourceVersionMatch is required when sendInitialEvents is set",
-        ),
-        (Some(_), Some(VersionMatch::Exact)) => refuse(
-            "resourceVersionMatch",
-            "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
-        ),
-        (None, Some(_)) => refuse(
-            "resourceVersionMatch",
-            "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
-        ),
-        (asked, _) => Ok(asked),
-    }
+    let problem = match (options.send_initial_events, options.version_match) {
+        (None, None) | (Some(_), Some(ResourceVersionMatch::NotOlderThan)) => return Ok(()),
+        (Some(_), None) => "resourceVersionMatch is required when sendInitialEvents is set",
+        (Some(_), Some(ResourceVersionMatch::Exact)) => {
+            "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan"
+        }
+        (None, Some(_)) => {
+            "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided"
+        }
+    };
+    Err(invalid_list_options_error("resourceVersionMatch", "", problem))
 }
 
-/// One client's watch.
-struct Stream {
-    view: View,
+/// Returns the time after which the server closes the watch.
+fn watch_timeout(call: &Call) -> Duration {
+    if let Some(requested) = call.options.timeout
+        && !requested.is_zero()
+    {
+        return requested;
+    }
+
+    // The default timeout is random, so that clients do not all reconnect at the same time.
+    let jitter = rand::rng().random_range(Duration::ZERO..MIN_DEFAULT_TIMEOUT);
+    MIN_DEFAULT_TIMEOUT.saturating_add(jitter)
+}
+
+/// The state of one client's watch. It produces the response's body, one chunk at a time.
+struct WatchStream {
+    /// Encodes events in the format that the client requested.
+    writer: EventWriter,
+    /// Converts custom resources into the requested API version.
     converter: Converter,
-    filter: Filter,
-    watch: Option<Watch>,
-    initial: std::vec::IntoIter<Arc<Entry>>,
-    /// A bookmark that ends the initial events.
-    initial_end: Option<Revision>,
-    bookmarks: bool,
-    /// The newest revision that the client knows.
-    sent: Revision,
-    /// Whether the next Table has column definitions.
-    headed: bool,
-    deadline: std::pin::Pin<Box<Sleep>>,
-    bookmark: std::pin::Pin<Box<Sleep>>,
-    closing: CancellationToken,
-    /// The definition of a custom kind.
-    definition: Option<Definition>,
-    grant: Option<Box<Grant>>,
-    ended: bool,
-    failed: Option<ApiError>,
+    /// The client's label and field selectors.
+    filter: SelectorFilter,
+    initial_events: InitialEvents,
+    /// The watch's position in the store's history. It is `None` until the watch has started.
+    store_watch: Option<Watch>,
+    end_conditions: EndConditions,
+    bookmarks: Bookmarks,
+    /// The permission that is checked again before changes are sent. Only a node's watch of
+    /// Secrets or ConfigMaps has such a permission.
+    grant: Option<Box<WatchGrant>>,
+    /// The error that prevented the watch from starting. The client gets it as the only event.
+    start_error: Option<ApiError>,
+    /// Whether the stream has produced its last chunk.
+    has_ended: bool,
 }
 
-/// The definition that a watch began with.
-struct Definition {
+/// The first phase of a watch, which reports the objects that existed when the watch started.
+struct InitialEvents {
+    /// The store entries of the existing objects that have not been reported yet.
+    entries: std::vec::IntoIter<Arc<Entry>>,
+    /// The revision of the bookmark that marks the end of the initial events. It is `None` if the
+    /// client did not request this bookmark, or if the bookmark has already been sent.
+    end_revision: Option<Revision>,
+}
+
+/// The conditions under which the server closes a watch without an error.
+struct EndConditions {
+    /// This timer fires when the watch's timeout has passed.
+    deadline: Pin<Box<Sleep>>,
+    /// This token is cancelled when the server begins to shut down.
+    server_closing: CancellationToken,
+    /// The CRD of the watched kind, or `None` for a built-in kind.
+    crd: Option<WatchedCrd>,
+}
+
+/// The state from which a watch decides when to send a bookmark event.
+struct Bookmarks {
+    /// Whether the client has requested bookmarks, with the option `allowWatchBookmarks`.
+    is_requested: bool,
+    /// This timer fires when the next periodic bookmark is due.
+    timer: Pin<Box<Sleep>>,
+    /// The newest revision that the client already knows.
+    last_sent_revision: Revision,
+}
+
+/// The CRD of a watched custom kind, as it was when the watch started.
+struct WatchedCrd {
     name: String,
+    /// The CRD's `metadata.generation`, which increases when the CRD's spec changes.
     generation: i64,
-    changes: watch::Receiver<Served>,
+    /// Receives all served kinds whenever any CRD changes.
+    served_rx: watch::Receiver<ServedKinds>,
 }
 
-impl Definition {
-    fn of(resource: &Resource, changes: watch::Receiver<Served>) -> Option<Self> {
+impl WatchedCrd {
+    /// Records the current CRD of `resource`. Returns `None` if the kind is built in.
+    fn for_resource(resource: &Resource, served_rx: watch::Receiver<ServedKinds>) -> Option<Self> {
         let kind = resource.behaviour.custom()?;
-        let definition = kind.definition();
-        Some(Self { name: definition.name.clone(), generation: definition.generation, changes })
+        let crd = kind.definition();
+        Some(Self { name: crd.name.clone(), generation: crd.generation, served_rx })
     }
 
-    /// Waits until the definition is changed or gone. Columns and versions depend on it, so
-    /// the client has to begin anew.
-    async fn replaced(&mut self) {
-        let key = crds::key(&self.name);
-        let is_other = |served: &Served| {
-            let now = served.definitions.get(&key);
-            now.is_none_or(|now| now.generation != self.generation && !now.terminating)
+    /// Waits until the CRD is changed or deleted. Table columns and API versions depend on the
+    /// CRD, so the client then has to start a new watch.
+    async fn wait_until_changed(&mut self) {
+        let crd_key = crds::crd_store_key(&self.name);
+        let has_changed = |served: &ServedKinds| match served.definitions.get(&crd_key) {
+            // While the CRD is terminating, the watch stays open and reports the deletions of
+            // the CRD's objects.
+            Some(crd) => crd.generation != self.generation && !crd.terminating,
+            None => true,
         };
-        // An error means that the server stops.
-        let _ = self.changes.wait_for(is_other).await;
+        // The wait fails only if the server is stopping, and then the watch should close too.
+        let _ = self.served_rx.wait_for(has_changed).await;
     }
 }
 
-/// Reason for which a stream woke up.
-enum Woken {
-    Events(Result<Vec<Arc<Event>>, StoreError>),
-    Bookmark,
-    Deadline,
-    Closing,
-    Redefined,
+/// The reason why a waiting watch woke up.
+enum WakeReason {
+    /// The store has new events for the watch, or cannot continue the watch.
+    StoreEvents(Result<Vec<Arc<Event>>, StoreError>),
+    /// The next periodic bookmark is due.
+    BookmarkDue,
+    /// The watch's timeout has passed.
+    TimedOut,
+    /// The watch must close at once, for example because the server is shutting down.
+    MustClose,
 }
 
-impl Stream {
-    /// The next chunk, `None` at the end.
-    async fn next(&mut self) -> Option<Bytes> {
-        if self.ended {
+impl WatchStream {
+    /// Returns the next chunk of the response's body, or `None` if the watch has ended.
+    async fn next_chunk(&mut self) -> Option<Bytes> {
+        if self.has_ended {
             return None;
         }
-        if let Some(error) = self.failed.take() {
-            return Some(self.fail(error));
+        match self.try_next_chunk().await {
+            Ok(chunk) => chunk,
+            Err(error) => {
+                // The client receives the error as the watch's last event.
+                self.has_ended = true;
+                Some(encode_error_event(&error))
+            }
         }
-        match self.initial_chunk().await {
-            Ok(Some(chunk)) => return Some(chunk),
-            Ok(None) => {}
-            Err(error) => return Some(self.fail(error)),
+    }
+
+    /// Waits until there is something to send, and returns it as one chunk. Returns `None` if the
+    /// watch ends without another chunk.
+    async fn try_next_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
+        if let Some(error) = self.start_error.take() {
+            return Err(error);
         }
+
+        // First phase: report the objects that existed when the watch started.
+        if let Some(chunk) = self.next_initial_chunk().await? {
+            return Ok(Some(chunk));
+        }
+
+        // Second phase: report changes as they happen.
         loop {
-            let Some(watch) = self.watch.as_mut() else {
-                self.ended = true;
-                return None;
-            };
-            let definition = &mut self.definition;
-            let redefined = async {
-                match definition {
-                    Some(definition) => definition.replaced().await,
-                    None => std::future::pending().await,
-                }
-            };
-            let woken = tokio::select! {
-                biased;
-                () = self.closing.cancelled() => Woken::Closing,
-                () = self.deadline.as_mut() => Woken::Deadline,
-                events = watch.next() => Woken::Events(events),
-                () = redefined => Woken::Redefined,
-                () = self.bookmark.as_mut(), if self.bookmarks => Woken::Bookmark,
-            };
-            match woken {
-                Woken::Closing | Woken::Redefined => {
-                    self.ended = true;
-                    return None;
-                }
-                Woken::Deadline => {
-                    self.ended = true;
-                    // With a last bookmark the client's next watch skips events that did not
-                    // match.
-                    return self.bookmark();
-                }
-                Woken::Bookmark => {
-                    self.bookmark
-                        .as_mut()
-                        .reset(skiff_clock::after(Instant::now(), BOOKMARK_PERIOD));
-                    if let Some(bookmark) = self.bookmark() {
-                        return Some(bookmark);
-                    }
-                }
-                Woken::Events(Err(error)) => return Some(self.fail(error.into())),
-                Woken::Events(Ok(events)) => {
-                    let events = match self.converted(events).await {
-                        Ok(events) => events,
-                        Err(error) => return Some(self.fail(error)),
-                    };
-                    let chunk = self.encode(&events);
+            match self.wait_for_activity().await {
+                WakeReason::StoreEvents(events) => {
+                    let events = self.convert_events(events?).await?;
+                    let chunk = self.encode_changes(&events);
                     if chunk.is_empty() {
+                        // None of the changed objects is relevant to this client.
                         continue;
                     }
-                    if let Some(grant) = &self.grant
-                        && let Err(error) = grant.check().await
-                    {
-                        return Some(self.fail(error));
+                    // A node may have lost its permission since the watch started.
+                    if let Some(grant) = &self.grant {
+                        grant.reauthorize().await?;
                     }
-                    return Some(chunk);
+                    return Ok(Some(chunk));
                 }
+                WakeReason::BookmarkDue => {
+                    let next_due = skiff_clock::after(Instant::now(), BOOKMARK_PERIOD);
+                    self.bookmarks.timer.as_mut().reset(next_due);
+                    if let Some(bookmark) = self.encode_bookmark_if_useful() {
+                        return Ok(Some(bookmark));
+                    }
+                }
+                WakeReason::TimedOut => {
+                    // A final bookmark lets the client's next watch skip the changes that did
+                    // not match the selectors.
+                    self.has_ended = true;
+                    return Ok(self.encode_bookmark_if_useful());
+                }
+                WakeReason::MustClose => {
+                    self.has_ended = true;
+                    return Ok(None);
+                }
+            }
+        }
+    }
+
+    /// Waits until the store has new events, a timer fires, or the watch must close.
+    async fn wait_for_activity(&mut self) -> WakeReason {
+        let Some(store_watch) = self.store_watch.as_mut() else { return WakeReason::MustClose };
+
+        // A built-in kind has no CRD, so this future never completes for such a kind.
+        let crd = &mut self.end_conditions.crd;
+        let crd_changed = async {
+            match crd {
+                Some(crd) => crd.wait_until_changed().await,
+                None => std::future::pending().await,
+            }
+        };
+
+        // With `biased`, the first branch that is ready wins. So a constant flow of events cannot
+        // delay a shutdown or the timeout.
+        tokio::select! {
+            biased;
+            () = self.end_conditions.server_closing.cancelled() => WakeReason::MustClose,
+            () = self.end_conditions.deadline.as_mut() => WakeReason::TimedOut,
+            events = store_watch.next() => WakeReason::StoreEvents(events),
+            () = crd_changed => WakeReason::MustClose,
+            () = self.bookmarks.timer.as_mut(), if self.bookmarks.is_requested => {
+                WakeReason::BookmarkDue
             }
         }
     }
 
     /// The next part of the initial state, and the bookmark after its end.
-    async fn initial_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
-        let mut out = BytesMut::new();
-        while out.len() < CHUNK {
-            let Some(entry) = self.initial.next() else { break };
-            let entry = self.converter.entry(&entry).await?;
+    async fn next_initial_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
+        let mut chunk = BytesMut::new();
+        while chunk.len() < INITIAL_CHUNK_BYTES {
+            let Some(entry) = self.initial_events.entries.next() else { break };
+            let entry = self.converter.convert_entry(&entry).await?;
             if self.filter.matches(&entry) {
-                self.write(&mut out, "ADDED", &entry.value);
+                self.writer.write_object_event(&mut chunk, "ADDED", &entry.value);
             }
         }
-        if self.initial.len() == 0
-            && let Some(revision) = self.initial_end.take()
+
+        // After the last object, a special bookmark tells the client that it has all objects.
+        if self.initial_events.entries.len() == 0
+            && let Some(revision) = self.initial_events.end_revision.take()
         {
-            self.write_bookmark(&mut out, revision, true);
+            self.writer.write_bookmark(&mut chunk, revision, true);
+            self.bookmarks.last_sent_revision = revision;
         }
-        Ok((!out.is_empty()).then(|| out.freeze()))
+
+        if chunk.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(chunk.freeze()))
     }
 
     /// The events with objects in the version of the request.
-    async fn converted(&self, events: Vec<Arc<Event>>) -> Result<Vec<Arc<Event>>, ApiError> {
-        if self.definition.is_none() {
+    async fn convert_events(&self, events: Vec<Arc<Event>>) -> Result<Vec<Arc<Event>>, ApiError> {
+        // Only custom resources need this conversion.
+        if self.end_conditions.crd.is_none() {
             return Ok(events);
         }
-        let mut converted = Vec::with_capacity(events.len());
+
+        let mut converted_events = Vec::with_capacity(events.len());
         for event in events {
-            let mut new = Event { revision: event.revision, entry: None, previous: None };
-            for (from, to) in [(&event.entry, &mut new.entry), (&event.previous, &mut new.previous)]
-            {
-                if let Some(entry) = from {
-                    *to = Some(self.converter.entry(entry).await?);
-                }
+            let mut converted = Event { revision: event.revision, entry: None, previous: None };
+            if let Some(entry) = &event.entry {
+                converted.entry = Some(self.converter.convert_entry(entry).await?);
             }
-            converted.push(Arc::new(new));
+            if let Some(previous) = &event.previous {
+                converted.previous = Some(self.converter.convert_entry(previous).await?);
+            }
+            converted_events.push(Arc::new(converted));
         }
-        Ok(converted)
+        Ok(converted_events)
     }
 
-    fn encode(&mut self, events: &[Arc<Event>]) -> Bytes {
-        let mut out = BytesMut::new();
+    /// Encodes the store's events as watch events for this client.
+    ///
+    /// The client sees only the objects that match its selectors. So the type of an event depends
+    /// on whether the object matched before the change, and whether it matches afterwards.
+    fn encode_changes(&mut self, events: &[Arc<Event>]) -> Bytes {
+        let mut chunk = BytesMut::new();
         for event in events {
-            let now = event.entry.as_ref().filter(|entry| self.filter.matches(entry));
+            let after = event.entry.as_ref().filter(|entry| self.filter.matches(entry));
             let before = event.previous.as_ref().filter(|entry| self.filter.matches(entry));
-            match (now, before) {
-                (Some(now), None) => self.write(&mut out, "ADDED", &now.value),
-                (Some(now), Some(_)) => self.write(&mut out, "MODIFIED", &now.value),
-                // The object is deleted or does not match any more. In both cases the client
-                // gets the last matching state, with the revision of the change.
-                (None, Some(before)) => {
-                    let bytes = object::with_revision(&before.value, event.revision.0);
-                    self.write(&mut out, "DELETED", &bytes);
+            match (before, after) {
+                (None, Some(after)) => {
+                    self.writer.write_object_event(&mut chunk, "ADDED", &after.value);
+                }
+                (Some(_), Some(after)) => {
+                    self.writer.write_object_event(&mut chunk, "MODIFIED", &after.value);
+                }
+                (Some(before), None) => {
+                    // The object was deleted, or it no longer matches. In both cases the client
+                    // gets the object's last matching state, with the revision of the change.
+                    let last_state = object::with_revision(&before.value, event.revision.0);
+                    self.writer.write_object_event(&mut chunk, "DELETED", &last_state);
                 }
                 (None, None) => continue,
             }
-            self.sent = event.revision;
+            self.bookmarks.last_sent_revision = event.revision;
         }
-        out.freeze()
+        chunk.freeze()
     }
 
-    /// Writes an event. Unreadable objects are skipped, so that they cannot block all others.
-    fn write(&mut self, out: &mut BytesMut, kind: &str, stored: &Bytes) {
-        let object = match self.view.form {
-            Form::Table(_) => object::decode(stored).map(|stored| {
-                let table = self.view.object_value(stored, self.headed);
-                self.headed = false;
-                Bytes::from(table.to_string())
-            }),
-            _ => self.view.object(stored),
-        };
-        if let Ok(object) = object {
-            frame(out, kind, &object);
-        }
-    }
-
-    /// A bookmark, if the client has requested them and does not know the revision yet.
-    fn bookmark(&mut self) -> Option<Bytes> {
-        let revision = self.watch.as_ref()?.revision();
-        if !self.bookmarks || revision <= self.sent {
+    /// Encodes a bookmark with the revision that the watch has reached. Returns `None` if the
+    /// client has not requested bookmarks, or if the client already knows that revision.
+    fn encode_bookmark_if_useful(&mut self) -> Option<Bytes> {
+        let revision = self.store_watch.as_ref()?.revision();
+        if !self.bookmarks.is_requested || revision <= self.bookmarks.last_sent_revision {
             return None;
         }
-        let mut out = BytesMut::new();
-        self.write_bookmark(&mut out, revision, false);
-        Some(out.freeze())
+
+        let mut chunk = BytesMut::new();
+        self.writer.write_bookmark(&mut chunk, revision, false);
+        self.bookmarks.last_sent_revision = revision;
+        Some(chunk.freeze())
+    }
+}
+
+/// Writes watch events in the format that the client requested, such as whole objects or Tables.
+struct EventWriter {
+    view: ResponseView,
+    /// Whether the next Table must include the column definitions. They are no longer needed
+    /// once the first object has been sent.
+    needs_table_columns: bool,
+}
+
+impl EventWriter {
+    /// Appends an event for the object `stored` to `chunk`. An object that cannot be decoded is
+    /// skipped, so that one damaged object does not block the events of all other objects.
+    fn write_object_event(&mut self, chunk: &mut BytesMut, event_type: &str, stored: &Bytes) {
+        let encoded = match self.view.form {
+            Form::Table(_) => {
+                let Ok(object) = object::decode(stored) else { return };
+                let table = self.view.object_value(object, self.needs_table_columns);
+                self.needs_table_columns = false;
+                Ok(Bytes::from(table.to_string()))
+            }
+            _ => self.view.object_json(stored),
+        };
+        if let Ok(encoded) = encoded {
+            write_event_line(chunk, event_type, &encoded);
+        }
     }
 
-    fn write_bookmark(&mut self, out: &mut BytesMut, revision: Revision, initial_end: bool) {
+    /// Appends a `BOOKMARK` event for `revision` to `chunk`.
+    fn write_bookmark(&self, chunk: &mut BytesMut, revision: Revision, ends_initial_events: bool) {
         let mut metadata =
             json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
-        if initial_end {
+        if ends_initial_events {
             metadata.put(&["annotations"], json!({INITIAL_EVENTS_END: "true"}));
         }
+
+        // A bookmark contains an empty object of the same kind as the watch's other events.
         let resource = self.view.resource;
         let object = match self.view.form {
-            Form::Table(version) => self.view.table(version, metadata, Vec::new(), self.headed),
+            Form::Table(version) => {
+                self.view.table_of_rows(version, metadata, Vec::new(), self.needs_table_columns)
+            }
             Form::PodIdentity => json!({
                 "kind": "PodIdentity",
                 "apiVersion": pod_identity::API_VERSION,
@@ -383,29 +510,31 @@ impl Stream {
                 "apiVersion": format!("meta.k8s.io/{version}"),
                 "metadata": metadata,
             }),
-            Form::Object | Form::Discovery(_) => {
-                json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata})
-            }
+            Form::Object | Form::Discovery(_) => json!({
+                "kind": resource.kind,
+                "apiVersion": resource.api_version(),
+                "metadata": metadata,
+            }),
         };
-        frame(out, "BOOKMARK", object.to_string().as_bytes());
-        self.sent = revision;
-    }
-
-    /// Ends the stream with an ERROR event.
-    fn fail(&mut self, error: ApiError) -> Bytes {
-        self.ended = true;
-        let status: Value = error.to_value();
-        let mut out = BytesMut::new();
-        frame(&mut out, "ERROR", status.to_string().as_bytes());
-        out.freeze()
+        write_event_line(chunk, "BOOKMARK", object.to_string().as_bytes());
     }
 }
 
-fn frame(out: &mut BytesMut, kind: &str, object: &[u8]) {
-    out.reserve(object.len() + kind.len() + 24);
-    out.extend_from_slice(b"{\"type\":\"");
-    out.extend_from_slice(kind.as_bytes());
-    out.extend_from_slice(b"\",\"object\":");
-    out.extend_from_slice(object);
-    out.extend_from_slice(b"}\n");
+/// Encodes an `ERROR` event, whose object is the `Status` that describes the error.
+fn encode_error_event(error: &ApiError) -> Bytes {
+    let status: Value = error.to_value();
+    let mut chunk = BytesMut::new();
+    write_event_line(&mut chunk, "ERROR", status.to_string().as_bytes());
+    chunk.freeze()
+}
+
+/// Appends one line of the form `{"type":"ADDED","object":{...}}` to `chunk`. The bytes of
+/// `object` are already JSON, so they are copied without being parsed.
+fn write_event_line(chunk: &mut BytesMut, event_type: &str, object: &[u8]) {
+    chunk.reserve(object.len() + event_type.len() + 24);
+    chunk.extend_from_slice(b"{\"type\":\"");
+    chunk.extend_from_slice(event_type.as_bytes());
+    chunk.extend_from_slice(b"\",\"object\":");
+    chunk.extend_from_slice(object);
+    chunk.extend_from_slice(b"}\n");
 }

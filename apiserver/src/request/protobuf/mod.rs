@@ -19,12 +19,12 @@ use serde_json::{Map, Value, json};
 use skiff_api::catalogue;
 use skiff_api::shape::{Field, Shape, Struct};
 
-use table::{Entry, Numbers};
-use wire::{Reader, Wire};
+use table::{FieldNumbers, NumberedField};
+use wire::{MessageReader, WireValue};
 
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
-const MAGIC: &[u8] = b"k8s\0";
+const MAGIC_PREFIX: &[u8] = b"k8s\0";
 
 /// Greatest depth of nested messages.
 const MAX_DEPTH: usize = 64;
@@ -49,36 +49,37 @@ use DecodeError::Malformed;
 
 /// Decodes a body to the same object as an equal body in JSON.
 pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
-    let envelope = body.strip_prefix(MAGIC).ok_or(Malformed("it does not begin with k8s"))?;
+    let envelope =
+        body.strip_prefix(MAGIC_PREFIX).ok_or(Malformed("it does not begin with k8s"))?;
     let mut version = String::new();
     let mut kind = String::new();
     let mut raw = &[][..];
-    let mut reader = Reader::new(envelope);
-    while let Some((number, value)) = reader.next()? {
+    let mut reader = MessageReader::new(envelope);
+    while let Some((number, value)) = reader.next_field()? {
         match (number, value) {
-            (1, Wire::Bytes(meta)) => {
-                let mut meta = Reader::new(meta);
-                while let Some((number, value)) = meta.next()? {
+            (1, WireValue::Bytes(meta)) => {
+                let mut meta = MessageReader::new(meta);
+                while let Some((number, value)) = meta.next_field()? {
                     match (number, value) {
-                        (1, Wire::Bytes(text)) => version = string(text),
-                        (2, Wire::Bytes(text)) => kind = string(text),
+                        (1, WireValue::Bytes(text)) => version = lossy_string(text),
+                        (2, WireValue::Bytes(text)) => kind = lossy_string(text),
                         _ => {}
                     }
                 }
             }
-            (2, Wire::Bytes(bytes)) => raw = bytes,
-            (3, Wire::Bytes(encoding)) if !encoding.is_empty() => {
+            (2, WireValue::Bytes(bytes)) => raw = bytes,
+            (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
                 return Err(Malformed("its content is encoded"));
             }
             _ => {}
         }
     }
-    let known =
-        type_of(&version, &kind).and_then(|shape| Some((shape, table::numbers(shape.name)?)));
+    let known = find_shape_of_type(&version, &kind)
+        .and_then(|shape| Some((shape, table::field_numbers_of(shape.name)?)));
     let Some((shape, numbers)) = known else {
         return Err(DecodeError::UnknownType { version, kind });
     };
-    let mut object = message(raw, shape, numbers, 0)?;
+    let mut object = decode_message(raw, shape, numbers, 0)?;
     object.insert("apiVersion".to_owned(), json!(version));
     object.insert("kind".to_owned(), json!(kind));
     Ok(Value::Object(object))
@@ -86,12 +87,13 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
 
 /// The type of an envelope. Options such as `DeleteOptions` have the version of the resource
 /// that they are sent to.
-fn type_of(version: &str, kind: &str) -> Option<&'static Struct> {
+fn find_shape_of_type(version: &str, kind: &str) -> Option<&'static Struct> {
     let (group, version) = version.rsplit_once('/').unwrap_or(("", version));
     // The group of a custom kind may begin like a built-in one.
     let is_known = catalogue::groups().iter().any(|(known, _)| *known == group);
-    let short = if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
-    Struct::named(&format!("{short}.{version}.{kind}"))
+    let short_group =
+        if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
+    Struct::named(&format!("{short_group}.{version}.{kind}"))
         .filter(|_| is_known)
         .or_else(|| {
             // A promoted version has the field numbers of the stored one; a dropped one may not.
@@ -101,37 +103,39 @@ fn type_of(version: &str, kind: &str) -> Option<&'static Struct> {
         .or_else(|| Struct::named(&format!("meta.v1.{kind}")))
 }
 
-fn message(
+fn decode_message(
     bytes: &[u8],
     shape: &'static Struct,
-    numbers: &'static Numbers,
+    numbers: &'static FieldNumbers,
     depth: usize,
 ) -> Result<Map<String, Value>, DecodeError> {
     let mut object = Map::new();
-    fill(&mut object, bytes, shape, numbers, depth)?;
+    decode_fields_into(&mut object, bytes, shape, numbers, depth)?;
     Ok(object)
 }
 
-fn fill(
+fn decode_fields_into(
     object: &mut Map<String, Value>,
     bytes: &[u8],
     shape: &'static Struct,
-    numbers: &'static Numbers,
+    numbers: &'static FieldNumbers,
     depth: usize,
 ) -> Result<(), DecodeError> {
     if depth > MAX_DEPTH {
         return Err(Malformed("it is nested too deep"));
     }
-    let mut reader = Reader::new(bytes);
-    while let Some((number, wire)) = reader.next()? {
+    let mut reader = MessageReader::new(bytes);
+    while let Some((number, wire)) = reader.next_field()? {
         match numbers.get(number) {
             // An unknown field of a newer client. It cannot be reported as in JSON, because
             // its name is unknown.
             None => {}
-            Some(Entry::Inline(numbers)) => fill(object, wire.bytes()?, shape, numbers, depth + 1)?,
-            Some(Entry::Field(name)) => {
+            Some(NumberedField::Inline(numbers)) => {
+                decode_fields_into(object, wire.expect_bytes()?, shape, numbers, depth + 1)?
+            }
+            Some(NumberedField::Field(name)) => {
                 let Some(field) = shape.field(name) else { continue };
-                add(object, field, wire, depth)?;
+                add_field_occurrence(object, field, wire, depth)?;
             }
         }
     }
@@ -139,10 +143,10 @@ fn fill(
 }
 
 /// Adds one occurrence of a field to an object.
-fn add(
+fn add_field_occurrence(
     object: &mut Map<String, Value>,
     field: &Field,
-    wire: Wire<'_>,
+    wire: WireValue<'_>,
     depth: usize,
 ) -> Result<(), DecodeError> {
     match field.shape() {
@@ -151,13 +155,13 @@ fn add(
             let list = list.as_array_mut().ok_or(Malformed("a field is both a list and none"))?;
             match (element.shape(), &wire) {
                 // Lists of numbers may be packed into one field.
-                (Shape::Int32 | Shape::Int64, Wire::Bytes(packed)) => {
-                    let mut packed = Reader::new(packed);
+                (Shape::Int32 | Shape::Int64, WireValue::Bytes(packed)) => {
+                    let mut packed = MessageReader::new(packed);
                     while let Some(number) = packed.next_varint()? {
                         list.push(json!(number.cast_signed()));
                     }
                 }
-                (shape, _) => list.push(value(shape, wire, depth)?.unwrap_or(Value::Null)),
+                (shape, _) => list.push(decode_value(shape, wire, depth)?.unwrap_or(Value::Null)),
             }
         }
         Shape::Map(element) => {
@@ -165,18 +169,18 @@ fn add(
             let map = map.as_object_mut().ok_or(Malformed("a field is both a map and none"))?;
             let mut key = String::new();
             let mut item = None;
-            let mut reader = Reader::new(wire.bytes()?);
-            while let Some((number, wire)) = reader.next()? {
+            let mut reader = MessageReader::new(wire.expect_bytes()?);
+            while let Some((number, wire)) = reader.next_field()? {
                 match number {
-                    1 => key = string(wire.bytes()?),
-                    2 => item = map_item(element.shape(), wire, depth)?,
+                    1 => key = lossy_string(wire.expect_bytes()?),
+                    2 => item = decode_map_value(element.shape(), wire, depth)?,
                     _ => {}
                 }
             }
-            map.insert(key, item.unwrap_or_else(|| zero(element.shape())));
+            map.insert(key, item.unwrap_or_else(|| zero_value_of(element.shape())));
         }
         shape => {
-            let Some(value) = value(shape, wire, depth)? else { return Ok(()) };
+            let Some(value) = decode_value(shape, wire, depth)? else { return Ok(()) };
             // `subresources.status` of a definition is a message without fields.
             let value = if value.is_null() && field.name == "status" { json!({}) } else { value };
             if is_zero(&value) && !field.pointer && !field.required {
@@ -189,59 +193,71 @@ fn add(
 }
 
 /// A value in a map. Lists have their own message.
-fn map_item(shape: Shape, wire: Wire<'_>, depth: usize) -> Result<Option<Value>, DecodeError> {
-    let Shape::List(element) = shape else { return value(shape, wire, depth) };
+fn decode_map_value(
+    shape: Shape,
+    wire: WireValue<'_>,
+    depth: usize,
+) -> Result<Option<Value>, DecodeError> {
+    let Shape::List(element) = shape else { return decode_value(shape, wire, depth) };
     let mut items = Vec::new();
-    let mut reader = Reader::new(wire.bytes()?);
-    while let Some((_, wire)) = reader.next()? {
-        items.push(value(element.shape(), wire, depth + 1)?.unwrap_or(Value::Null));
+    let mut reader = MessageReader::new(wire.expect_bytes()?);
+    while let Some((_, wire)) = reader.next_field()? {
+        items.push(decode_value(element.shape(), wire, depth + 1)?.unwrap_or(Value::Null));
     }
     Ok(Some(Value::Array(items)))
 }
 
 /// One value; `None` for an unset time.
-fn value(shape: Shape, wire: Wire<'_>, depth: usize) -> Result<Option<Value>, DecodeError> {
+fn decode_value(
+    shape: Shape,
+    wire: WireValue<'_>,
+    depth: usize,
+) -> Result<Option<Value>, DecodeError> {
     Ok(Some(match shape {
-        Shape::String => json!(string(wire.bytes()?)),
-        Shape::Bytes => json!(STANDARD.encode(wire.bytes()?)),
-        Shape::Bool => json!(wire.varint()? != 0),
-        Shape::Int32 | Shape::Int64 => json!(wire.varint()?.cast_signed()),
+        Shape::String => json!(lossy_string(wire.expect_bytes()?)),
+        Shape::Bytes => json!(STANDARD.encode(wire.expect_bytes()?)),
+        Shape::Bool => json!(wire.expect_varint()? != 0),
+        Shape::Int32 | Shape::Int64 => json!(wire.expect_varint()?.cast_signed()),
         Shape::Quantity => {
-            json!(string(first(wire.bytes()?, 1)?.map_or(Ok(&[][..]), Wire::bytes)?))
+            let text = first_field(wire.expect_bytes()?, 1)?
+                .map_or(Ok(&[][..]), WireValue::expect_bytes)?;
+            json!(lossy_string(text))
         }
-        Shape::Time => return time(wire.bytes()?, skiff_api::meta::rfc3339),
-        Shape::MicroTime => return time(wire.bytes()?, skiff_api::meta::rfc3339_micro),
-        Shape::IntOrString => int_or_string(wire.bytes()?)?,
-        Shape::Any => raw_json(wire.bytes()?)?,
+        Shape::Time => return decode_time(wire.expect_bytes()?, skiff_api::meta::rfc3339),
+        Shape::MicroTime => {
+            return decode_time(wire.expect_bytes()?, skiff_api::meta::rfc3339_micro);
+        }
+        Shape::IntOrString => decode_int_or_string(wire.expect_bytes()?)?,
+        Shape::Any => decode_embedded_json(wire.expect_bytes()?)?,
         Shape::Struct(shape) => {
-            let numbers = table::numbers(shape.name)
+            let numbers = table::field_numbers_of(shape.name)
                 .ok_or(Malformed("it holds a type that has no encoding"))?;
-            Value::Object(message(wire.bytes()?, shape, numbers, depth + 1)?)
+            Value::Object(decode_message(wire.expect_bytes()?, shape, numbers, depth + 1)?)
         }
         Shape::List(_) | Shape::Map(_) => {
             return Err(Malformed("a list stands directly in a list"));
         }
-        Shape::Number => number(wire)?,
-        Shape::Open(schema) => schema_or_other(schema, wire.bytes()?, depth)?,
+        Shape::Number => decode_double(wire)?,
+        Shape::Open(schema) => decode_schema_union(schema, wire.expect_bytes()?, depth)?,
     }))
 }
 
 /// A `double`. Whole numbers have no fraction, as in Go's JSON.
-fn number(wire: Wire<'_>) -> Result<Value, DecodeError> {
-    let Wire::Fixed64(bits) = wire else { return Err(Malformed("a number is no double")) };
+fn decode_double(wire: WireValue<'_>) -> Result<Value, DecodeError> {
+    let WireValue::Fixed64(bits) = wire else { return Err(Malformed("a number is no double")) };
     f64::from_bits(bits).to_string().parse().map_err(|_| Malformed("a number is not finite"))
 }
 
 /// The unions in a schema: `{1: bool, 2: schema}` and `{1: schema, 2: list}`.
-fn schema_or_other(
+fn decode_schema_union(
     schema: &'static Struct,
     bytes: &[u8],
     depth: usize,
 ) -> Result<Value, DecodeError> {
-    match (first(bytes, 1)?, first(bytes, 2)?) {
-        (Some(Wire::Varint(allows)), None) => Ok(json!(allows != 0)),
-        (Some(Wire::Varint(_)), Some(wire)) | (Some(wire), _) => {
-            Ok(value(Shape::Struct(schema), wire, depth)?.unwrap_or_default())
+    match (first_field(bytes, 1)?, first_field(bytes, 2)?) {
+        (Some(WireValue::Varint(allows)), None) => Ok(json!(allows != 0)),
+        (Some(WireValue::Varint(_)), Some(wire)) | (Some(wire), _) => {
+            Ok(decode_value(Shape::Struct(schema), wire, depth)?.unwrap_or_default())
         }
         // Validation refuses the list forms, whatever their items.
         (None, Some(_)) => Ok(json!([{}])),
@@ -250,7 +266,7 @@ fn schema_or_other(
 }
 
 /// The value of a map entry with only a key.
-fn zero(shape: Shape) -> Value {
+fn zero_value_of(shape: Shape) -> Value {
     match shape {
         Shape::Bool => json!(false),
         Shape::Int32 | Shape::Int64 | Shape::Number => json!(0),
@@ -270,9 +286,9 @@ fn is_zero(value: &Value) -> bool {
 }
 
 /// The first field with that number.
-fn first(bytes: &[u8], wanted: u32) -> Result<Option<Wire<'_>>, DecodeError> {
-    let mut reader = Reader::new(bytes);
-    while let Some((number, wire)) = reader.next()? {
+fn first_field(bytes: &[u8], wanted: u32) -> Result<Option<WireValue<'_>>, DecodeError> {
+    let mut reader = MessageReader::new(bytes);
+    while let Some((number, wire)) = reader.next_field()? {
         if number == wanted {
             return Ok(Some(wire));
         }
@@ -280,40 +296,47 @@ fn first(bytes: &[u8], wanted: u32) -> Result<Option<Wire<'_>>, DecodeError> {
     Ok(None)
 }
 
-fn time(bytes: &[u8], write: fn(Timestamp) -> String) -> Result<Option<Value>, DecodeError> {
+fn decode_time(
+    bytes: &[u8],
+    format_time: fn(Timestamp) -> String,
+) -> Result<Option<Value>, DecodeError> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let number = |wanted| {
-        Ok::<_, DecodeError>(first(bytes, wanted)?.map_or(Ok(0), Wire::varint)?.cast_signed())
+    let integer_field = |wanted| {
+        Ok::<_, DecodeError>(
+            first_field(bytes, wanted)?.map_or(Ok(0), WireValue::expect_varint)?.cast_signed(),
+        )
     };
-    let nanos =
-        i32::try_from(number(2)?).map_err(|_| Malformed("a time has too many nanoseconds"))?;
-    let at = Timestamp::new(number(1)?, nanos)
+    let nanos = i32::try_from(integer_field(2)?)
+        .map_err(|_| Malformed("a time has too many nanoseconds"))?;
+    let timestamp = Timestamp::new(integer_field(1)?, nanos)
         .map_err(|_| Malformed("a time is beyond the calendar"))?;
-    Ok(Some(json!(write(at))))
+    Ok(Some(json!(format_time(timestamp))))
 }
 
-fn int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
-    let is_text = first(bytes, 1)?.map_or(Ok(0), Wire::varint)? == 1;
+fn decode_int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
+    // Field 1 selects the type, field 2 is the integer, and field 3 is the string.
+    let is_text = first_field(bytes, 1)?.map_or(Ok(0), WireValue::expect_varint)? == 1;
     if is_text {
-        return Ok(json!(string(first(bytes, 3)?.map_or(Ok(&[][..]), Wire::bytes)?)));
+        let text = first_field(bytes, 3)?.map_or(Ok(&[][..]), WireValue::expect_bytes)?;
+        return Ok(json!(lossy_string(text)));
     }
-    Ok(json!(first(bytes, 2)?.map_or(Ok(0), Wire::varint)?.cast_signed()))
+    let integer = first_field(bytes, 2)?.map_or(Ok(0), WireValue::expect_varint)?;
+    Ok(json!(integer.cast_signed()))
 }
 
 /// JSON inside a message, as in `RawExtension`.
-fn raw_json(bytes: &[u8]) -> Result<Value, DecodeError> {
-    match first(bytes, 1)? {
+fn decode_embedded_json(bytes: &[u8]) -> Result<Value, DecodeError> {
+    match first_field(bytes, 1)? {
         None => Ok(Value::Null),
-        Some(raw) => {
-            skiff_json::read(raw.bytes()?).map_err(|_| Malformed("an embedded object is not JSON"))
-        }
+        Some(raw) => skiff_json::read(raw.expect_bytes()?)
+            .map_err(|_| Malformed("an embedded object is not JSON")),
     }
 }
 
 /// Go's strings may hold any bytes, such as a message that was cut within a character.
-fn string(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     skiff_json::lossy(bytes).into_owned()
 }
 

@@ -5,7 +5,7 @@ use super::DecodeError::Malformed;
 
 /// One value on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wire<'a> {
+pub(super) enum WireValue<'a> {
     /// A number of variable length.
     Varint(u64),
     /// Eight bytes.
@@ -16,15 +16,15 @@ pub(super) enum Wire<'a> {
     Fixed32(u32),
 }
 
-impl<'a> Wire<'a> {
-    pub(super) fn bytes(self) -> Result<&'a [u8], DecodeError> {
+impl<'a> WireValue<'a> {
+    pub(super) fn expect_bytes(self) -> Result<&'a [u8], DecodeError> {
         match self {
             Self::Bytes(bytes) => Ok(bytes),
             _ => Err(Malformed("a field has the wrong wire type")),
         }
     }
 
-    pub(super) fn varint(self) -> Result<u64, DecodeError> {
+    pub(super) fn expect_varint(self) -> Result<u64, DecodeError> {
         match self {
             Self::Varint(number) => Ok(number),
             _ => Err(Malformed("a field has the wrong wire type")),
@@ -33,27 +33,27 @@ impl<'a> Wire<'a> {
 }
 
 /// Reads the fields of one message.
-pub(super) struct Reader<'a>(&'a [u8]);
+pub(super) struct MessageReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> MessageReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
     /// The next field, `None` at the end.
-    pub(super) fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, DecodeError> {
+    pub(super) fn next_field(&mut self) -> Result<Option<(u32, WireValue<'a>)>, DecodeError> {
         let Some(tag) = self.next_varint()? else { return Ok(None) };
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number > 0);
         let number = number.ok_or(Malformed("a field has no number"))?;
         let value = match tag & 7 {
-            0 => Wire::Varint(self.next_varint()?.ok_or(ENDS)?),
-            1 => Wire::Fixed64(u64::from_le_bytes(self.array()?)),
+            0 => WireValue::Varint(self.next_varint()?.ok_or(TRUNCATED)?),
+            1 => WireValue::Fixed64(u64::from_le_bytes(self.take_array()?)),
             2 => {
-                let length = self.next_varint()?.ok_or(ENDS)?;
-                let length = usize::try_from(length).map_err(|_| ENDS)?;
-                Wire::Bytes(self.take(length)?)
+                let length = self.next_varint()?.ok_or(TRUNCATED)?;
+                let length = usize::try_from(length).map_err(|_| TRUNCATED)?;
+                WireValue::Bytes(self.take_bytes(length)?)
             }
-            5 => Wire::Fixed32(u32::from_le_bytes(self.array()?)),
+            5 => WireValue::Fixed32(u32::from_le_bytes(self.take_array()?)),
             _ => return Err(Malformed("a field has an unknown wire type")),
         };
         Ok(Some((number, value)))
@@ -66,7 +66,7 @@ impl<'a> Reader<'a> {
         }
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
-            let byte = *self.0.first().ok_or(ENDS)?;
+            let byte = *self.0.first().ok_or(TRUNCATED)?;
             self.0 = &self.0[1..];
             number |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
@@ -76,18 +76,18 @@ impl<'a> Reader<'a> {
         Err(Malformed("a number is too long"))
     }
 
-    fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(ENDS)?;
+    fn take_bytes(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
+        let (taken, rest) = self.0.split_at_checked(length).ok_or(TRUNCATED)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        self.take(N)?.try_into().map_err(|_| ENDS)
+    fn take_array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        self.take_bytes(N)?.try_into().map_err(|_| TRUNCATED)
     }
 }
 
-const ENDS: DecodeError = Malformed("it ends in the middle of a field");
+const TRUNCATED: DecodeError = Malformed("it ends in the middle of a field");
 
 #[cfg(test)]
 mod tests {
@@ -95,14 +95,15 @@ mod tests {
 
     #[test]
     fn fields_are_decoded_and_invalid_ones_refused() {
-        let mut reader = Reader::new(&[0x08, 0x96, 0x01, 0x12, 0x02, b'h', b'i', 0x1d, 1, 0, 0, 0]);
-        assert_eq!(reader.next(), Ok(Some((1, Wire::Varint(150)))));
-        assert_eq!(reader.next(), Ok(Some((2, Wire::Bytes(b"hi")))));
-        assert_eq!(reader.next(), Ok(Some((3, Wire::Fixed32(1)))));
-        assert_eq!(reader.next(), Ok(None));
+        let mut reader =
+            MessageReader::new(&[0x08, 0x96, 0x01, 0x12, 0x02, b'h', b'i', 0x1d, 1, 0, 0, 0]);
+        assert_eq!(reader.next_field(), Ok(Some((1, WireValue::Varint(150)))));
+        assert_eq!(reader.next_field(), Ok(Some((2, WireValue::Bytes(b"hi")))));
+        assert_eq!(reader.next_field(), Ok(Some((3, WireValue::Fixed32(1)))));
+        assert_eq!(reader.next_field(), Ok(None));
         for damaged in [&[0x08][..], &[0x12, 0x05, b'h'], &[0x00], &[0x0b], &[0xff; 12], &[0x1d, 1]]
         {
-            assert!(Reader::new(damaged).next().is_err(), "{damaged:?}");
+            assert!(MessageReader::new(damaged).next_field().is_err(), "{damaged:?}");
         }
     }
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use http::request::Parts;
 
-use super::State;
+use super::ServerState;
 use crate::authn::Peer;
 use crate::error::ApiError;
 use crate::pki::PEER_USER;
 use crate::request::info::RequestInfo;
 use crate::request::user::{MASTERS, UserInfo};
 
-impl State {
+impl ServerState {
     /// Waits until a linearizable read has reached the policy cache, or the store has ended.
     /// Authentication reads the store itself.
     pub(crate) async fn catch_up(&self) {
@@ -28,7 +28,8 @@ impl State {
                     self.has_caught_up.store(true, Ordering::Release);
                 }
                 Err(error) if error.is_retryable() => {
-                    let _ = store.leadership().wait_for(|now| now.leader.is_some()).await;
+                    let _ =
+                        store.leadership().wait_for(|leadership| leadership.leader.is_some()).await;
                 }
                 Err(_) => return,
             }
@@ -44,16 +45,22 @@ impl State {
         if self.has_caught_up.load(Ordering::Acquire) {
             return Ok(());
         }
-        let sender = match parts.extensions.get::<Arc<Peer>>().map(Arc::as_ref) {
-            // With an expired certificate, the request's token would count.
+
+        // Find the sender without reading the store. An expired certificate does not count,
+        // because authentication would use the request's token instead.
+        let peer = parts.extensions.get::<Arc<Peer>>().map(Arc::as_ref);
+        let sender = match peer {
             Some(Peer::Certificate { user, not_after }) if skiff_clock::now() <= *not_after => {
                 Some(user)
             }
             _ => parts.extensions.get::<UserInfo>(),
         };
-        if sender.is_some_and(|user| user.in_group(MASTERS) || user.name == PEER_USER)
-            || matches!(info.path.split('/').nth(1), Some("healthz" | "livez" | "readyz"))
-        {
+
+        let is_admin_or_master =
+            sender.is_some_and(|user| user.in_group(MASTERS) || user.name == PEER_USER);
+        let first_path_segment = info.path.split('/').nth(1);
+        let is_health_check = matches!(first_path_segment, Some("healthz" | "livez" | "readyz"));
+        if is_admin_or_master || is_health_check {
             return Ok(());
         }
         let why = "this master has not reached a quorum since its start; try again, or ask another";

@@ -6,26 +6,26 @@ use axum::body::Body;
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 
-use super::{State, is_stream};
-use crate::additions::scheduling::Scheduling;
+use super::{ServerState, is_stream_request};
+use crate::additions::scheduling::SchedulingExplainer;
 use crate::additions::{backup, key_rotation, master_reports, members, mesh_certificates};
 use crate::admission::Recorder;
 use crate::authz::gateway;
 use crate::error::ApiError;
-use crate::extensions::aggregation::Remote;
+use crate::extensions::aggregation::AggregatedApi;
 use crate::extensions::resource_metrics;
 use crate::limits::watches;
 use crate::registry::{self, Call, Converter};
-use crate::request::in_process::Reviewed;
+use crate::request::in_process::SkipWebhooks;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::{Form, Output};
-use crate::request::options::Options;
+use crate::request::options::QueryOptions;
 use crate::request::pod_identity;
-use crate::request::response::{self, json};
+use crate::request::response::{self, ok_json_response};
 use crate::request::user::UserInfo;
 use crate::stream::watch_socket::WatchSocket;
 
-impl State {
+impl ServerState {
     /// Answers an authorized request. A watch counts against its user's limit while it lasts.
     pub(super) async fn dispatch(
         self: &Arc<Self>,
@@ -35,25 +35,37 @@ impl State {
         body: Body,
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
-        let permit = (info.verb == "watch").then(|| self.registry.watch_limit.permit(&user));
-        let permit = permit.transpose().inspect_err(|_| self.metrics.rejected.inc())?;
-        // Aggregated servers upgrade their own watches.
-        let is_own_watch =
-            permit.is_some() && self.aggregation.find(&info.api_group, &info.api_version).is_none();
-        let socket = if is_own_watch { WatchSocket::requested(&mut parts) } else { None };
-        let mut response = self.route(info, user, parts, body, recorder).await?;
-        if let Some(permit) = permit {
-            response = watches::hold(permit, response);
+        let mut watch_permit = None;
+        let mut web_socket = None;
+        if info.verb == "watch" {
+            // Each user may have only a limited number of open watches.
+            let permit = self.registry.watch_limit.acquire_permit(&user);
+            watch_permit = Some(permit.inspect_err(|_| self.metrics.rejected.inc())?);
+
+            // A client may want the watch's events over a WebSocket. An aggregated API server
+            // performs this upgrade itself.
+            let is_aggregated =
+                self.aggregation.find_aggregated_api(&info.api_group, &info.api_version).is_some();
+            if !is_aggregated {
+                web_socket = WatchSocket::from_request(&mut parts);
+            }
         }
-        Ok(match socket {
-            Some(socket) => socket.serve(response),
-            None => response,
-        })
+
+        let mut response = self.route_request(info, user, parts, body, recorder).await?;
+
+        // The response keeps the permit, so that the watch counts for as long as it is open.
+        if let Some(permit) = watch_permit {
+            response = watches::attach_permit(permit, response);
+        }
+        if let Some(web_socket) = web_socket {
+            response = web_socket.serve(response);
+        }
+        Ok(response)
     }
 
     /// Finds the part that serves a path. For most resources that is the registry. The other
     /// parts are boxed, because a future is as large as its largest branch.
-    async fn route(
+    async fn route_request(
         self: &Arc<Self>,
         mut info: RequestInfo,
         user: UserInfo,
@@ -62,95 +74,151 @@ impl State {
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
         if !info.is_resource_request {
-            return Box::pin(self.page(&info, &user, parts, body)).await;
+            return Box::pin(self.serve_non_resource_path(&info, &user, parts, body)).await;
         }
+
+        // A few resources have special handlers.
         if info.api_group == resource_metrics::GROUP {
-            let original = self.aggregation.find(&info.api_group, &info.api_version);
-            if let Some(original) = original.filter(|original| original.available) {
-                return self.forward(&original, &user, parts, body).await;
-            }
-            let registry = &self.registry;
-            let query = parts.uri.query().unwrap_or_default();
-            let objects = &registry.admission.objects;
-            return Box::pin(resource_metrics::answer(&registry.streams, objects, &info, query))
-                .await;
+            return self.serve_resource_metrics(&info, &user, parts, body).await;
         }
-        if Scheduling::serves(&info) {
-            return Box::pin(self.scheduling.answer(&self.registry, &info, &user)).await;
+        if SchedulingExplainer::is_scheduling_request(&info) {
+            return Box::pin(self.scheduling.handle_request(&self.registry, &info, &user)).await;
         }
-        if mesh_certificates::serves(&info) {
-            mesh_certificates::authorize(&self.authorizer, &user, &info).await?;
-            let pki = &self.authenticator.pki;
-            let objects = &self.registry.admission.objects;
-            return json(&mesh_certificates::answer(pki, objects, &info, body).await?);
+        if mesh_certificates::is_certificate_request(&info) {
+            return self.serve_mesh_certificate(&info, &user, body).await;
         }
-        if gateway::is_narrowed(&info) {
+        if gateway::is_gateway_subresource_request(&info) {
+            // The subresource was added only for authorization. The gateway's request for pods
+            // needs no special handler, because its label selector already restricts the result.
             info.subresource.clear();
-            // For pods the request's own selector is enough.
             if info.resource != "pods" {
-                let options = Options::parse(parts.uri.query().unwrap_or_default())?;
-                return Box::pin(registry::gateway::answer(&self.registry, &user, &info, &options))
-                    .await;
+                return self.serve_gateway_read(&info, &user, &parts).await;
             }
         }
-        let identities = pod_identity::redirect(&mut info);
+
+        // Pod identities are a reduced view of pods, so the registry reads pods for them.
+        let as_pod_identities = pod_identity::rewrite_to_pod_request(&mut info);
+
+        // A resource that the catalogue does not contain may belong to an aggregated API server.
         if self.registry.kinds.find(&info.api_group, &info.api_version, &info.resource).is_none()
-            && let Some(remote) = self.aggregation.find(&info.api_group, &info.api_version)
+            && let Some(remote) =
+                self.aggregation.find_aggregated_api(&info.api_group, &info.api_version)
         {
-            return self.forward(&remote, &user, parts, body).await;
+            return self.forward_to_aggregated_server(&remote, &user, parts, body).await;
         }
-        let call = self.call(info, user, &mut parts, identities, recorder).await?;
-        let served = self.registry.serve(call, parts, body).await;
-        // Errors have the warnings too.
-        let mut response = served.unwrap_or_else(ApiError::into_response);
-        response::warn(response.headers_mut(), &recorder.warnings());
+
+        // In the ordinary case, the registry serves the request.
+        let call =
+            self.build_registry_call(info, user, &mut parts, as_pod_identities, recorder).await?;
+        let result = self.registry.serve(call, parts, body).await;
+
+        // Add the collected warnings to the response, even if the response is an error.
+        let mut response = result.unwrap_or_else(ApiError::into_response);
+        response::add_warning_headers(response.headers_mut(), &recorder.warnings());
         Ok(response)
     }
 
-    /// The registry's form of a request. With `identities` it shows pods as their identities.
-    async fn call(
+    /// Serves the CPU and memory usage of nodes and pods. If metrics-server is installed and
+    /// available, the request is forwarded to it. Otherwise Skiff's built-in metrics respond.
+    async fn serve_resource_metrics(
+        &self,
+        info: &RequestInfo,
+        user: &UserInfo,
+        parts: Parts,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        if let Some(metrics_server) =
+            self.aggregation.find_aggregated_api(&info.api_group, &info.api_version)
+            && metrics_server.available
+        {
+            return self.forward_to_aggregated_server(&metrics_server, user, parts, body).await;
+        }
+
+        let query = parts.uri.query().unwrap_or_default();
+        let objects = &self.registry.admission.objects;
+        Box::pin(resource_metrics::handle_request(&self.registry.streams, objects, info, query))
+            .await
+    }
+
+    /// Serves a request for a certificate of the service mesh, after an additional authorization.
+    async fn serve_mesh_certificate(
+        &self,
+        info: &RequestInfo,
+        user: &UserInfo,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        mesh_certificates::authorize(&self.authorizer, user, info).await?;
+
+        let pki = &self.authenticator.pki;
+        let objects = &self.registry.admission.objects;
+        let certificate = mesh_certificates::issue_certificate(pki, objects, info, body).await?;
+        ok_json_response(&certificate)
+    }
+
+    /// Serves the gateway's list or watch of Secrets or ConfigMaps. The response contains only the
+    /// objects that routes refer to.
+    async fn serve_gateway_read(
+        &self,
+        info: &RequestInfo,
+        user: &UserInfo,
+        parts: &Parts,
+    ) -> Result<Response<Body>, ApiError> {
+        let options = QueryOptions::parse(parts.uri.query().unwrap_or_default())?;
+        Box::pin(registry::gateway::serve_list_or_watch(&self.registry, user, info, &options)).await
+    }
+
+    /// The registry's form of a request. With `as_pod_identities` it shows pods as their identities.
+    async fn build_registry_call(
         &self,
         info: RequestInfo,
         user: UserInfo,
         parts: &mut Parts,
-        identities: bool,
+        as_pod_identities: bool,
         recorder: &Arc<Recorder>,
     ) -> Result<Call, ApiError> {
-        let resource = self.registry.resolve(&info).await?;
-        let output = Output::negotiate(&parts.headers);
-        // Streams have content types of their own.
-        let output = match output {
-            _ if identities => Output { form: Form::PodIdentity, ..Output::JSON },
-            Err(_) if is_stream(&info) => Output::JSON,
-            output => output?,
+        let resource = self.registry.resolve_resource(&info).await?;
+
+        // Choose the response's format from the `Accept` header. Streams have their own content
+        // types, so an unsupported `Accept` header is not an error for a stream.
+        let output = if as_pod_identities {
+            Output { form: Form::PodIdentity, ..Output::JSON }
+        } else if is_stream_request(&info) {
+            Output::negotiate(&parts.headers).unwrap_or(Output::JSON)
+        } else {
+            Output::negotiate(&parts.headers)?
         };
-        let options = Options::parse(parts.uri.query().unwrap_or_default())?;
-        // Streams forward the headers; no other request uses them again.
-        let headers = if is_stream(&info) {
+        let options = QueryOptions::parse(parts.uri.query().unwrap_or_default())?;
+
+        // A stream forwards the headers in `parts` later, so they must be copied. No other request
+        // uses these headers again, so they can be moved.
+        let headers = if is_stream_request(&info) {
             parts.headers.clone()
         } else {
             std::mem::take(&mut parts.headers)
         };
-        let stored = resource.stored();
+
+        // Warn the client if it uses a deprecated API.
         if let Some(warning) = resource.warning() {
             recorder.warn(warning);
         }
+
+        let stored = resource.stored();
         Ok(Call {
             info,
             user,
             resource,
             stored,
-            converter: Converter::new(stored, &self.registry.services),
+            converter: Converter::new(stored, &self.registry.service_client),
             options,
             output,
             headers,
-            reviewed: parts.extensions.get::<Reviewed>().is_some(),
+            reviewed: parts.extensions.get::<SkipWebhooks>().is_some(),
             recorder: Arc::clone(recorder),
         })
     }
 
     /// Answers non-resource requests.
-    async fn page(
+    async fn serve_non_resource_path(
         self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
@@ -159,69 +227,105 @@ impl State {
     ) -> Result<Response<Body>, ApiError> {
         let path = info.path.trim_end_matches('/');
         let store = &self.registry.store;
-        if let Some(answer) = members::answer(&parts.method, path, body, store, &self.config).await
+
+        // Two features accept writes: the management of masters, and key rotation.
+        if let Some(response) =
+            members::handle_request(&parts.method, path, body, store, &self.config).await
         {
-            return answer;
+            return response;
         }
         let query = parts.uri.query().unwrap_or_default();
         if path == key_rotation::PATH {
-            return key_rotation::answer(&parts.method, query, store).await;
+            return key_rotation::handle_request(&parts.method, query, store).await;
         }
+
+        // All other paths are read-only.
         if !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(ApiError::method_not_allowed());
         }
         match path {
             "/metrics" => {
-                let quota = self.registry.store_quota.bytes();
-                let aggregated = self.aggregation.metric();
-                let backups = self.reports.metrics();
-                return Ok(self.metrics.page(store, quota, aggregated, backups));
+                let quota = self.registry.store_quota.quota_bytes();
+                let aggregated = self.aggregation.unavailable_servers_metric();
+                let backups = self.reports.backup_metrics();
+                return Ok(self.metrics.metrics_response(store, quota, aggregated, backups));
             }
-            backup::PATH => return backup::answer(&self.registry.store).await,
-            master_reports::PATH => return json(&self.reports.all().await),
-            crate::masters::OWN_REPORT_PATH => return json(&self.reports.own()),
+            backup::PATH => return backup::stream_backup(&self.registry.store).await,
+            master_reports::PATH => {
+                return ok_json_response(&self.reports.collect_all_reports().await);
+            }
+            crate::masters::OWN_REPORT_PATH => {
+                return ok_json_response(&self.reports.local_report());
+            }
             "/.well-known/openid-configuration" => {
-                return json(&self.authenticator.openid_configuration());
+                return ok_json_response(&self.authenticator.openid_configuration());
             }
-            "/openid/v1/jwks" => return json(&self.authenticator.jwks()),
+            "/openid/v1/jwks" => return ok_json_response(&self.authenticator.jwks()),
             _ => {}
         }
-        if let Some(answer) = self.health.page(path, query, &self.registry).await {
-            return Ok(answer);
+
+        // Health checks and diagnosis have several paths each. They return `None` for other paths.
+        if let Some(response) = self.health.serve_health_endpoint(path, query, &self.registry).await
+        {
+            return Ok(response);
         }
-        let client = || super::ApiService(Arc::clone(self)).client(user.clone());
-        if let Some(answer) = self.observability.answer(user, client, &info.path, query).await {
-            return answer;
+        let make_client = || super::ApiService(Arc::clone(self)).client(user.clone());
+        if let Some(response) =
+            self.observability.handle_request(user, make_client, &info.path, query).await
+        {
+            return response;
         }
-        // Aggregated APIs have a part in some documents, and documents of their own.
-        let plain = self.aggregation.plain_headers(path, &parts.headers);
-        let headers = plain.as_ref().unwrap_or(&parts.headers);
-        let own = match self.documents.page(path, query, headers).await {
-            Ok(None) => self.discovery.page(path, headers),
-            Ok(Some(answer)) => Ok(answer),
+
+        self.serve_api_description(path, user, parts).await
+    }
+
+    /// Serves the documents from which clients learn about the API: the OpenAPI schemas and the
+    /// discovery documents. Fails with a 404 if `path` refers to no such document.
+    async fn serve_api_description(
+        &self,
+        path: &str,
+        user: &UserInfo,
+        parts: Parts,
+    ) -> Result<Response<Body>, ApiError> {
+        // Some documents must also describe the aggregated APIs. Such a document is edited below,
+        // so it is requested with plain headers, which turn off compression and caching.
+        let plain_headers = self.aggregation.headers_for_local_document(path, &parts.headers);
+        let headers = plain_headers.as_ref().unwrap_or(&parts.headers);
+
+        // Get this server's version of the document.
+        let query = parts.uri.query().unwrap_or_default();
+        let local_document = match self.openapi_documents.serve_document(path, query, headers).await
+        {
+            Ok(Some(schema)) => Ok(schema),
+            Ok(None) => self.discovery.serve_document(path, headers),
             Err(error) => Err(error),
         };
-        match own {
-            own if plain.is_some() => self.aggregation.extend(path, own, &parts.headers).await,
-            Err(error) if error.code == StatusCode::NOT_FOUND => {
-                match self.aggregation.find_document(path) {
-                    Some(remote) => self.forward(&remote, user, parts, Body::empty()).await,
-                    None => Err(error),
-                }
-            }
-            own => own,
+        if plain_headers.is_some() {
+            return self
+                .aggregation
+                .add_aggregated_apis(path, local_document, &parts.headers)
+                .await;
         }
+
+        // A document that this server does not have may belong to an aggregated API server.
+        let is_not_found =
+            matches!(&local_document, Err(error) if error.code == StatusCode::NOT_FOUND);
+        if is_not_found && let Some(remote) = self.aggregation.find_api_for_document(path) {
+            return self.forward_to_aggregated_server(&remote, user, parts, Body::empty()).await;
+        }
+        local_document
     }
 
     /// Forwards a request to an aggregated API server.
-    async fn forward(
+    async fn forward_to_aggregated_server(
         &self,
-        remote: &Remote,
+        remote: &AggregatedApi,
         user: &UserInfo,
         parts: Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let request = Request::from_parts(parts, body);
-        Box::pin(self.aggregation.forward(remote, user, &self.registry.streams, request)).await
+        Box::pin(self.aggregation.forward_request(remote, user, &self.registry.streams, request))
+            .await
     }
 }

@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
 use crate::additions::observability::Observability;
-use crate::additions::scheduling::Scheduling;
+use crate::additions::scheduling::SchedulingExplainer;
 use crate::additions::slow_motion::SlowMotion;
 use crate::admission::Recorder;
 use crate::authn::impersonation::impersonate;
@@ -32,55 +32,55 @@ use crate::authn::{Authenticator, Peer};
 use crate::authz::{Attributes, Authorizer, gateway};
 use crate::config::Config;
 use crate::discovery::Discovery;
-use crate::discovery::openapi::Documents;
+use crate::discovery::openapi::OpenApiDocuments;
 use crate::error::ApiError;
 use crate::extensions::aggregation::Aggregation;
 use crate::limits::in_flight::InFlightLimits;
 use crate::masters::cluster_id::{self, Stamp};
-use crate::monitoring::audit::{Audit, AuditContext};
-use crate::monitoring::health::Health;
+use crate::monitoring::audit::{AuditContext, AuditLog};
+use crate::monitoring::health::HealthState;
 use crate::monitoring::metrics::Metrics;
 use crate::registry::Registry;
-use crate::request::in_process::{self, Reviewed};
+use crate::request::in_process::{self, SkipWebhooks};
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::accepts_gzip;
 use crate::request::user::UserInfo;
 use crate::request::{compress, id};
 use crate::stream::is_upgrade;
 
-pub(crate) use limit::LARGE_AT_ONCE;
+pub(crate) use limit::MAX_CONCURRENT_LARGE_BODIES;
 
 /// Everything that requests need.
-pub(crate) struct State {
+pub(crate) struct ServerState {
     pub(crate) config: Config,
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Arc<Authenticator>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) discovery: Discovery,
-    pub(crate) documents: Documents,
+    pub(crate) openapi_documents: OpenApiDocuments,
     pub(crate) aggregation: Arc<Aggregation>,
-    pub(crate) health: Health,
+    pub(crate) health: HealthState,
     /// Whether this master knows all that was revoked before its start.
     pub(crate) has_caught_up: AtomicBool,
     pub(crate) metrics: Metrics,
-    pub(crate) reports: crate::additions::master_reports::Reports,
-    pub(crate) mode: crate::config::Mode,
+    pub(crate) reports: crate::additions::master_reports::MasterReports,
+    pub(crate) mode: crate::config::ServerMode,
     /// Limits for requests other than watches and streams.
     pub(crate) in_flight: InFlightLimits,
     /// Permits for requests with large bodies.
-    pub(crate) large: Arc<Semaphore>,
+    pub(crate) large_body_permits: Arc<Semaphore>,
     pub(crate) observability: Arc<Observability>,
     /// The way to the scheduler.
-    pub(crate) scheduling: Arc<Scheduling>,
+    pub(crate) scheduling: Arc<SchedulingExplainer>,
     /// Set only in labs.
     pub(crate) slow_motion: OnceLock<SlowMotion>,
     /// The audit log, if configured.
-    pub(crate) audit: Option<Arc<Audit>>,
+    pub(crate) audit: Option<Arc<AuditLog>>,
 }
 
 /// The tower service. Cheap to clone.
 #[derive(Clone)]
-pub struct ApiService(pub(crate) Arc<State>);
+pub struct ApiService(pub(crate) Arc<ServerState>);
 
 impl ApiService {
     /// A client that acts as `user` without a connection.
@@ -89,8 +89,8 @@ impl ApiService {
     }
 
     /// Like [`ApiService::client`], but past webhooks and admission policies.
-    pub(crate) fn unreviewed_client(&self, user: UserInfo) -> kube::Client {
-        in_process::new(self.clone(), user, Some(Reviewed))
+    pub(crate) fn client_bypassing_webhooks(&self, user: UserInfo) -> kube::Client {
+        in_process::new(self.clone(), user, Some(SkipWebhooks))
     }
 }
 
@@ -106,43 +106,61 @@ impl tower::Service<Request<Body>> for ApiService {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let state = Arc::clone(&self.0);
-        let id = id::ensure(request.headers_mut());
+        let request_id = id::ensure_request_id(request.headers_mut());
         Box::pin(async move {
-            let name = describe(&request);
-            // A request's future has kilobytes. Unless it is pinned, each wrapper copies it.
-            let handled = pin!(state.handle(request, id.clone()));
-            let answer = id::CURRENT.scope(id, guard(Work::Request, name, handled)).await;
-            Ok(answer.unwrap_or_else(panicked))
+            let describe_request = request_description_for_panic(&request);
+
+            // A request's future is several kilobytes large. Pin it here, so that the wrappers
+            // below contain only a reference to the future instead of a copy.
+            let handling = pin!(state.handle_request(request, request_id.clone()));
+
+            // `guard` catches a panic, so that a bug fails only this request. `scope` makes the
+            // request's ID available to all code that handles the request.
+            let guarded = guard(Work::Request, describe_request, handling);
+            let outcome = id::CURRENT.scope(request_id, guarded).await;
+            Ok(outcome.unwrap_or_else(response_after_panic))
         })
     }
 }
 
-impl State {
+impl ServerState {
     /// Answers a request within its span and its metrics.
-    async fn handle(self: Arc<Self>, request: Request<Body>, id: HeaderValue) -> Response<Body> {
-        let begun = Instant::now();
+    async fn handle_request(
+        self: Arc<Self>,
+        request: Request<Body>,
+        request_id: HeaderValue,
+    ) -> Response<Body> {
+        // Determine the verb and the resource, and begin to measure the request.
+        let start_time = Instant::now();
         let info = RequestInfo::parse(request.method(), request.uri());
         let span = tracing::debug_span!(
             "request",
-            request_id = id.to_str().ok(),
+            request_id = request_id.to_str().ok(),
             verb = info.verb,
             path = info.path
         );
-        let running = self.metrics.begin(&info);
-        let delivery = Delivery::of(&request);
-        let wants_stamp = request.headers().contains_key(cluster_id::HEADER);
+        let measurement = self.metrics.begin_request(&info);
+
+        // `answer` consumes the request, so first note how the client wants the response.
+        let preferences = ResponsePreferences::from_request(&request);
+        let wants_cluster_id = request.headers().contains_key(cluster_id::HEADER);
+
         let response = pin!(self.answer(info, request)).instrument(span.clone()).await;
-        let mut response = delivery.apply(response);
+        let mut response = preferences.apply_to(response);
         let code = response.status();
         span.in_scope(|| tracing::debug!(code = code.as_u16(), "request answered"));
-        response.headers_mut().insert(id::HEADER, id);
-        if wants_stamp
+
+        // Tell the client the request's ID. A client that has asked also learns which cluster
+        // this master belongs to, unless its authentication has failed.
+        response.headers_mut().insert(id::REQUEST_ID_HEADER, request_id);
+        if wants_cluster_id
             && code != StatusCode::UNAUTHORIZED
             && let Some(stamp) = Stamp::of(&self.registry.store)
         {
-            stamp.write(response.headers_mut());
+            stamp.add_to_headers(response.headers_mut());
         }
-        self.metrics.end(running, code, begun.elapsed());
+
+        self.metrics.finish_request(measurement, code, start_time.elapsed());
         response
     }
 
@@ -154,48 +172,65 @@ impl State {
     ) -> Response<Body> {
         let mut audit = self.audit.as_ref().map(|log| AuditContext::begin(log, &info, &request));
         let recorder = Arc::new(Recorder::default());
-        let name = describe(&request);
+        let describe_request = request_description_for_panic(&request);
+
         let steps = async {
             let (mut parts, body) = request.into_parts();
 
-            // Authenticate: find the user, or answer 401.
+            // Authenticate: find out who the user is, or fail with a 401.
             let user = self.authenticate(&mut parts, &info, audit.as_mut()).await?;
 
-            // Authorize: check the user's right to this verb and resource, or answer 403.
-            // The gateway asks for all Secrets, and is judged on those that routes name.
-            gateway::narrow(&user, &mut info, parts.uri.query().unwrap_or_default());
+            // Authorize: check that the user may use this verb on this resource, or fail with
+            // a 403. The gateway is a special case: it requests all Secrets, so its request is
+            // first narrowed to the Secrets that routes refer to.
+            gateway::restrict_to_gateway_subresource(
+                &user,
+                &mut info,
+                parts.uri.query().unwrap_or_default(),
+            );
             self.authorize(&user, &info, audit.as_mut()).await?;
 
-            // A watch, a stream or a write in a paused lab may last for hours, so no limit applies.
-            if is_long_running(&info) || self.is_slow(&user, &info, &parts) {
-                return self.unlimited(info, user, parts, body, audit.as_mut(), &recorder).await;
+            // A watch, a stream or a write in a paused lab may last for hours. Such a request has
+            // no timeout, and does not count as a request in flight.
+            if is_long_running(&info) || self.involves_slow_motion(&user, &info, &parts) {
+                return self
+                    .serve_without_timeout(info, user, parts, body, audit.as_mut(), &recorder)
+                    .await;
             }
-            self.with_timeout(pin!(async {
-                // Limit: read the body and take a place among the requests, or answer 429.
-                let (body, permits) =
-                    self.limit(&user, &info, &parts, body, audit.as_mut()).await?;
 
-                // Dispatch: the registry, discovery or a health check does the work.
-                let (state, recorder) = (Arc::clone(self), Arc::clone(&recorder));
+            let timed_steps = pin!(async {
+                // Limit: read the body and count the request as in flight, or fail with a 429.
+                let (body, permits) = self
+                    .read_body_and_acquire_permits(&user, &info, &parts, body, audit.as_mut())
+                    .await?;
+
+                // Dispatch: the registry, discovery or a health check produces the response.
+                let state = Arc::clone(self);
+                let recorder = Arc::clone(&recorder);
                 let work =
                     || async move { state.dispatch(info, user, parts, body, &recorder).await };
-                self.run(permits, work).await
-            }))
-            .await
+                self.run_with_permits(permits, work).await
+            });
+            self.with_timeout(timed_steps).await
         };
-        let answered = guard(Work::Request, name, pin!(steps)).await;
-        let response =
-            answered.map_or_else(panicked, |r| r.unwrap_or_else(ApiError::into_response));
 
-        // Audit: log the outcome, also of a refusal.
+        // Run the steps. A panic is caught here, so that the audit log records it too.
+        let outcome = guard(Work::Request, describe_request, pin!(steps)).await;
+        let response = match outcome {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => error.into_response(),
+            Err(panic) => response_after_panic(panic),
+        };
+
+        // Audit: record the outcome, even if the request was rejected.
         match audit {
-            Some(audit) => audit.respond(response, &recorder).await,
+            Some(audit) => audit.finish_with_response(response, &recorder).await,
             None => response,
         }
     }
 
     /// Answers a request that has no time-out.
-    async fn unlimited(
+    async fn serve_without_timeout(
         self: &Arc<Self>,
         info: RequestInfo,
         user: UserInfo,
@@ -207,7 +242,7 @@ impl State {
         if is_long_running(&info) {
             return Box::pin(self.dispatch(info, user, parts, body, recorder)).await;
         }
-        self.slowly(&info, &user, &parts, body, audit, recorder).await
+        self.serve_in_slow_motion(&info, &user, &parts, body, audit, recorder).await
     }
 
     /// The user as whom a request acts: its sender, or someone whom the sender impersonates.
@@ -218,25 +253,35 @@ impl State {
         audit: Option<&mut AuditContext>,
     ) -> Result<UserInfo, ApiError> {
         self.check_caught_up(parts, info)?;
-        // The in-process client sets its user in the extensions, which requests from a
-        // connection cannot have.
+
+        // Identify the sender. The in-process client puts its user into the request's extensions,
+        // which a network client cannot do. A network client has a certificate or a token.
         let sender = match parts.extensions.remove::<UserInfo>() {
             Some(user) => user,
             None => {
-                let peer = parts.extensions.get::<Arc<Peer>>();
-                let peer = peer.map_or(&Peer::Unknown, |peer| peer);
+                let peer: &Peer = match parts.extensions.get::<Arc<Peer>>() {
+                    Some(peer) => peer.as_ref(),
+                    None => &Peer::Unknown,
+                };
                 self.authenticator.authenticate_request(&mut parts.headers, peer).await?
             }
         };
-        let audit = audit.map(|audit| (audit, sender.clone()));
-        let user = impersonate(&self.authorizer, sender, &parts.headers).await;
-        if let Some((audit, sender)) = audit {
-            let acting = user.as_ref().unwrap_or(&sender).clone();
-            audit.received(sender, &acting, is_long_running(info));
+
+        // The sender may act as another user, as with `kubectl --as`. The audit log records the
+        // sender even if the impersonation is forbidden, so that error is returned only at the end.
+        let sender_for_audit = if audit.is_some() { Some(sender.clone()) } else { None };
+        let impersonation = impersonate(&self.authorizer, sender, &parts.headers).await;
+        if let Some(audit) = audit
+            && let Some(sender) = sender_for_audit
+        {
+            let acting_user = impersonation.as_ref().unwrap_or(&sender).clone();
+            audit.record_request_received(sender, &acting_user, is_long_running(info));
         }
-        // A node names its cluster. Another one with the same keys answers 503.
-        cluster_id::check(&parts.headers, &self.registry.store)?;
-        user
+
+        // A node sends the ID of its cluster. If this master has the same keys but belongs to
+        // another cluster, it rejects the request with a 503.
+        cluster_id::check_requested_cluster(&parts.headers, &self.registry.store)?;
+        impersonation
     }
 
     async fn authorize(
@@ -246,73 +291,90 @@ impl State {
         audit: Option<&mut AuditContext>,
     ) -> Result<(), ApiError> {
         let access = Attributes::new(user, info);
-        let mut allowed = match self.slow_motion.get() {
-            Some(_) if SlowMotion::allows(user, info) => Ok(()),
-            _ => self.authorizer.require(&access).await,
-        };
-        if allowed.is_ok() && acts_in_pod(info) {
-            // A WebSocket must begin with GET, but the permission to read a pod must
-            // not be enough to run commands in it.
-            allowed = self.authorizer.require(&Attributes { verb: "create", ..access }).await;
+
+        // In a lab, nodes and masters may use some paths of slow motion without any role.
+        let is_allowed_in_lab =
+            self.slow_motion.get().is_some() && SlowMotion::is_allowed_for_lab_machine(user, info);
+        let mut decision =
+            if is_allowed_in_lab { Ok(()) } else { self.authorizer.require(&access).await };
+
+        // A WebSocket must begin with a GET request. But the permission to read a pod must not be
+        // enough to run commands in the pod, so such a request also needs the verb `create`.
+        if decision.is_ok() && is_get_that_can_change_pod(info) {
+            let create_access = Attributes { verb: "create", ..access };
+            decision = self.authorizer.require(&create_access).await;
         }
+
         if let Some(audit) = audit {
-            audit.authorized(allowed.is_ok());
+            audit.record_authorization(decision.is_ok());
         }
-        allowed
+        decision
     }
 }
 
-/// The form in which a client wants any response.
-struct Delivery {
-    head: bool,
-    gzip: bool,
-    upgrade: bool,
+/// The properties of a request that affect how its response is sent, whatever the response is.
+struct ResponsePreferences {
+    /// Whether the method is HEAD, which means that the client wants no body.
+    is_head_request: bool,
+    /// Whether the client accepts a body that is compressed with gzip.
+    accepts_gzip: bool,
+    /// Whether the client wants to switch to another protocol, such as WebSocket.
+    wants_upgrade: bool,
 }
 
-impl Delivery {
-    fn of(request: &Request<Body>) -> Self {
+impl ResponsePreferences {
+    fn from_request(request: &Request<Body>) -> Self {
         Self {
-            head: *request.method() == Method::HEAD,
-            gzip: accepts_gzip(request.headers()),
-            upgrade: is_upgrade(request.headers()),
+            is_head_request: *request.method() == Method::HEAD,
+            accepts_gzip: accepts_gzip(request.headers()),
+            wants_upgrade: is_upgrade(request.headers()),
         }
     }
 
-    fn apply(self, mut response: Response<Body>) -> Response<Body> {
-        if self.upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            // The client may have sent bytes for the tunnel already.
+    /// Adapts the headers and the body of `response` to the client's preferences.
+    fn apply_to(self, mut response: Response<Body>) -> Response<Body> {
+        // If an upgrade was rejected, close the connection. The client may already have sent
+        // bytes of the new protocol, and these bytes must not be read as another request.
+        if self.wants_upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        let private = HeaderValue::from_static("no-cache, private");
-        response.headers_mut().entry(header::CACHE_CONTROL).or_insert(private);
-        if self.gzip {
-            response = compress::maybe(response);
+
+        // By default, HTTP caches must neither share a response nor reuse it unchecked.
+        let no_cache = HeaderValue::from_static("no-cache, private");
+        response.headers_mut().entry(header::CACHE_CONTROL).or_insert(no_cache);
+
+        if self.accepts_gzip {
+            response = compress::gzip_if_large(response);
         }
-        // The answer to HEAD keeps all headers, including the length.
-        if self.head { response.map(|_| Body::empty()) } else { response }
+
+        // The response to HEAD has no body, but it keeps all headers, including the body's length.
+        if self.is_head_request {
+            response = response.map(|_| Body::empty());
+        }
+        response
     }
 }
 
 /// Names a request in the log of its panic.
-fn describe(request: &Request<Body>) -> impl Fn() -> String + use<> {
+fn request_description_for_panic(request: &Request<Body>) -> impl Fn() -> String + use<> {
     let method = request.method().clone();
     let uri = request.uri().clone();
     move || format!("{method} {}", uri.path())
 }
 
 /// The answer after a panic, with a mark for the audit log.
-fn panicked(bug: Panicked) -> Response<Body> {
-    let mut response = ApiError::internal(bug.to_string()).into_response();
-    response.extensions_mut().insert(bug);
+fn response_after_panic(panic: Panicked) -> Response<Body> {
+    let mut response = ApiError::internal(panic.to_string()).into_response();
+    response.extensions_mut().insert(panic);
     response
 }
 
-fn is_stream(info: &RequestInfo) -> bool {
+fn is_stream_request(info: &RequestInfo) -> bool {
     matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
 
 /// Whether a request with the verb `get` can change something in a pod.
-fn acts_in_pod(info: &RequestInfo) -> bool {
+fn is_get_that_can_change_pod(info: &RequestInfo) -> bool {
     info.verb == "get"
         && info.resource == "pods"
         && matches!(info.subresource.as_str(), "exec" | "attach" | "portforward")
@@ -320,5 +382,5 @@ fn acts_in_pod(info: &RequestInfo) -> bool {
 
 /// Whether a request is a watch or a stream, which the client ends.
 fn is_long_running(info: &RequestInfo) -> bool {
-    info.verb == "watch" || is_stream(info)
+    info.verb == "watch" || is_stream_request(info)
 }

@@ -11,8 +11,7 @@ use http::{Method, Response, StatusCode, Uri, header};
 use serde_json::{Value, json};
 use skiff_observability::slow::{Mode, PATH};
 
-use super::{ApiService, State};
-use crate::additions::slow_motion::SlowMotion;
+use super::{ApiService, ServerState};
 use crate::admission::Recorder;
 use crate::authz::Attributes;
 use crate::error::ApiError;
@@ -23,15 +22,20 @@ use crate::request::info::RequestInfo;
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 
-impl State {
+impl ServerState {
     /// Whether [`State::slowly`] answers a request.
-    pub(super) fn is_slow(&self, user: &UserInfo, info: &RequestInfo, parts: &Parts) -> bool {
-        info.path.starts_with(PATH) || self.holder(user, info, parts).is_some()
+    pub(super) fn involves_slow_motion(
+        &self,
+        user: &UserInfo,
+        info: &RequestInfo,
+        parts: &Parts,
+    ) -> bool {
+        info.path.starts_with(PATH) || self.paused_sender(user, info, parts).is_some()
     }
 
     /// Answers an authorized request that may wait for hours. Meanwhile it has no time-out, and
     /// no place among the requests in flight. Boxed, so that other requests' futures stay small.
-    pub(super) fn slowly<'a>(
+    pub(super) fn serve_in_slow_motion<'a>(
         self: &'a Arc<Self>,
         info: &'a RequestInfo,
         user: &'a UserInfo,
@@ -41,63 +45,81 @@ impl State {
         recorder: &'a Arc<Recorder>,
     ) -> BoxFuture<'a, Result<Response<Body>, ApiError>> {
         Box::pin(async move {
-            let (body, _) = self.with_timeout(self.limit(user, info, parts, body, audit)).await?;
+            // The usual limits apply while the body is read. The permits are then dropped at once.
+            let (body, _) = self
+                .with_timeout(self.read_body_and_acquire_permits(user, info, parts, body, audit))
+                .await?;
+
             if info.is_resource_request {
-                self.hold(info, user, parts, &read_body(body).await?, recorder).await
+                let body = read_body(body).await?;
+                self.serve_paused_write(info, user, parts, &body, recorder).await
             } else {
-                self.steer(info, user, body).await
+                self.serve_slow_motion_path(info, user, body).await
             }
         })
     }
 
-    fn holder(
+    fn paused_sender(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
         parts: &Parts,
-    ) -> Option<(&SlowMotion, &'static str)> {
-        let slow = self.slow_motion.get()?;
-        Some((slow, slow.holds(user, info, parts)?))
+    ) -> Option<&'static str> {
+        let slow_motion = self.slow_motion.get()?;
+        slow_motion.paused_sender(user, info, parts)
     }
 
     /// Answers the paths of slow motion.
-    async fn steer(
+    async fn serve_slow_motion_path(
         self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let operation = info.path.trim_start_matches(PATH).trim_start_matches('/');
-        let answer = match (self.slow_motion.get(), info.verb, operation) {
+        let result = match (self.slow_motion.get(), info.verb, operation) {
+            // Outside a lab, clients can only find out that slow motion is off.
             (None, "get", "") => json!(Mode::default()),
             (None, ..) => return Err(ApiError::no_such_resource()),
-            (Some(slow), "get", "") => {
+
+            // Report which components are paused, and whether this user may step them.
+            (Some(slow_motion), "get", "") => {
                 let step = RequestInfo::parse(&Method::POST, &Uri::from_static("/skiff/slow/step"));
-                let allowed = self.authorizer.require(&Attributes::new(user, &step)).await;
-                // A `Mode`, and a mark by which the dashboard names the cluster.
-                json!({"paused": slow.paused(), "steerable": allowed.is_ok(), "lab": true})
+                let may_step = self.authorizer.require(&Attributes::new(user, &step)).await.is_ok();
+                // The response is a `Mode` with the additional field `lab`. The dashboard uses
+                // this field to label the cluster as a lab.
+                json!({"paused": slow_motion.paused_parts(), "steerable": may_step, "lab": true})
             }
-            (Some(slow), "post", "pause" | "resume") => {
+
+            // Pause or resume the components that the body lists.
+            (Some(slow_motion), "post", "pause" | "resume") => {
                 let body = read_body(body).await?;
-                let parts: Vec<&str> = serde_json::from_slice(&body).map_err(unreadable)?;
-                let client = ApiService(Arc::clone(self)).unreviewed_client(UserInfo::loopback());
-                slow.set_paused(&client, &parts, operation == "pause").await?;
-                json!(Mode { paused: slow.paused(), steerable: true })
+                let components: Vec<&str> =
+                    serde_json::from_slice(&body).map_err(to_bad_request)?;
+                let service = ApiService(Arc::clone(self));
+                let client = service.client_bypassing_webhooks(UserInfo::loopback());
+                slow_motion.set_paused(&client, &components, operation == "pause").await?;
+                json!(Mode { paused: slow_motion.paused_parts(), steerable: true })
             }
-            (Some(slow), "post", _) => {
+
+            // Perform any other operation, such as `step`. Masters forward operations to the
+            // leader, and an operation must not be forwarded a second time.
+            (Some(slow_motion), "post", _) => {
                 if user.name == PEER_USER {
-                    slow.require_lead()?;
+                    slow_motion.require_leadership()?;
                 }
-                let input = serde_json::from_slice::<Value>(&read_body(body).await?);
-                slow.operate(user, operation, input.map_err(unreadable)?).await?
+                let body = read_body(body).await?;
+                let input: Value = serde_json::from_slice(&body).map_err(to_bad_request)?;
+                slow_motion.handle_operation(user, operation, input).await?
             }
+
             _ => return Err(ApiError::method_not_allowed()),
         };
-        Ok(json_response(StatusCode::OK, answer.to_string().into()))
+        Ok(json_response(StatusCode::OK, result.to_string().into()))
     }
 
     /// Answers the write of a paused part in its turn.
-    async fn hold(
+    async fn serve_paused_write(
         self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
@@ -105,34 +127,40 @@ impl State {
         body: &Bytes,
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
-        let send = |is_dry_run| async move {
+        // Slow motion uses this closure to preview the write as a dry run, and later to perform
+        // the write. The warnings of a dry run are discarded.
+        let send = |is_dry_run: bool| async move {
             let work = async {
-                let (parts, recorder) = match is_dry_run {
-                    true => (dry_run(parts.clone())?, Arc::default()),
-                    false => (parts.clone(), Arc::clone(recorder)),
-                };
-                self.dispatch(info.clone(), user.clone(), parts, body.clone().into(), &recorder)
-                    .await
+                let parts =
+                    if is_dry_run { into_dry_run_request(parts.clone())? } else { parts.clone() };
+                let recorder = if is_dry_run { Arc::default() } else { Arc::clone(recorder) };
+                let body = Body::from(body.clone());
+                self.dispatch(info.clone(), user.clone(), parts, body, &recorder).await
             };
             self.with_timeout(work).await.unwrap_or_else(ApiError::into_response)
         };
         let send = |is_dry_run| send(is_dry_run).boxed();
-        match self.holder(user, info, parts) {
-            Some((slow, part)) => slow.hold(part, user, info, body, send).await,
-            None => Ok(send(false).await),
+
+        if let Some(slow_motion) = self.slow_motion.get()
+            && let Some(component) = self.paused_sender(user, info, parts)
+        {
+            return slow_motion.delay_write(component, user, info, body, send).await;
         }
+
+        // The component was resumed in the meantime, so perform the write at once.
+        Ok(send(false).await)
     }
 }
 
 /// The same request as a dry run that answers with the whole object.
-fn dry_run(mut parts: Parts) -> Result<Parts, ApiError> {
+fn into_dry_run_request(mut parts: Parts) -> Result<Parts, ApiError> {
     let path = parts.uri.path();
     let query = parts.uri.query().unwrap_or_default();
-    parts.uri = format!("{path}?dryRun=All&{query}").parse().map_err(unreadable)?;
+    parts.uri = format!("{path}?dryRun=All&{query}").parse().map_err(to_bad_request)?;
     parts.headers.remove(header::ACCEPT);
     Ok(parts)
 }
 
-fn unreadable(error: impl ToString) -> ApiError {
+fn to_bad_request(error: impl ToString) -> ApiError {
     ApiError::bad_request(error.to_string())
 }

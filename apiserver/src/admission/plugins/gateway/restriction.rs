@@ -29,9 +29,9 @@ impl Plugin for GatewayRestriction {
             return Ok(());
         }
         let info = request.info;
-        let old = request.metadata(request.old_or_null())?;
-        let new = request.metadata(object)?;
-        let is_marked = |key| {
+        let old = request.decode_metadata(request.old_or_null())?;
+        let new = request.decode_metadata(object)?;
+        let has_gateway_label = |key| {
             label(&new, key) == Some(NAME)
                 && (request.old.is_none() || label(&old, key) == Some(NAME))
         };
@@ -45,21 +45,28 @@ impl Plugin for GatewayRestriction {
                 "write a status without changing metadata",
             ),
             ("", "services", _) => (
-                is_marked(MANAGED_BY) && (deletes || fits_frontend(request, object)?),
+                has_gateway_label(MANAGED_BY)
+                    && (deletes || matches_desired_settings(request, object)?),
                 "write its own Services, as their Gateway or IngressClass describes them",
             ),
             ("discovery.k8s.io", "endpointslices", _) => (
-                is_marked(SLICE_MANAGED_BY) && (deletes || has_own_service(request, &new)?),
+                has_gateway_label(SLICE_MANAGED_BY)
+                    && (deletes || belongs_to_gateway_service(request, &new)?),
                 "write its own EndpointSlices of its own Services",
             ),
             (_, _, "scale") => (
-                request.spec::<ScaleSpec>(object)?.replicas <= Some(1) && scales_to_zero(request),
+                request.decode_spec::<ScaleSpec>(object)?.replicas <= Some(1)
+                    && is_scale_to_zero_target(request),
                 "scale a Deployment that a TrafficPolicy names in scaleToZero, to 0 or 1",
             ),
             _ => return Ok(()),
         };
-        let name = request.user.name.rsplit(':').next().unwrap_or_default();
-        if is_allowed { Ok(()) } else { Err(request.forbidden(format!("{name} can only {rule}"))) }
+        let account_name = request.user.name.rsplit(':').next().unwrap_or_default();
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(request.forbidden(format!("{account_name} can only {rule}")))
+        }
     }
 }
 
@@ -95,23 +102,28 @@ struct ScaleToZero {
 }
 
 /// The settings that a Gateway or IngressClass asks of its Service.
-struct Frontend {
+struct DesiredServiceSettings {
     service_type: String,
     addresses: Vec<String>,
 }
 
 /// Whether a Service gets no other addresses and targets than its frontend asks for. Values
 /// that users have set may stay.
-fn fits_frontend(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiError> {
+fn matches_desired_settings(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiError> {
     let Service { metadata, spec, .. } = request.decode(service)?;
-    let Some(frontend) = frontend(request, &metadata)? else { return Ok(false) };
+    let Some(desired) = desired_service_settings(request, &metadata)? else { return Ok(false) };
     let old = request.decode::<Service>(request.old_or_null())?.spec.unwrap_or_default();
     let new = spec.unwrap_or_default();
-    let ip = |text: &String| text.parse::<IpAddr>().ok();
-    let allowed: Vec<_> =
-        frontend.addresses.iter().chain(old.external_ips.iter().flatten()).filter_map(ip).collect();
-    let is_allowed = |text: &String| ip(text).is_some_and(|it| allowed.contains(&it));
-    Ok(new.type_ == Some(frontend.service_type)
+    let parse_ip = |text: &String| text.parse::<IpAddr>().ok();
+    let allowed: Vec<_> = desired
+        .addresses
+        .iter()
+        .chain(old.external_ips.iter().flatten())
+        .filter_map(parse_ip)
+        .collect();
+    let is_allowed =
+        |text: &String| parse_ip(text).is_some_and(|address| allowed.contains(&address));
+    Ok(new.type_ == Some(desired.service_type)
         && new.external_ips.iter().flatten().all(is_allowed)
         && new.selector == old.selector
         && new.external_name == old.external_name
@@ -119,7 +131,10 @@ fn fits_frontend(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiE
 }
 
 /// Finds the Gateway or IngressClass whose Service has this name.
-fn frontend(request: &Attributes<'_>, service: &ObjectMeta) -> Result<Option<Frontend>, ApiError> {
+fn desired_service_settings(
+    request: &Attributes<'_>,
+    service: &ObjectMeta,
+) -> Result<Option<DesiredServiceSettings>, ApiError> {
     let objects = request.objects;
     let namespace = &request.info.namespace;
     let name = &request.info.name;
@@ -127,33 +142,47 @@ fn frontend(request: &Attributes<'_>, service: &ObjectMeta) -> Result<Option<Fro
         // Ingresses are served without the class, too.
         let class = objects.get("networking.k8s.io", "ingressclasses", "", CLASS);
         let service_type = service_type(&class.unwrap_or_default()).to_owned();
-        return Ok(Some(Frontend { service_type, addresses: Vec::new() }));
+        return Ok(Some(DesiredServiceSettings { service_type, addresses: Vec::new() }));
     }
-    let owner =
-        service.owner_references.iter().flatten().find(|it| service_name(&it.name) == *name);
-    let Some(gateway) = owner.and_then(|it| objects.get(GROUP, "gateways", namespace, &it.name))
-    else {
+    let mut owners = service.owner_references.iter().flatten();
+    let Some(owner) = owners.find(|owner| service_name(&owner.name) == *name) else {
         return Ok(None);
     };
-    let spec: GatewaySpec = request.spec(&gateway)?;
-    let class =
-        spec.gateway_class_name.and_then(|it| objects.get(GROUP, "gatewayclasses", "", &it));
-    let class: GatewayClassSpec = request.spec(&class.unwrap_or_default())?;
-    Ok((class.controller_name.as_deref() == Some(CONTROLLER)).then(|| Frontend {
+    let Some(gateway) = objects.get(GROUP, "gateways", namespace, &owner.name) else {
+        return Ok(None);
+    };
+    let spec: GatewaySpec = request.decode_spec(&gateway)?;
+    let class = spec
+        .gateway_class_name
+        .and_then(|class_name| objects.get(GROUP, "gatewayclasses", "", &class_name));
+    let class: GatewayClassSpec = request.decode_spec(&class.unwrap_or_default())?;
+    if class.controller_name.as_deref() != Some(CONTROLLER) {
+        return Ok(None);
+    }
+    Ok(Some(DesiredServiceSettings {
         service_type: service_type(&gateway).to_owned(),
-        addresses: spec.addresses.into_iter().flatten().filter_map(|it| it.value).collect(),
+        addresses: spec
+            .addresses
+            .into_iter()
+            .flatten()
+            .filter_map(|address| address.value)
+            .collect(),
     }))
 }
 
-fn has_own_service(request: &Attributes<'_>, slice: &ObjectMeta) -> Result<bool, ApiError> {
+fn belongs_to_gateway_service(
+    request: &Attributes<'_>,
+    slice: &ObjectMeta,
+) -> Result<bool, ApiError> {
     let name = label(slice, "kubernetes.io/service-name").unwrap_or_default();
     let service = request.objects.get("", "services", &request.info.namespace, name);
-    let service = request.metadata(&service.unwrap_or_default())?;
+    let service = request.decode_metadata(&service.unwrap_or_default())?;
     Ok(request.info.name.starts_with(name) && label(&service, MANAGED_BY) == Some(NAME))
 }
 
-fn scales_to_zero(request: &Attributes<'_>) -> bool {
+fn is_scale_to_zero_target(request: &Attributes<'_>) -> bool {
     let policies = request.objects.list(POLICY_GROUP, "trafficpolicies", &request.info.namespace);
-    let specs = policies.iter().filter_map(|it| request.spec::<TrafficPolicySpec>(it).ok());
+    let specs =
+        policies.iter().filter_map(|policy| request.decode_spec::<TrafficPolicySpec>(policy).ok());
     specs.filter_map(|spec| spec.scale_to_zero?.deployment).any(|name| name == request.info.name)
 }

@@ -13,15 +13,18 @@ pub(crate) struct RouteWarnings;
 
 impl Plugin for RouteWarnings {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if request.is_write() && request.is(POLICY_GROUP, "trafficpolicies") {
-            let targets = items(&object["spec"]["targetRefs"]).iter();
-            targets.filter_map(|it| missing(request, it)).for_each(|it| request.recorder.warn(it));
+        if request.is_write() && request.is_for(POLICY_GROUP, "trafficpolicies") {
+            for target in items(&object["spec"]["targetRefs"]) {
+                if let Some(warning) = missing_target_warning(request, target) {
+                    request.recorder.warn(warning);
+                }
+            }
         }
         Ok(())
     }
 }
 
-fn missing(request: &Attributes<'_>, target: &Value) -> Option<String> {
+fn missing_target_warning(request: &Attributes<'_>, target: &Value) -> Option<String> {
     let namespace = request.namespace();
     let kind = text(&target["kind"]);
     let name = text(&target["name"]);
@@ -38,9 +41,11 @@ fn missing(request: &Attributes<'_>, target: &Value) -> Option<String> {
     if request.objects.entry(group, &resource, namespace, name).is_some() {
         return None;
     }
-    let may_list = request.may("list", group, &resource, namespace, "");
-    let others = may_list.then(|| request.objects.list(group, &resource, namespace));
-    let advice = nearest(name, others.iter().flatten().map(meta::name))
-        .map_or("create it, or correct targetRefs".into(), |it| format!("did you mean {it}?"));
+    let may_list = request.user_has_permission("list", group, &resource, namespace, "");
+    let existing = may_list.then(|| request.objects.list(group, &resource, namespace));
+    let advice = match nearest(name, existing.iter().flatten().map(meta::name)) {
+        Some(similar_name) => format!("did you mean {similar_name}?"),
+        None => String::from("create it, or correct targetRefs"),
+    };
     Some(format!("{kind} {name} does not exist, so the policy protects nothing there; {advice}"))
 }

@@ -11,7 +11,7 @@ use skiff_api::field::{list, text};
 use skiff_api::openapi::is_v2_protobuf;
 use skiff_api::untyped::Place as _;
 
-use crate::extensions::aggregation::Remote;
+use crate::extensions::aggregation::AggregatedApi;
 
 /// An OpenAPI v2 document, or the index of v3.
 #[derive(Deserialize)]
@@ -41,20 +41,20 @@ struct Resource {
 }
 
 /// Adds groups and versions to the `APIGroupList`.
-pub(super) fn add_groups(list: &mut Value, remotes: &[Remote]) {
+pub(super) fn add_groups(list: &mut Value, remotes: &[AggregatedApi]) {
     let Some(groups) = list.get_mut("groups").and_then(Value::as_array_mut) else { return };
     for remote in remotes {
-        let place = groups.iter().position(|group| group["name"] == remote.group);
-        let place = place.unwrap_or_else(|| {
+        let index = groups.iter().position(|group| group["name"] == remote.group);
+        let index = index.unwrap_or_else(|| {
             groups.push(json!({"name": remote.group, "versions": [], "preferredVersion": null}));
             groups.len() - 1
         });
-        add_versions(&mut groups[place], &[remote]);
+        add_versions(&mut groups[index], &[remote]);
     }
 }
 
 /// Adds versions to an `APIGroup`.
-pub(super) fn add_versions(group: &mut Value, remotes: &[&Remote]) {
+pub(super) fn add_versions(group: &mut Value, remotes: &[&AggregatedApi]) {
     for remote in remotes {
         let version = json!({"groupVersion": remote.group_version(), "version": remote.version});
         if group["preferredVersion"].is_null() {
@@ -68,36 +68,40 @@ pub(super) fn add_versions(group: &mut Value, remotes: &[&Remote]) {
 
 /// Adds definitions and paths of another server. Definitions of the same name, mostly those
 /// of Kubernetes' own types, stay as they are.
-pub(super) fn merge_v2(own: &mut Value, answer: &[u8]) {
-    let Ok(OpenApi { definitions, paths }) = serde_json::from_slice(answer) else { return };
-    for (part, other) in [("definitions", definitions), ("paths", paths)] {
-        let Some(Value::Object(own)) = own.get_mut(part) else { continue };
-        for (name, value) in other.into_iter().flatten() {
-            own.entry(name).or_insert(value.into());
+pub(super) fn merge_openapi_v2(local_document: &mut Value, response: &[u8]) {
+    let Ok(OpenApi { definitions, paths }) = serde_json::from_slice(response) else { return };
+    for (section, remote_entries) in [("definitions", definitions), ("paths", paths)] {
+        let Some(Value::Object(local_entries)) = local_document.get_mut(section) else { continue };
+        for (name, value) in remote_entries.into_iter().flatten() {
+            local_entries.entry(name).or_insert(value.into());
         }
     }
 }
 
 /// Messages that follow each other are read as one.
-pub(super) fn merge_v2_protobuf(own: &mut Vec<u8>, answer: &[u8]) {
-    if is_v2_protobuf(answer) {
-        own.extend_from_slice(answer);
+pub(super) fn merge_openapi_v2_protobuf(local_document: &mut Vec<u8>, response: &[u8]) {
+    if is_v2_protobuf(response) {
+        local_document.extend_from_slice(response);
     }
 }
 
 /// Adds the address of a group version's document to the index of OpenAPI v3.
-pub(super) fn merge_v3(own: &mut Value, remote: &Remote, answer: &[u8]) {
+pub(super) fn merge_openapi_v3_index(
+    local_index: &mut Value,
+    remote: &AggregatedApi,
+    response: &[u8],
+) {
     const URL: &str = "serverRelativeURL";
-    let Ok(OpenApi { paths: Some(paths), .. }) = serde_json::from_slice(answer) else { return };
+    let Ok(OpenApi { paths: Some(paths), .. }) = serde_json::from_slice(response) else { return };
     let path = format!("apis/{}", remote.group_version());
     if let Some(url) = paths.get(&path).and_then(|entry| entry.get(URL)?.as_str()) {
-        own.put(&["paths", &path, URL], url);
+        local_index.put(&["paths", &path, URL], url);
     }
 }
 
 /// A version in the aggregated format, from its `APIResourceList`.
-pub(super) fn version_of(remote: &Remote, answer: &[u8]) -> Value {
-    let Ok(ResourceList { resources: all }) = serde_json::from_slice(answer) else {
+pub(super) fn discovery_version_entry(remote: &AggregatedApi, response: &[u8]) -> Value {
+    let Ok(ResourceList { resources: api_resources }) = serde_json::from_slice(response) else {
         return json!({"version": remote.version, "freshness": "Stale", "resources": []});
     };
     let describe = |resource: &Resource, role: &str, name: &str| {
@@ -110,13 +114,13 @@ pub(super) fn version_of(remote: &Remote, answer: &[u8]) -> Value {
         }})
     };
     let mut subresources: HashMap<&str, Vec<Value>> = HashMap::new();
-    for resource in &all {
+    for resource in &api_resources {
         if let Some((parent, name)) = text(&resource.name).split_once('/') {
             subresources.entry(parent).or_default().push(describe(resource, "subresource", name));
         }
     }
     let mut resources = Vec::new();
-    for resource in all.iter().filter(|resource| !text(&resource.name).contains('/')) {
+    for resource in api_resources.iter().filter(|resource| !text(&resource.name).contains('/')) {
         let name = text(&resource.name);
         let mut entry = describe(resource, "resource", name);
         let scope = if resource.namespaced == Some(true) { "Namespaced" } else { "Cluster" };
@@ -139,18 +143,21 @@ pub(super) fn version_of(remote: &Remote, answer: &[u8]) -> Value {
 mod tests {
     use super::*;
 
-    fn remote(group: &str, version: &str) -> Remote {
+    fn aggregated_api(group: &str, version: &str) -> AggregatedApi {
         let service = json!({"spec": {
             "group": group, "version": version, "service": {"namespace": "n", "name": "s"},
         }});
-        Remote::parse(&service).unwrap()
+        AggregatedApi::from_api_service(&service).unwrap()
     }
 
     #[test]
     fn groups_are_added_in_both_formats() {
         let mut list =
             json!({"groups": [{"name": "a.example", "versions": [1], "preferredVersion": 1}]});
-        add_groups(&mut list, &[remote("a.example", "v2"), remote("b.example", "v1")]);
+        add_groups(
+            &mut list,
+            &[aggregated_api("a.example", "v2"), aggregated_api("b.example", "v1")],
+        );
         assert_eq!(list["groups"][0]["versions"].as_array().unwrap().len(), 2);
         assert_eq!(list["groups"][0]["preferredVersion"], 1);
         assert_eq!(list["groups"][1]["preferredVersion"]["groupVersion"], "b.example/v1");
@@ -160,7 +167,10 @@ mod tests {
             {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder",
              "verbs": ["get", "list"], "shortNames": ["fl"]},
         ]});
-        let version = version_of(&remote("b.example", "v1"), resources.to_string().as_bytes());
+        let version = discovery_version_entry(
+            &aggregated_api("b.example", "v1"),
+            resources.to_string().as_bytes(),
+        );
         let kind = json!({"group": "b.example", "version": "v1", "kind": "Flunder"});
         let expected = json!({"version": "v1", "freshness": "Current", "resources": [{
             "resource": "flunders", "singularResource": "flunder", "scope": "Namespaced",
@@ -168,7 +178,10 @@ mod tests {
             "subresources": [{"subresource": "status", "responseKind": kind, "verbs": ["get"]}],
         }]});
         assert_eq!(version, expected);
-        assert_eq!(version_of(&remote("b.example", "v1"), b"")["freshness"], "Stale");
+        assert_eq!(
+            discovery_version_entry(&aggregated_api("b.example", "v1"), b"")["freshness"],
+            "Stale"
+        );
     }
 
     #[test]
@@ -181,16 +194,20 @@ mod tests {
             r#"{"definitions": {"a": 1}, "resources": [{"name": "a", "verbs": "get"}]}"#,
             r#"{"paths": {"apis/b.example/v1": "x"}, "resources": [7]}"#,
         ];
-        let remote = remote("b.example", "v1");
-        let own = json!({"definitions": {}, "paths": {}});
+        let remote = aggregated_api("b.example", "v1");
+        let local_document = json!({"definitions": {}, "paths": {}});
         for answer in answers {
-            let mut merged = own.clone();
+            let mut merged = local_document.clone();
             let mut protobuf = Vec::new();
-            merge_v2(&mut merged, answer.as_bytes());
-            merge_v3(&mut merged, &remote, answer.as_bytes());
-            merge_v2_protobuf(&mut protobuf, answer.as_bytes());
-            assert_eq!((&merged, protobuf.len()), (&own, 0), "{answer}");
-            assert_eq!(version_of(&remote, answer.as_bytes())["freshness"], "Stale", "{answer}");
+            merge_openapi_v2(&mut merged, answer.as_bytes());
+            merge_openapi_v3_index(&mut merged, &remote, answer.as_bytes());
+            merge_openapi_v2_protobuf(&mut protobuf, answer.as_bytes());
+            assert_eq!((&merged, protobuf.len()), (&local_document, 0), "{answer}");
+            assert_eq!(
+                discovery_version_entry(&remote, answer.as_bytes())["freshness"],
+                "Stale",
+                "{answer}"
+            );
         }
         assert!(is_v2_protobuf(b"\n\x032.0"));
     }
