@@ -1,7 +1,7 @@
-//! Runs only an API server, without controllers and nodes, to explore the API with
+//! Runs an API server alone, without controllers or nodes, so that you can explore the API with
 //! `kubectl --kubeconfig DIR/admin.kubeconfig`.
 //!
-//! `cargo run -p skiff-apiserver --example serve -- DIR [PORT]`
+//! Start the server with `cargo run -p skiff-apiserver --example serve -- DIR [PORT]`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

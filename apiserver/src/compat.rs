@@ -1,6 +1,8 @@
-//! Names that released versions exported. Skiff's own code does not use them.
+//! Keeps the public names that released versions of this crate exported. Skiff's own code does not
+//! use these names.
 //!
-//! Each module is exported again by the module of its name.
+//! Each module here is re-exported by the module with the same name. For example, `crate::authn`
+//! re-exports the contents of `compat::authn`.
 
 pub(crate) mod authn {
     pub use crate::request::user::{ANONYMOUS, AUTHENTICATED, UNAUTHENTICATED};

@@ -11,64 +11,73 @@ use skiff_ip::Cidrs;
 /// Configuration of one API server.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Directory of certificates, keys and the admin kubeconfig.
+    /// The directory that contains the certificates, the keys and the admin kubeconfig.
     pub data_dir: PathBuf,
-    /// Address the server listens on; port 0 takes a free one.
+    /// The address on which the server listens. With port 0, the operating system chooses a free
+    /// port.
     pub bind: SocketAddr,
-    /// Address under which pods and nodes reach this server.
+    /// The address at which pods and nodes reach this server.
     pub advertise: IpAddr,
     /// Additional host names and addresses in the server's certificate.
     pub names: Vec<String>,
-    /// Pod addresses. Default 10.244.0.0/16.
+    /// The address ranges for pods. The default is 10.244.0.0/16.
     pub cluster_cidr: Cidrs,
-    /// Service addresses. Default 10.96.0.0/12; the first address is the API
-    /// server's, the tenth the cluster DNS's, both in the primary family.
+    /// The address ranges for Services. The default is 10.96.0.0/12. In the range of the primary IP
+    /// family, the API server has the first address, and the cluster DNS has the tenth.
     pub service_cidr: Cidrs,
     /// DNS domain of the cluster. Default `cluster.local`.
     pub cluster_domain: String,
     /// Range of node ports for Services. Default 30000–32767.
     pub node_port_range: RangeInclusive<u16>,
-    /// Whether Services are refused new `externalIPs`. Default false.
+    /// Whether the server rejects new `externalIPs` in Services. The default is false.
     pub deny_service_external_ips: bool,
-    /// Read requests in flight, without watches and streams; more get a 429. One
-    /// user can have half of them. Nodes and the control plane have a second limit
-    /// of the same size. Default 400, as upstream.
+    /// The maximum number of read requests that are served at the same time. Further requests get a
+    /// 429 response. Watches and streams do not count. The default is 400, as in Kubernetes.
+    ///
+    /// One user can use up to half of the limit. Nodes and the control plane have a separate limit
+    /// of the same size.
     pub max_reading: usize,
-    /// Write requests in flight, counted from the end of their bodies, with the
-    /// same rules. Default 200, as upstream.
+    /// The maximum number of write requests that are served at the same time. A request counts only
+    /// after its body has arrived. Otherwise, the rules of `max_reading` apply. The default is 200,
+    /// as in Kubernetes.
     pub max_writing: usize,
-    /// Time-out of requests, answered with 504. Watches and streams have none.
-    /// Default 60 s.
+    /// The time after which an unfinished request gets a 504 response. Watches and streams have no
+    /// timeout. The default is 60 s.
     pub request_timeout: Duration,
-    /// Time-out for the headers of an HTTP/1 request, and for idle connections.
-    /// Default 120 s: clients keep idle connections for 90 s, and can lose a request
-    /// if the server closes first.
+    /// The timeout for receiving the headers of an HTTP/1 request, and for idle connections.
+    ///
+    /// The default is 120 s, because clients keep idle connections open for 90 s. A client can lose
+    /// a request if the server closes the connection first.
     pub header_timeout: Duration,
-    /// Time after which a client that reads nothing of its response is
-    /// disconnected. Tunnels have no such limit. Default 60 s.
+    /// The server disconnects a client that reads nothing of its response for this long. The limit
+    /// does not apply to tunnels. The default is 60 s.
     pub write_timeout: Duration,
-    /// The audit policy (`audit.k8s.io/v1`). Default none: no audit log.
+    /// The file with the audit policy (`audit.k8s.io/v1`). The default is `None`, which disables
+    /// the audit log.
     pub audit_policy_file: Option<PathBuf>,
-    /// The audit log; `-` is the standard output. Required with a policy, and only
-    /// then.
+    /// The path of the audit log, or `-` for the standard output. This path and `audit_policy_file`
+    /// must be set together.
     pub audit_log_path: Option<PathBuf>,
-    /// Returns further cluster-scoped objects that the cluster starts with, as batches of
-    /// JSON texts. A definition comes a batch before its objects. Default none.
+    /// A function that returns additional cluster-scoped objects that the cluster starts with, as
+    /// batches of JSON texts. A CRD must be in an earlier batch than its custom resources. By
+    /// default, there are no such objects.
     pub bundled: fn() -> Vec<Vec<String>>,
-    /// Base URL of an OpenTelemetry collector for traces. Default none.
+    /// The base URL of an OpenTelemetry collector that receives traces. The default is `None`.
     pub otlp_endpoint: Option<http::Uri>,
 }
 
-/// Limits on what users can make a master hold.
+/// Limits on the storage and the number of watches that users can consume on a master.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Quota for the store's live keys and values. Default none: 2 GiB, or more for a store
-    /// that is large already.
+    /// The quota for the total size of the store's current keys and values. The default is `None`,
+    /// which means 2 GiB, or more if the store is already large.
     pub store_bytes: Option<u64>,
-    /// Open watches of one user; more get a 429. Default 10,000.
+    /// The maximum number of open watches for each user. Further watches get a 429 response. The
+    /// default is 10,000.
     pub watches_per_user: usize,
-    /// The machine's memory, from which a new cluster gets a lower default quota. Default none.
+    /// The size of the machine's memory. If the machine has little memory, a new cluster gets a
+    /// lower default quota for its store. The default is `None`.
     pub memory_bytes: Option<u64>,
 }
 
@@ -78,33 +87,35 @@ impl Default for Limits {
     }
 }
 
-/// The purpose of an API server.
+/// Whether an API server is part of a cluster, or runs alone for tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerMode {
-    /// It is part of a cluster.
+    /// The API server is part of a cluster.
     Cluster,
-    /// It runs alone for a test suite, as kube-apiserver does in envtest: pods need no
-    /// ServiceAccount, nothing signs certificates, and Skiff's own objects are left out.
+    /// The API server runs alone for a test suite, as kube-apiserver does in envtest. Pods need no
+    /// ServiceAccount, certificate signing requests are not signed, and Skiff's own objects are not
+    /// created.
     Standalone,
 }
 
 /// An invalid configuration.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// A CIDR holds too few addresses, or the two overlap or differ in their families.
+    /// A CIDR contains too few addresses, or the service CIDR and the cluster CIDR overlap or have
+    /// different IP families.
     #[error("{0}")]
     Cidr(String),
-    /// The node-port range is empty or starts in the privileged ports.
+    /// The range of node ports is empty, or starts at a privileged port (below 1024).
     #[error("node ports {0}-{1} are not a usable range")]
     NodePorts(u16, u16),
-    /// Only one of the two settings of the audit log.
+    /// Only one of `audit_policy_file` and `audit_log_path` is set.
     #[error("an audit log takes both a policy file and a log path")]
     Audit,
 }
 
 impl Config {
-    /// A configuration with every default, for a data directory and the two
-    /// addresses.
+    /// Creates a configuration with the given data directory and addresses. All other settings have
+    /// their default values.
     pub fn new(data_dir: impl Into<PathBuf>, bind: SocketAddr, advertise: IpAddr) -> Self {
         Self {
             data_dir: data_dir.into(),
@@ -128,7 +139,8 @@ impl Config {
         }
     }
 
-    /// Checks ranges, and settings that depend on each other.
+    /// Checks the address ranges, the range of node ports, and the settings that depend on each
+    /// other.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let service = self.service_cidr;
         let cluster = self.cluster_cidr;
@@ -149,18 +161,19 @@ impl Config {
         Ok(())
     }
 
-    /// The address of service default/kubernetes.
+    /// Returns the cluster IP of the Service `default/kubernetes`.
     pub fn api_service_ip(&self) -> IpAddr {
         nth_address(&self.service_cidr.primary(), 1)
     }
 
-    /// The address of service kube-system/kube-dns.
+    /// Returns the cluster IP of the Service `kube-system/kube-dns`.
     pub fn dns_service_ip(&self) -> IpAddr {
         nth_address(&self.service_cidr.primary(), 10)
     }
 }
 
-/// Checks the ranges of one family.
+/// Checks that the service CIDR and the cluster CIDR of one IP family are large enough and do not
+/// overlap.
 fn validate_cidr_pair((service, cluster): (IpNet, IpNet)) -> Result<(), ConfigError> {
     if service.max_prefix_len() - service.prefix_len() < 4 {
         return Err(ConfigError::Cidr(format!(
@@ -180,7 +193,8 @@ fn validate_cidr_pair((service, cluster): (IpNet, IpNet)) -> Result<(), ConfigEr
     Ok(())
 }
 
-/// The `n`th address after a network's own.
+/// Returns the network address of `net` plus `n`. For 10.96.0.0/12 and `n` = 10, the result is
+/// 10.96.0.10.
 pub(crate) fn nth_address(net: &IpNet, n: u32) -> IpAddr {
     match net.network() {
         IpAddr::V4(address) => IpAddr::V4(Ipv4Addr::from(u32::from(address).wrapping_add(n))),

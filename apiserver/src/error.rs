@@ -1,9 +1,9 @@
 //! API errors: handlers return an [`ApiError`], which becomes a Kubernetes
 //! `Status` with an HTTP code.
 //!
-//! Messages are exactly upstream's, because clients and scripts match on them.
-//! Details that a client must not see (paths, store internals) are logged where an
-//! `internal` error is created, and are not part of its message.
+//! The messages are exactly the same as in Kubernetes, because clients and scripts search for them.
+//! Clients must not see details such as file paths or the store's internals. So the code that
+//! creates an `internal` error logs these details, and leaves them out of the message.
 
 use std::borrow::Cow;
 
@@ -16,41 +16,46 @@ use skiff_api::messages::{IS_INVALID, NOT_FOUND};
 use skiff_api::untyped::Place as _;
 use skiff_store::StoreError;
 
-/// A request that was refused or failed.
+/// The error of an API request that was rejected or has failed. The client receives the error as a
+/// Kubernetes `Status`.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
-    /// HTTP code.
+    /// The HTTP status code of the response.
     pub code: StatusCode,
     /// Machine-readable reason, such as `NotFound`.
     pub reason: &'static str,
     /// Text for the client.
     pub message: String,
-    /// `details.name`
+    /// The name of the affected object, which is sent as `details.name`.
     pub name: String,
-    /// `details.group`
+    /// The API group of the affected object, which is sent as `details.group`.
     pub group: String,
-    /// `details.kind`: the resource, for `Invalid` the kind.
+    /// The value of `details.kind`. It is the object's kind in an `Invalid` error, and the resource
+    /// (such as `pods`) in other errors.
     pub kind: String,
-    /// `details.causes`
+    /// The individual problems, such as invalid fields, which are sent as `details.causes`.
     pub causes: Vec<Cause>,
-    /// `details.retryAfterSeconds` and the `Retry-After` header.
+    /// How long the client should wait before a retry. The value is sent as
+    /// `details.retryAfterSeconds` and in the `Retry-After` header.
     pub retry_after_seconds: Option<u32>,
-    /// `metadata.continue`: continues an expired list inconsistently.
+    /// A token with which the client can continue a paginated list that has expired, although the
+    /// result may be inconsistent. The token is sent as `metadata.continue`.
     pub continue_token: String,
-    /// Whether a webhook caused the error. Another attempt would call it again.
+    /// Whether a webhook caused the error. Retrying the operation would call the webhook again.
     pub(crate) by_webhook: bool,
-    /// The whole `Status` if a webhook wrote it, instead of the fields above.
+    /// The complete `Status` that a webhook wrote, if any. The client then receives this `Status`
+    /// instead of one that is built from the other fields.
     pub(crate) status: Option<Box<Value>>,
 }
 
-/// Extension of responses that are errors of this server, not forwarded from a pod
-/// or node.
+/// A response extension that identifies an error as created by this API server, and not forwarded
+/// from a pod or node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GeneratedByApiServer;
 
-/// Serializes a `Status` with the keys in upstream's order and a final newline,
-/// because some clients compare the text.
+/// Serializes a `Status` as Kubernetes does, with the same order of keys and a final newline,
+/// because some clients compare the exact text.
 pub(crate) fn serialize_status(status: &Value) -> String {
     match serde_json::to_string(&OrderedStatusPart(status, 0)) {
         Ok(text) => text + "\n",
@@ -58,14 +63,16 @@ pub(crate) fn serialize_status(status: &Value) -> String {
     }
 }
 
-/// The keys of a `Status`, of its `details`, and of each of their `causes`.
+/// The order in which Kubernetes writes JSON keys, by nesting depth: first for the `Status` itself,
+/// then for its `details`, and then for each entry of `causes`.
 const KEY_ORDER_BY_DEPTH: [&[&str]; 3] = [
     &["kind", "apiVersion", "metadata", "status", "message", "reason", "details", "code"],
     &["name", "group", "kind", "uid", "causes", "retryAfterSeconds"],
     &["reason", "message", "field"],
 ];
 
-/// A part of a `Status`, and its depth in it.
+/// A JSON value inside a `Status`, with its nesting depth. Serializing this wrapper writes the keys
+/// in the same order as Kubernetes.
 struct OrderedStatusPart<'a>(&'a Value, usize);
 
 impl Serialize for OrderedStatusPart<'_> {
@@ -100,7 +107,8 @@ pub struct Cause {
     pub field: String,
 }
 
-/// `resource.group`, or the resource alone in the core group.
+/// Returns `resource.group`, such as `deployments.apps`. For the core group, whose name is empty,
+/// returns only the resource.
 fn group_qualified_name(resource: &str, group: &str) -> String {
     if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") }
 }
@@ -123,7 +131,7 @@ impl ApiError {
         }
     }
 
-    /// A refusal by a webhook with a complete `Status`.
+    /// Creates the error for a request that a webhook rejected with a complete `Status`.
     pub(crate) fn from_webhook_status(status: Value) -> Self {
         let code = status["code"].as_u64().and_then(|code| u16::try_from(code).ok());
         let code = code.and_then(|code| StatusCode::from_u16(code).ok());
@@ -146,14 +154,14 @@ impl ApiError {
         self
     }
 
-    /// 404: `pods "x" not found`.
+    /// Creates a 404 error for a missing object, with a message such as `pods "x" not found`.
     pub fn not_found(group: &str, resource: &str, name: &str) -> Self {
         let message = format!("{} {name:?} {NOT_FOUND}", group_qualified_name(resource, group));
         Self::new(StatusCode::NOT_FOUND, "NotFound", message)
             .with_object_details(group, resource, name)
     }
 
-    /// 404 for a path that names no resource the server has.
+    /// Creates a 404 error for a URL path that does not refer to any resource of this server.
     pub fn no_such_resource() -> Self {
         Self::new(
             StatusCode::NOT_FOUND,
@@ -162,14 +170,14 @@ impl ApiError {
         )
     }
 
-    /// 409: the name is taken.
+    /// Creates a 409 error for a new object whose name is already in use.
     pub fn already_exists(group: &str, resource: &str, name: &str) -> Self {
         let message = format!("{} {name:?} already exists", group_qualified_name(resource, group));
         Self::new(StatusCode::CONFLICT, "AlreadyExists", message)
             .with_object_details(group, resource, name)
     }
 
-    /// 409: the object is not as the request expected it.
+    /// Creates a 409 error for an object that is not in the state that the request expects.
     pub fn conflict(group: &str, resource: &str, name: &str, why: &str) -> Self {
         let message = format!(
             "Operation cannot be fulfilled on {} {name:?}: {why}",
@@ -179,14 +187,15 @@ impl ApiError {
             .with_object_details(group, resource, name)
     }
 
-    /// 409 for a stale `resourceVersion`.
+    /// Creates a 409 error for a write whose `resourceVersion` is stale, because the object was
+    /// modified in the meantime.
     pub fn modified(group: &str, resource: &str, name: &str) -> Self {
         let why = "the object has been modified; please apply your changes to the latest version \
                    and try again";
         Self::conflict(group, resource, name, why)
     }
 
-    /// 422 with all validation errors.
+    /// Creates a 422 error that lists all validation errors of an object.
     pub fn invalid(group: &str, kind: &str, name: &str, errors: Vec<FieldError>) -> Self {
         let causes: Vec<Cause> = errors
             .iter()
@@ -196,7 +205,7 @@ impl ApiError {
                 field: error.field.clone(),
             })
             .collect();
-        // Upstream's aggregate drops repeats.
+        // Like Kubernetes, list each distinct error only once in the message.
         let mut texts: Vec<String> = Vec::new();
         for cause in &causes {
             let text = format!("{}: {}", cause.field, cause.message);
@@ -216,12 +225,12 @@ impl ApiError {
         error
     }
 
-    /// 400.
+    /// Creates a 400 Bad Request error.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "BadRequest", message)
     }
 
-    /// 403: `pods "x" is forbidden: WHY`.
+    /// Creates a 403 error, with a message such as `pods "x" is forbidden: WHY`.
     pub fn forbidden(group: &str, resource: &str, name: &str, why: &str) -> Self {
         let subject = group_qualified_name(resource, group);
         let message = match (subject.is_empty(), name.is_empty()) {
@@ -233,22 +242,24 @@ impl ApiError {
             .with_object_details(group, resource, name)
     }
 
-    /// 401.
+    /// Creates a 401 error for a request that could not be authenticated.
     pub fn unauthorized() -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "Unauthorized", "Unauthorized")
     }
 
-    /// 410: the requested revision is no longer available.
+    /// Creates a 410 error, which tells the client that the requested revision is no longer
+    /// available.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(StatusCode::GONE, "Expired", message)
     }
 
-    /// 410 for a watch or list that starts before the history window.
+    /// Creates a 410 error for a watch or list that requests an older revision than the store still
+    /// keeps.
     pub fn too_old(wanted: u64, oldest: u64) -> Self {
         Self::expired(format!("too old resource version: {wanted} ({oldest})"))
     }
 
-    /// 405.
+    /// Creates a 405 error for an HTTP method that the resource does not support.
     pub fn method_not_allowed() -> Self {
         Self::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -257,7 +268,8 @@ impl ApiError {
         )
     }
 
-    /// 415; `accepted` are the supported media types.
+    /// Creates a 415 error for a request body in an unsupported format. `accepted` lists the
+    /// supported media types.
     pub fn unsupported_media_type(accepted: &[&str]) -> Self {
         let message = format!(
             "the body of the request was in an unknown format - accepted media types include: {}",
@@ -266,27 +278,28 @@ impl ApiError {
         Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType", message)
     }
 
-    /// 406; `accepted` are the supported media types.
+    /// Creates a 406 error for a client that requests an unsupported response format. `accepted`
+    /// lists the supported media types.
     pub fn not_acceptable(accepted: &[&str]) -> Self {
         let message =
             format!("only the following media types are accepted: {}", accepted.join(", "));
         Self::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message)
     }
 
-    /// 413 for a body above `limit` bytes.
+    /// Creates a 413 error for a request body that is larger than `limit` bytes.
     pub fn too_large(limit: usize) -> Self {
         let message = format!("Request entity too large: limit is {limit}");
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message)
     }
 
-    /// 429: try again in `seconds`.
+    /// Creates a 429 Too Many Requests error, which tells the client to try again after `seconds`.
     pub fn too_many(message: impl Into<String>, seconds: u32) -> Self {
         let mut error = Self::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message);
         error.retry_after_seconds = Some(seconds);
         error
     }
 
-    /// 500. The client sees `cause`, so it must not contain internal details.
+    /// Creates a 500 error. The client sees `cause`, so `cause` must not contain internal details.
     pub fn internal(cause: impl Into<String>) -> Self {
         let cause = cause.into();
         let message = format!("Internal error occurred: {cause}");
@@ -295,7 +308,8 @@ impl ApiError {
         error
     }
 
-    /// The cause that was given to [`Self::internal`]; the message of any other error.
+    /// For an error from [`Self::internal`], returns the cause without the prefix "Internal error
+    /// occurred". For any other error, returns the message.
     pub(crate) fn internal_cause(&self) -> &str {
         match self.causes.first() {
             Some(cause) if self.reason == "InternalError" => &cause.message,
@@ -303,25 +317,27 @@ impl ApiError {
         }
     }
 
-    /// 504.
+    /// Creates a 504 error for a request that timed out.
     pub fn timeout(message: impl AsRef<str>) -> Self {
         let message = format!("Timeout: {}", message.as_ref());
         Self::new(StatusCode::GATEWAY_TIMEOUT, "Timeout", message)
     }
 
-    /// 503.
+    /// Creates a 503 Service Unavailable error, which tells the client to try again after one
+    /// second.
     pub fn unavailable(message: impl Into<String>) -> Self {
         let mut error = Self::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message);
         error.retry_after_seconds = Some(1);
         error
     }
 
-    /// 502: an error of something behind the server, such as an agent.
+    /// Creates a 502 error for a failure of a component that the API server calls, such as an
+    /// agent.
     pub fn bad_gateway(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "InternalError", message)
     }
 
-    /// The `Status` object.
+    /// Returns the error as a Kubernetes `Status` object in JSON.
     pub fn to_value(&self) -> Value {
         if let Some(status) = &self.status {
             return Value::clone(status);
@@ -360,7 +376,7 @@ impl ApiError {
         status
     }
 
-    /// The HTTP response.
+    /// Converts the error into an HTTP response whose body is the `Status`.
     pub fn into_response(self) -> Response<Body> {
         let mut response = Response::new(Body::from(serialize_status(&self.to_value())));
         *response.status_mut() = self.code;
@@ -374,12 +390,13 @@ impl ApiError {
     }
 }
 
-/// An internal error with the text of `cause`, for `map_err`.
+/// Creates a 500 error with the text of `cause`. This function is a shorthand for use with
+/// `map_err`.
 pub(crate) fn internal(cause: impl ToString) -> ApiError {
     ApiError::internal(cause.to_string())
 }
 
-/// An `Invalid value` error about one field.
+/// Creates an `Invalid value` validation error for one field.
 pub(crate) fn invalid_field(field: &str, value: Value, detail: &str) -> FieldError {
     let field = field.to_owned();
     let detail = detail.to_owned();
@@ -401,9 +418,9 @@ impl Cause {
 }
 
 impl From<StoreError> for ApiError {
-    /// Converts store errors that handlers do not treat themselves. The registry
-    /// turns conflicts into `AlreadyExists` or `Conflict`, because it knows the
-    /// object.
+    /// Converts the store errors that handlers do not handle themselves. Conflicts are normally
+    /// converted by the registry instead, because only the registry knows the object that an
+    /// `AlreadyExists` or `Conflict` error must describe.
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Compacted { wanted, oldest } => Self::too_old(wanted.0, oldest.0),
@@ -422,7 +439,7 @@ impl From<StoreError> for ApiError {
             StoreError::Unavailable(why) => {
                 tracing::warn!(why, "store unavailable");
                 let mut error = Self::timeout("the store has no quorum, try again");
-                // Nodes switch to another master on this reason.
+                // A node that receives the reason `NoQuorum` switches to another master.
                 error.causes = vec![Cause {
                     reason: "NoQuorum",
                     message: "another master may have one".to_owned(),
@@ -480,7 +497,8 @@ fn status_cause_reason(reason: FieldReason) -> &'static str {
     }
 }
 
-/// The message without the field path, as upstream's `ErrorBody`.
+/// Returns the message of a validation error without the field's path, like `ErrorBody` in
+/// Kubernetes.
 fn message_without_field_path(error: &FieldError) -> String {
     let title = match error.reason {
         FieldReason::Required => "Required value",

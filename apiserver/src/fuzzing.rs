@@ -1,7 +1,7 @@
 //! Entry points for fuzzing: one function per kind of untrusted input.
 //!
-//! None may panic, hang or grow without bound, whatever it is given. `tests/fuzz/`
-//! drives them for hours, the tests below for a moment.
+//! These functions must not panic, hang or use unlimited memory, whatever their input is. The
+//! fuzzers in `tests/fuzz/` run them for hours, and the tests in this file run them briefly.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,8 @@ const PATCH_MEDIA_TYPES: [&str; 3] = [
     "application/strategic-merge-patch+json",
 ];
 
-/// More levels than any decoder may let through.
+/// A nesting depth that no decoded value should ever reach, because every decoder must have a lower
+/// limit.
 const TOO_DEEP: usize = 300;
 
 fn content_type_headers(media: &'static str) -> HeaderMap {
@@ -49,13 +50,14 @@ fn nesting_depth(value: &Value) -> usize {
     }
 }
 
-/// The catalogue's entry at a number of two bytes.
+/// Selects a resource from the catalogue, using two bytes of the fuzzer's input as the index.
 fn select_resource(high: u8, low: u8) -> &'static Resource {
     let all: Vec<_> = catalogue::all().collect();
     all[usize::from(u16::from_be_bytes([high, low])) % all.len()]
 }
 
-/// Decodes an object and fills in defaults, as every write does.
+/// Decodes an object and fills in its defaults, as every write request does. Returns `false` if the
+/// object cannot be decoded.
 fn decode_and_default(resource: &'static Resource, object: &mut Value) -> bool {
     if resource.decode(object).is_err() || !object.is_object() {
         return false;
@@ -64,8 +66,9 @@ fn decode_and_default(resource: &'static Resource, object: &mut Value) -> bool {
     true
 }
 
-/// A body of any kind. The first byte selects the media type, the next two the
-/// kind; then the object passes all that a create and a list do with it.
+/// Fuzzes the handling of a request body. The first byte of `data` selects the media type, the next
+/// two bytes select the kind, and the rest is the body. The decoded object then goes through all
+/// steps of a create request and a list request.
 pub fn body(data: &[u8]) {
     let [media, high, low, bytes @ ..] = data else { return };
     let headers =
@@ -78,7 +81,8 @@ pub fn body(data: &[u8]) {
     }
 }
 
-/// Creates an object, and reads it in every way that the server has.
+/// Runs the steps that create an object, and then every step with which the server reads an object.
+/// Nothing is stored.
 fn simulate_create_and_read(resource: &'static Resource, mut object: Value) {
     let stored = resource.stored();
     stored.behaviour.prepare_create(&mut object);
@@ -101,8 +105,8 @@ fn simulate_create_and_read(resource: &'static Resource, mut object: Value) {
     resource.encode(&mut object);
 }
 
-/// An update from one object to another, apart by a zero byte, through the
-/// object itself and through its status.
+/// Fuzzes an update, both of the main resource and of its `status` subresource. The first two bytes
+/// of `data` select the kind. The old and the new object follow, separated by a zero byte.
 pub fn update(data: &[u8]) {
     let [high, low, bytes @ ..] = data else { return };
     let resource = select_resource(*high, *low);
@@ -119,8 +123,9 @@ pub fn update(data: &[u8]) {
     }
 }
 
-/// Two configurations, apart by a zero byte, applied one after the other by two
-/// managers: the second by force.
+/// Fuzzes server-side apply. The first two bytes of `data` select the kind. Two configurations
+/// follow, separated by a zero byte. Two field managers apply them one after the other, each time
+/// first without force and then with force.
 pub fn apply(data: &[u8]) {
     let [high, low, bytes @ ..] = data else { return };
     let Some((first, second)) = parse_two_objects(bytes) else { return };
@@ -144,6 +149,7 @@ pub fn apply(data: &[u8]) {
     }
 }
 
+/// Parses two JSON objects that are separated by a zero byte. Returns `None` for any other input.
 fn parse_two_objects(bytes: &[u8]) -> Option<(Value, Value)> {
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
     let mut parse_next = || serde_json::from_slice::<Value>(parts.next()?).ok();
@@ -152,8 +158,8 @@ fn parse_two_objects(bytes: &[u8]) -> Option<(Value, Value)> {
     (first.is_object() && second.is_object()).then_some((first, second))
 }
 
-/// A patch and the object that it is applied to, apart by a zero byte; the
-/// first byte selects the kind of patch.
+/// Fuzzes patching. The first byte of `data` selects the type of patch. The target object and the
+/// patch follow, separated by a zero byte.
 pub fn patch(data: &[u8]) {
     let [media, bytes @ ..] = data else { return };
     let mut parts = bytes.splitn(2, |byte| *byte == 0);
@@ -167,8 +173,8 @@ pub fn patch(data: &[u8]) {
     }
 }
 
-/// An admission webhook's answer about a pod. Behind a zero byte its patch may follow in
-/// plain text, as a fuzzer hardly gets through base64.
+/// Fuzzes the handling of an admission webhook's response for a pod. The response's patch may
+/// follow in plain text after a zero byte, because a fuzzer rarely produces useful base64.
 pub fn admission_answer(data: &[u8]) {
     let mut parts = data.splitn(2, |byte| *byte == 0);
     let Some(Ok(mut answer)) = parts.next().map(skiff_json::read) else { return };
@@ -184,7 +190,8 @@ pub fn admission_answer(data: &[u8]) {
     }
 }
 
-/// A conversion webhook's answer: the objects keep their identity.
+/// Fuzzes the handling of a conversion webhook's response, and checks that the converted objects
+/// keep their name and generation.
 pub fn conversion_answer(data: &[u8]) {
     let Ok(answer) = skiff_json::read(data) else { return };
     let old =
@@ -201,7 +208,7 @@ pub fn conversion_answer(data: &[u8]) {
     }
 }
 
-/// A path with its query string.
+/// Fuzzes the parsing of a request's URL path and query string.
 pub fn request(text: &str) {
     let Ok(uri) = text.parse::<Uri>() else { return };
     for method in [Method::GET, Method::POST, Method::DELETE] {
@@ -222,7 +229,8 @@ pub fn selectors(text: &str) {
     }
 }
 
-/// A quantity: its text reads as the same quantity.
+/// Fuzzes the parsing of a quantity, and checks that formatting the quantity and parsing it again
+/// gives the same quantity.
 pub fn quantity(text: &str) {
     let Ok(parsed) = text.parse::<Quantity>() else { return };
     let written = parsed.to_string();
@@ -230,7 +238,8 @@ pub fn quantity(text: &str) {
     assert!(again.is_ok_and(|again| again.to_string() == written), "{text} becomes {written}");
 }
 
-/// A continue token: its text reads as the same token.
+/// Fuzzes the decoding of a continue token, and checks that encoding the token and decoding it
+/// again gives the same token.
 pub fn continue_token(text: &str) {
     if let Ok(token) = ContinueToken::decode(text) {
         assert_eq!(ContinueToken::decode(&token.encode()).ok(), Some(token));
@@ -243,8 +252,8 @@ mod tests {
 
     use super::*;
 
-    /// Pieces of documents in random order between random bytes, so that some of the
-    /// results are valid.
+    /// Generates test input by mixing fragments of JSON, YAML and protobuf with random bytes. The
+    /// fragments make some of the inputs valid documents.
     fn random_document() -> impl Strategy<Value = Vec<u8>> {
         const PIECES: [&str; 28] = [
             "{",
@@ -341,7 +350,7 @@ mod tests {
             if !["pods", "deployments", "services"].contains(&resource.plural) {
                 continue;
             }
-            // Truncated at every byte, and with every byte changed.
+            // Try the body truncated at each position, and with the byte at each position changed.
             for position in 0..pod.len() {
                 body(&with_prefix(&[0, high, low], &pod.as_bytes()[..position]));
                 let mut changed = pod.as_bytes().to_vec();

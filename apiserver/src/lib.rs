@@ -1,10 +1,20 @@
-//! The Kubernetes API over the store.
+//! Skiff's API server, which serves the Kubernetes API.
 //!
-//! One tower service answers all requests, from TLS connections and from the
-//! in-process client. It reads a request's [`request_info::RequestInfo`],
-//! authenticates its [`user::UserInfo`], authorizes it, and passes it to the
-//! registry. The registry works from the catalogue of kinds and has no handlers
-//! for single kinds.
+//! Users and components need one place where they can read, change and watch the cluster's objects.
+//! The store saves these objects, but it knows only keys and values. The API server stands between
+//! the clients and the store. It decides who may do what, and it checks each object before the
+//! object is saved.
+//!
+//! One tower service handles all requests, both from TLS connections and from the in-process
+//! client. The service takes these steps for each request:
+//!
+//! 1. It reads the verb and the resource into a [`request_info::RequestInfo`].
+//! 2. It authenticates the sender, which results in a [`user::UserInfo`].
+//! 3. It authorizes the request.
+//! 4. It passes the request to the registry, which reads or writes the object.
+//!
+//! The registry has no separate handler for each kind. It takes the rules of each kind from the
+//! catalogue of kinds.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
@@ -12,7 +22,8 @@ pub mod config;
 pub mod error;
 mod start;
 
-// The way of a request.
+// The following modules handle a request. They are listed in the order in which a request passes
+// through them.
 mod server;
 
 mod request;
@@ -27,7 +38,7 @@ pub mod admission;
 mod allocate;
 mod stored;
 
-// The other parts of Kubernetes' API server.
+// The following modules implement the remaining features of Kubernetes' API server.
 mod bootstrap;
 mod discovery;
 mod extensions;

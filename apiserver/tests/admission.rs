@@ -1,5 +1,5 @@
-//! Admission from a client's view: quotas, Pod Security levels, runtime classes and limit
-//! ranges.
+//! Tests admission as a client sees it: ResourceQuotas, Pod Security levels, RuntimeClasses and
+//! LimitRanges.
 
 use crate::common::{Server, pod, start};
 use http::Method;
@@ -14,6 +14,7 @@ async fn create_quota(server: &Server, name: &str, spec: Value) {
     server.post(QUOTAS, quota).await.expect(201);
 }
 
+/// Returns `status.used` of the ResourceQuota `name`.
 async fn quota_usage(server: &Server, name: &str) -> Value {
     server.get(&format!("{QUOTAS}/{name}")).await.expect(200)["status"]["used"].clone()
 }
@@ -91,7 +92,8 @@ async fn failed_writes_use_no_quota() {
         "pods \"q\" is forbidden: exceeded quota: q, requested: cpu=600m, used: cpu=600m, limited: cpu=1"
     );
     assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
-    // Quota of a deleted pod is available before the quota controller has counted again.
+    // The quota that a deleted pod used is available at once, before the quota controller has
+    // counted the pods again.
     server.delete(&format!("{PODS}/p?gracePeriodSeconds=0"), Value::Null).await.expect(200);
     server.post(PODS, pod_requesting_cpu("q", "600m")).await.expect(201);
     assert_eq!(quota_usage(&server, "q").await, json!({ "pods": "1", "cpu": "600m" }));
@@ -116,7 +118,7 @@ async fn updates_use_quota_for_additional_usage() {
     server.patch(&service_uri, "merge-patch", to_node_port).await.expect(200);
     let label = json!({ "metadata": { "labels": { "a": "b" } } });
     server.patch(&service_uri, "merge-patch", label).await.expect(200);
-    // The third is the API server's own.
+    // The third Service is `kubernetes`, which the API server creates itself.
     assert_eq!(
         quota_usage(&server, "q").await,
         json!({ "services": "3", "services.nodeports": "4" })
@@ -199,7 +201,8 @@ async fn pod_security_refuses_and_warns_with_reasons() {
         ]
     );
     answer.expect(200);
-    // Existing pods stay, and updates that do not affect their security are allowed.
+    // Existing pods are kept. An update of such a pod is allowed if it does not affect the pod's
+    // security.
     let label = json!({ "metadata": { "labels": { "x": "y" } } });
     server.patch(&format!("{PODS}/p"), "merge-patch", label).await.expect(200);
     let image = json!({ "spec": { "containers": [{ "name": "c", "image": "other" }] } });

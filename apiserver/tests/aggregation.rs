@@ -1,4 +1,5 @@
-//! Aggregated APIs: an API server behind a service, with real TLS.
+//! Tests aggregated APIs. The API server forwards requests over real TLS to an extension API server
+//! that runs behind a Service.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const API_SERVICE_NAME: &str = "v1alpha1.wardle.example.com";
 const FLUNDERS: &str = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders";
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// An API server with the kind Flunder, which accepts only the front proxy.
+/// Starts a fake extension API server that serves the kind Flunder. It accepts only clients with a
+/// certificate from the front proxy's certificate authority.
 async fn start_extension_server(server: &Server) -> Https {
     let ca = server.server.pki().front_proxy_ca_pem().to_owned();
     crate::common::https::serve_to(Some(&ca), |parts, _| {
@@ -50,7 +52,7 @@ async fn start_extension_server(server: &Server) -> Https {
             path if path.ends_with("/flunders") && parts.uri.query() == Some("watch=true") => {
                 let event = json!({ "type": "ADDED", "object": { "metadata": { "name": "f" } } });
                 let events = futures::stream::iter([Ok::<_, std::io::Error>(format!("{event}\n"))]);
-                // The stream stays open after its first event.
+                // The watch stream sends one event and then stays open.
                 let open = futures::StreamExt::chain(events, futures::stream::pending());
                 Response::new(Body::from_stream(open))
             }
@@ -74,7 +76,7 @@ async fn create_api_service(server: &Server, extension_server: &Https) {
     server.post(API_SERVICES, service).await.expect(201);
 }
 
-/// Waits for the reason of the condition `Available`.
+/// Waits until the APIService's condition `Available` has this `reason`, and returns the condition.
 async fn wait_for_availability_reason(server: &Server, reason: &str) -> Value {
     let deadline = tokio::time::Instant::now() + scaled(DEADLINE);
     loop {
@@ -100,7 +102,8 @@ async fn another_server_answers_for_its_group_version() {
     let passed = wait_for_availability_reason(&server, "Passed").await;
     assert_eq!(passed["status"], "True");
 
-    // Requests arrive with the user's name, and without credentials.
+    // The extension server receives the name of the authenticated user, but not the user's
+    // credentials.
     let headers = [("x-remote-user", "forged"), ("authorization", "Bearer x")];
     let mut jane = UserInfo::new("jane", ["system:masters"]);
     jane.extra.insert("scopes".to_owned(), vec!["all".to_owned()]);
@@ -122,7 +125,7 @@ async fn another_server_answers_for_its_group_version() {
     let redirected = server.get(&format!("{FLUNDERS}/away")).await.expect(502);
     assert!(redirected["message"].as_str().unwrap().contains("attempted to redirect"));
 
-    // The documents of the cluster include those of the server.
+    // The cluster's discovery and OpenAPI documents include the documents of the extension server.
     let groups = server.get("/apis").await.expect(200);
     let groups = groups["groups"].as_array().unwrap();
     assert!(groups.iter().any(|group| group["name"] == "wardle.example.com"));

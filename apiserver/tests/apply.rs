@@ -1,4 +1,4 @@
-//! Server-side apply and managed fields from a client's view.
+//! Tests server-side apply and `managedFields` as a client sees them.
 
 use crate::common::{Answer, Server, configmap, deployment, pod, start};
 use http::Method;
@@ -10,15 +10,16 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const APPLY_PATCH: &str = "application/apply-patch+yaml";
 
-/// Applies as `manager`; `uri` may have a query of its own.
+/// Sends `config` as a server-side apply with the field manager `manager`. `uri` may already
+/// contain a query string.
 async fn apply(server: &Server, uri: &str, manager: &str, config: Value) -> Answer {
     let separator = if uri.contains('?') { '&' } else { '?' };
     let uri = format!("{uri}{separator}fieldManager={manager}");
     server.send(Method::PATCH, &uri, &[("content-type", APPLY_PATCH)], config.to_string()).await
 }
 
-/// `MANAGER/SUBRESOURCE OPERATION` of every entry, sorted, since the list is ordered by
-/// time.
+/// Describes each entry of the object's `managedFields` as `MANAGER/SUBRESOURCE OPERATION`. The
+/// result is sorted, because the order of the entries depends on their timestamps.
 fn manager_summaries(object: &Value) -> Vec<String> {
     let list = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let entries = list.iter().map(|entry| {
@@ -32,7 +33,7 @@ fn manager_summaries(object: &Value) -> Vec<String> {
     entries
 }
 
-/// The fields of a manager, as `fieldsV1`.
+/// Returns the fields that `manager` owns in `object`, in the `fieldsV1` format.
 fn fields_owned_by(object: &Value, manager: &str) -> Value {
     let list = object["metadata"]["managedFields"].as_array().unwrap();
     list.iter().find(|entry| entry["manager"] == manager).unwrap()["fieldsV1"].clone()
@@ -52,11 +53,12 @@ async fn every_write_records_its_manager() {
     let entry = &created_pod["metadata"]["managedFields"][0];
     assert_eq!(entry["apiVersion"], "v1");
     assert_eq!(entry["fieldsType"], "FieldsV1");
-    // Each comes from its own reading of the clock.
+    // The server reads the clock separately for the two timestamps, so they may differ a little.
     let [written, created] = [&entry["time"], &created_pod["metadata"]["creationTimestamp"]]
         .map(|time| time.as_str().unwrap().parse::<jiff::Timestamp>().unwrap());
     assert!(written.as_second().abs_diff(created.as_second()) < 60, "{written} and {created}");
-    // Defaults are the writer's; what admission adds and the status are not.
+    // The client that wrote the pod also owns the default values. It owns neither the status nor
+    // the fields that admission added.
     let fields = &entry["fieldsV1"];
     assert_eq!(fields["f:metadata"], json!({"f:labels": {".": {}, "f:app": {}}}));
     assert_eq!(fields["f:spec"]["f:restartPolicy"], json!({}));
@@ -88,7 +90,7 @@ async fn every_write_records_its_manager() {
     );
     assert_eq!(fields_owned_by(&status, "kubelet"), json!({"f:status": {"f:phase": {}}}));
 
-    // A PUT without managed fields keeps them.
+    // If the body of a PUT has no `managedFields`, the server keeps the stored entries.
     let mut put = status.clone();
     put["metadata"]["labels"]["x"] = json!("z");
     put["metadata"].as_object_mut().unwrap().remove("managedFields");
@@ -100,7 +102,7 @@ async fn every_write_records_its_manager() {
     assert!(!manager_summaries(&put).contains(&"labeller Update".to_owned()));
     assert_eq!(server.get(&uri).await.expect(200), put);
 
-    // A pod's node has no manager.
+    // Binding a pod sets `spec.nodeName`, but records no field manager for it.
     let binding = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n"}});
     server.post(&format!("{uri}/binding"), binding).await.expect(201);
     let bound = server.get(&uri).await.expect(200);
@@ -119,7 +121,7 @@ async fn apply_creates_missing_objects() {
 
     let created = apply(&server, &uri, "me", config.clone()).await.expect(201);
     assert_eq!(manager_summaries(&created), ["me Apply"]);
-    // Defaults have no manager.
+    // After a server-side apply, no field manager owns the default values.
     let expected = json!({"f:spec": {"f:replicas": {}, "f:selector": {}, "f:template": {
         "f:metadata": {"f:labels": {"f:app": {}}},
         "f:spec": {"f:containers": {"k:{\"name\":\"c\"}": {".": {}, "f:image": {}, "f:name": {}}}}}}});
@@ -186,7 +188,8 @@ async fn fields_of_other_managers_conflict() {
     let forced = apply(&server, &format!("{uri}?force=true"), "two", all).await.expect(200);
     assert_eq!(forced["data"], json!({"a": "2", "b": "2", "c": "2"}));
     assert_eq!(manager_summaries(&forced), ["two Apply"]);
-    // A field that only one manager drops stays; one that all drop is removed.
+    // A field is kept as long as at least one field manager owns it. When the last manager omits
+    // the field from its configuration, the field is removed.
     let reduced = apply(&server, &uri, "two", config(json!({"a": "2"}))).await.expect(200);
     assert_eq!(reduced["data"], json!({"a": "2"}));
 }
@@ -317,7 +320,8 @@ async fn conflict_messages_have_a_maximum_length() {
         .await
         .expect(201);
     let uri = "/apis/a.example/v1/revisions/r";
-    // A name as long as a body may be, above very many fields.
+    // One very long field name is the parent of very many fields, so the path of every conflicting
+    // field contains that name.
     let revision = |value: &str| {
         let fields: serde_json::Map<String, Value> =
             (0..20_000).map(|index| (index.to_string(), json!(value))).collect();
@@ -354,7 +358,8 @@ async fn subresources_have_managers_of_their_own() {
     let server = start().await;
     let uri = format!("{DEPLOYMENTS}/web");
     apply(&server, &uri, "me", deployment("web")).await.expect(201);
-    // The status part leaves everything else alone, and the main part the status.
+    // An apply to the `status` subresource changes only the status. An apply to the object itself
+    // does not change the status.
     let mut config = deployment("web");
     config["spec"]["replicas"] = json!(9);
     config["status"] = json!({"replicas": 3, "conditions": [{"type": "Ready", "status": "True"}]});
@@ -375,7 +380,8 @@ async fn subresources_have_managers_of_their_own() {
     let main = apply(&server, &uri, "me", config).await.expect(200);
     assert_eq!(main, more);
 
-    // The only field of a Scale is managed as the Deployment's replicas.
+    // A Scale has one writable field, `spec.replicas`. The field manager that writes it owns
+    // `spec.replicas` of the Deployment.
     let scale_uri = format!("{uri}/scale");
     let put = json!({"metadata": {"name": "web"}, "spec": {"replicas": 5}});
     let headers = [("content-type", "application/json"), ("user-agent", "scaler")];
@@ -412,7 +418,8 @@ async fn managed_fields_can_be_replaced_and_cleared() {
     let server = start().await;
     let uri = format!("{MAPS}/m");
     let created = server.post(MAPS, configmap("m")).await.expect(201);
-    // As kubectl does for the migration from client-side to server-side apply.
+    // Rewrite `managedFields` as kubectl does when it migrates from client-side to server-side
+    // apply.
     let mut entries = created["metadata"]["managedFields"].clone();
     entries[0]["operation"] = json!("Apply");
     entries[0]["manager"] = json!("kubectl");
@@ -425,7 +432,7 @@ async fn managed_fields_can_be_replaced_and_cleared() {
     assert_eq!(manager_summaries(&migrated), ["kubectl Apply"]);
     assert_eq!(migrated["metadata"]["managedFields"], entries);
 
-    // Invalid entries are ignored.
+    // The server ignores invalid entries in `managedFields`.
     let garbled = json!({"metadata": {"managedFields": [{"manager": "x", "operation": "Guess"}]}});
     assert_eq!(server.patch(&uri, "merge-patch", garbled).await.expect(200), migrated);
     let number = json!({"metadata": {"managedFields": 5}});
@@ -434,7 +441,8 @@ async fn managed_fields_can_be_replaced_and_cleared() {
     let cleared = json!({"metadata": {"managedFields": [{}]}});
     let cleared = server.patch(&uri, "merge-patch", cleared).await.expect(200);
     assert_eq!(cleared["metadata"].get("managedFields"), None);
-    // Fields are not tracked again before the next apply.
+    // After `managedFields` was cleared, the server records no field managers until the next
+    // server-side apply.
     let data = json!({"data": {"k": "w"}});
     let untracked = server.patch(&uri, "merge-patch", data).await.expect(200);
     assert_eq!(untracked["metadata"].get("managedFields"), None);
@@ -535,7 +543,8 @@ async fn fields_are_recorded_in_the_version_that_was_written() {
     let conflict = "conflict with \"patcher\" using extensions/v1beta1: .spec.minReadySeconds";
     assert!(message.contains(conflict), "{message}");
 
-    // An applier stays the same manager with any version.
+    // A client that uses server-side apply remains the same field manager, whichever API version it
+    // uses.
     let moved = apply(&server, &new_version_uri, "me", config("apps/v1", 2)).await.expect(200);
     assert_eq!(recorded_version(&moved, "me"), "apps/v1");
     assert_eq!(moved["spec"]["replicas"], 2);

@@ -1,4 +1,4 @@
-//! `GET /skiff/v1/backup`: permissions and contents.
+//! Tests `GET /skiff/v1/backup`: which users may download a backup, and what the backup contains.
 
 use crate::common::configmap;
 use axum::body::Body;
@@ -28,7 +28,7 @@ async fn only_administrators_get_a_complete_backup() {
     assert_eq!(contents.revision, server.store.revision());
     assert_eq!(contents.keys, server.store.snapshot().len() as u64);
     let backup_contains = |text: &str| memchr::memmem::find(&file, text.as_bytes()).is_some();
-    // The data of Secrets is in Base64.
+    // A Secret's data is Base64-encoded, so search for the Base64 form of `TOP-SECRET`.
     assert!(
         backup_contains("map-199") && !backup_contains("VE9QLVNFQ1JFVA"),
         "secrets stay encrypted"

@@ -1,4 +1,4 @@
-//! Signing requests, from their creation to the certificate.
+//! Tests CertificateSigningRequests, from their creation until the certificate is issued.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::Method;
@@ -11,7 +11,8 @@ use crate::common::{Server, start};
 
 const SIGNING_REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 
-/// A request for a client certificate, or with `addresses` for a node's serving certificate.
+/// Builds a CertificateSigningRequest. It requests a client certificate if `addresses` is empty,
+/// and otherwise a node's serving certificate.
 fn signing_request(name: &str, user: &str, groups: &[&str], addresses: Vec<String>) -> Value {
     let (signer, usage) = match addresses.is_empty() {
         true => ("kubernetes.io/kube-apiserver-client", "client auth"),
@@ -29,6 +30,7 @@ fn signing_request(name: &str, user: &str, groups: &[&str], addresses: Vec<Strin
     json!({"metadata": {"name": name}, "spec": spec})
 }
 
+/// Waits until the CertificateSigningRequest `name` is signed, and returns the certificate as PEM.
 async fn wait_for_certificate(server: &Server, name: &str) -> Vec<u8> {
     let path = format!("{SIGNING_REQUESTS}?watch=true&fieldSelector=metadata.name={name}");
     let mut events = server.watch(&path).await;
@@ -81,7 +83,8 @@ async fn a_serving_request_is_signed_once_its_node_reports_the_address() {
         .send_as(node, Method::POST, SIGNING_REQUESTS, &media, body.to_string())
         .await
         .expect(201);
-    // The signer serves requests in order, so after this it has seen the node's.
+    // The signer handles requests in order. So when Jane has her certificate, the signer has also
+    // seen the node's earlier request.
     issue_certificate_to_jane(&server).await;
     assert!(
         server.get(&format!("{SIGNING_REQUESTS}/n")).await.body["status"]["conditions"].is_null()

@@ -1,4 +1,4 @@
-//! Tests with `kube` clients, in process and over TLS.
+//! Tests the API server with clients of the `kube` crate, both within the process and over TLS.
 
 use std::time::Duration;
 
@@ -107,7 +107,8 @@ async fn shutdown_ends_watches() {
     let maps: Api<ConfigMap> = Api::default_namespaced(client);
     let mut events = maps.watch(&WatchParams::default(), "0").await.unwrap().boxed();
     let crate::common::Server { server, .. } = server;
-    // An open watch would hold the server for its grace period of five seconds.
+    // If the shutdown did not close the watch, the server would wait for its whole grace period of
+    // five seconds.
     let stopped = tokio::time::timeout(scaled(Duration::from_secs(4)), server.shutdown());
     stopped.await.expect("a stop in time");
     let watch_end = tokio::time::timeout(scaled(DEADLINE), async {
@@ -120,7 +121,8 @@ async fn shutdown_ends_watches() {
 async fn shutdown_answers_a_client_that_has_just_connected() {
     let server = start().await;
     let mut connection = TcpStream::connect(server.server.local_addr()).await.unwrap();
-    // A relay delays the client's handshake on that connection until the shutdown has begun.
+    // The TCP connection to the server is already open. The client uses it through a relay, so that
+    // the TLS handshake starts only after the shutdown has begun.
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = admin_tls_config(&server).await;
     config.cluster_url = format!("https://{}", relay.local_addr().unwrap()).parse().unwrap();

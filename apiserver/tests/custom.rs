@@ -1,5 +1,5 @@
-//! Tests custom resources: definitions, their objects, and everything that learns of a new
-//! kind.
+//! Tests CRDs and their custom resources. It also tests the parts of the API server that must learn
+//! about a new kind, such as discovery, OpenAPI and admission.
 
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ const WIDGETS: &str = "/apis/a.example/v1/namespaces/default/widgets";
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
+/// Builds one entry of a CRD's `spec.versions`. `spec` has the schemas of the fields in the custom
+/// resource's `spec`.
 fn crd_version(name: &str, storage: bool, spec: Value) -> Value {
     json!({
         "name": name, "served": true, "storage": storage,
@@ -48,13 +50,15 @@ fn widget(name: &str, spec: Value) -> Value {
     json!({"apiVersion": "a.example/v1", "kind": "Widget", "metadata": {"name": name}, "spec": spec})
 }
 
+/// Returns the status of the object's condition of this type, or `""` if there is no such
+/// condition.
 fn condition_status<'a>(object: &'a Value, r#type: &str) -> &'a str {
     let conditions = object["status"]["conditions"].as_array().unwrap();
     let matching = conditions.iter().find(|condition| condition["type"] == r#type);
     matching.map_or("", |condition| condition["status"].as_str().unwrap())
 }
 
-/// Waits until an object is gone.
+/// Waits until the object at `uri` no longer exists.
 async fn wait_until_deleted(server: &Server, uri: &str) {
     let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(uri).await.code != 404 {
@@ -147,7 +151,7 @@ async fn a_kind_is_served_at_once() {
         refused["message"],
         r#"Widget.a.example "b" is invalid: spec.size: Invalid value: "string": spec.size in body must be of type integer: "string""#
     );
-    // An update needs the version that it changes.
+    // An update of a custom resource is rejected if it has no `resourceVersion`.
     server.put(&format!("{WIDGETS}/a"), widget("a", json!({}))).await.expect(422);
 
     let list = server.get(&format!("{WIDGETS}?fieldSelector=spec.color%3Dred")).await.expect(200);
@@ -306,7 +310,8 @@ async fn versions_are_converted_and_storage_moves() {
         let version = uri.split('/').nth(3).unwrap();
         assert_eq!(list["items"][0]["apiVersion"], format!("a.example/{version}"));
     }
-    // An empty patch migrates an object, once.
+    // The first empty patch rewrites the object in the new storage version. The second empty patch
+    // writes nothing.
     for is_written in [true, false] {
         let patched =
             server.patch(&format!("{WIDGETS}/b"), "merge-patch", json!({})).await.expect(200);
@@ -315,7 +320,7 @@ async fn versions_are_converted_and_storage_moves() {
         assert_eq!(before != after, is_written);
         last = patched;
     }
-    // A version that may still be stored cannot go.
+    // A version cannot be removed from the CRD while objects may still be stored in that version.
     let mut without_v1 = moved.clone();
     without_v1["spec"]["versions"].as_array_mut().unwrap().remove(0);
     let refused = server.put(&format!("{CRDS}/widgets.a.example"), without_v1).await.expect(422);
@@ -325,7 +330,7 @@ async fn versions_are_converted_and_storage_moves() {
 #[tokio::test]
 async fn a_webhook_converts_between_versions() {
     let server = start().await;
-    // The field is `old` in v1 and `new` in v2.
+    // The conversion webhook renames one field, which is called `old` in v1 and `new` in v2.
     let hook = serve(|_, review| {
         let desired = &review["request"]["desiredAPIVersion"];
         let (from, to) = if *desired == "a.example/v2" { ("old", "new") } else { ("new", "old") };
@@ -369,7 +374,8 @@ async fn a_webhook_converts_between_versions() {
     let selected =
         server.get(&format!("{v2_collection}?fieldSelector=spec.new%3Db")).await.expect(200);
     assert_eq!(selected["items"], json!([list["items"][1]]));
-    // An admission webhook for `v1` gets objects of `v2` in its version.
+    // If an admission webhook is registered for `v1`, the server converts `v2` objects to `v1`
+    // before it sends them to the webhook.
     let admission_hook = serve(|_, review| {
         let request = &review["request"];
         let v1_values =
@@ -393,7 +399,8 @@ async fn a_webhook_converts_between_versions() {
     server.delete(&format!("{hooks}/guard"), Value::Null).await.expect(200);
     let as_v1 = server.get(&format!("{WIDGETS}/a")).await.expect(200);
     assert_eq!(as_v1["spec"], json!({"old": "c"}));
-    // So do policies, and their parameters.
+    // Admission policies also get objects and parameters in the API version that the policy
+    // specifies.
     let rules = json!({"resourceRules": [{"operations": ["UPDATE"], "apiGroups": ["a.example"],
         "apiVersions": ["v1"], "resources": ["widgets"]}]});
     let patch = "[JSONPatch{op: 'replace', path: '/spec/old', value: object.spec.old + oldObject.spec.old}]";
@@ -425,7 +432,8 @@ async fn a_webhook_converts_between_versions() {
     assert!(failed["message"].as_str().unwrap().contains("conversion webhook for a.example/v1"));
 }
 
-/// A kind that is stored in `v2`, which `hook` converts to `v1`.
+/// Builds the CRD of Widgets with the storage version `v2`. The conversion webhook `hook` converts
+/// the objects to `v1`.
 fn crd_with_conversion_webhook(hook: &crate::common::https::Https) -> Value {
     let spec = json!({"size": {"type": "integer"}, "color": {"type": "string"}});
     let versions = json!([crd_version("v1", false, spec.clone()), crd_version("v2", true, spec)]);
@@ -528,7 +536,7 @@ async fn validation_rules_compare_with_the_stored_object() {
     let change = json!({"spec": {"size": 4}});
     let refused = server.patch(&format!("{WIDGETS}/a"), "merge-patch", change).await.expect(422);
     assert!(refused["message"].as_str().unwrap().contains("it cannot shrink"), "{refused}");
-    // Rules need valid values.
+    // The server skips the CEL validation rules if a value does not match the schema.
     let refused = server.post(WIDGETS, widget("b", json!({"size": "x"}))).await.expect(422);
     assert!(refused["message"].as_str().unwrap().contains("rules were not checked"), "{refused}");
 }
@@ -552,11 +560,11 @@ async fn objects_are_deleted_before_their_definition() {
     let remove_finalizers = json!({"metadata": {"finalizers": null}});
     server.patch(&format!("{WIDGETS}/held"), "merge-patch", remove_finalizers).await.expect(200);
     wait_until_deleted(&server, &crd_uri).await;
-    // The watch reports the last object before it ends.
+    // The watch reports the deletion of the last object before the server closes the watch.
     let events = drain(events).await;
     let deleted = events.iter().filter(|event| event["type"] == "DELETED").count();
     assert_eq!(deleted, 2, "{events:?}");
-    // Nothing is left for the next definition of that name.
+    // A new CRD with the same name starts without any objects.
     server.post(CRDS, widgets_crd()).await.expect(201);
     assert_eq!(server.get(WIDGETS).await.expect(200)["items"], json!([]));
 }
@@ -591,7 +599,7 @@ async fn names_belong_to_the_first_definition() {
         assert!(Instant::now() < deadline, "the names were not given on");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Built-in kinds keep theirs, too.
+    // A CRD cannot take the names of a built-in kind either.
     let mut leases = namespaced_crd("leases", "Lease", widgets_crd()["spec"]["versions"].clone());
     leases["metadata"] = json!({"name": "leases.coordination.k8s.io",
         "annotations": {"api-approved.kubernetes.io": "unapproved, a test"}});
@@ -612,7 +620,7 @@ async fn every_master_serves_a_new_kind() {
 #[tokio::test]
 async fn bad_definitions_are_refused_quickly() {
     let server = start().await;
-    // Each request has a deadline.
+    // The test server's client has a timeout for each request, so a slow rejection fails this test.
     let crd_with_spec_schema = |schema: Value| {
         let mut bad = widgets_crd();
         bad["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"] = schema;
@@ -635,7 +643,7 @@ async fn bad_definitions_are_refused_quickly() {
         .await
         .expect(413);
 
-    // As many as etcd takes in one request.
+    // An enum with this many values still fits into one etcd request.
     let values: Vec<u32> = (0..200_000).collect();
     let many = crd_with_spec_schema(
         json!({"type": "object", "properties": {"size": {"type": "integer", "enum": values}}}),

@@ -1,5 +1,5 @@
-//! Bodies, patches and options that Kubernetes takes or refuses. The codes are those of
-//! kube-apiserver.
+//! Tests which request bodies, patches and options the server accepts or rejects. The expected
+//! status codes are the codes that Kubernetes' kube-apiserver returns.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -9,7 +9,8 @@ use crate::common::{configmap, deployment, pod, start};
 const CORE_PREFIX: &str = "/api/v1/namespaces/default";
 const APPS_PREFIX: &str = "/apis/apps/v1/namespaces/default";
 
-/// Method or type of patch, path, code and body.
+/// The test cases, one on each line. The columns are the HTTP method or patch type, the path, the
+/// expected status code and the request body.
 const CASES: &str = r#"
 POST configmaps? 201 {"metadata": {"name": "b"}, "data": {"a": "\ud800", "b": null}}
 POST configmaps? 201 {"metadata": {"name": "b"}, "metadata": {}, "kind": null}

@@ -1,4 +1,5 @@
-//! Deletions of collections, of damaged objects, and of the Service `kubernetes`.
+//! Tests the deletion of collections, of damaged objects, and of objects that the server restores,
+//! such as the Service `kubernetes`.
 
 use crate::common::{DEADLINE, configmap, pod, start};
 use serde_json::{Value, json};
@@ -91,7 +92,7 @@ async fn deletions_without_a_period_keep_the_grace_period() {
     assert_eq!(again["message"], "object is being deleted: pods \"db\" already exists");
 }
 
-/// Managed fields with this depth.
+/// Builds a `managedFields` list whose fields are nested `levels` deep.
 fn nested_managed_fields(levels: usize) -> Value {
     let fields = (0..levels).fold(json!({}), |inner, _| json!({"f:a": inner}));
     json!([{"manager": "m", "operation": "Update", "apiVersion": "v1", "time": "2026-01-01T00:00:00Z",
@@ -106,7 +107,8 @@ async fn a_damaged_object_does_not_block_others() {
     let answer = server.post(PODS, refused).await.expect(400);
     assert!(answer["message"].as_str().unwrap().contains("levels deep"), "{answer}");
 
-    // An older release may have stored such an object.
+    // An older release of Skiff may have stored an object that is nested too deeply. The test
+    // writes such a pod directly to the store, next to a valid pod.
     let mut bound = pod("good");
     bound["spec"]["nodeName"] = json!("n1");
     let created = server.post(PODS, bound).await.expect(201);
@@ -149,7 +151,7 @@ async fn the_kubernetes_service_is_restored() {
     let service = format!("/api/v1{namespaces}/services/kubernetes");
     let endpoints = format!("/api/v1{namespaces}/endpoints/kubernetes");
     let slice = format!("/apis/discovery.k8s.io/v1{namespaces}/endpointslices/kubernetes");
-    // The Service comes last, because its Endpoints go with it.
+    // Delete the Service last, because deleting the Service also deletes its Endpoints.
     for uri in [&endpoints, &slice, &service] {
         let before = server.get(uri).await.expect(200);
         server.delete(uri, Value::Null).await.expect(200);

@@ -1,4 +1,7 @@
-//! A lagging master catches up before it refuses a request, and a started one before it grants one.
+//! Tests masters whose copy of the store is out of date.
+//!
+//! A lagging master must catch up with the other masters before it rejects a request. A master that
+//! has just started must catch up before it allows a request.
 
 use crate::common::etcd::EtcdServer;
 use crate::common::{configmap, join_on, serve_on, start_on};
@@ -9,7 +12,8 @@ use skiff_apiserver::user::UserInfo;
 use skiff_store::{MemoryNetwork, Store};
 use skiff_test_needs::{ETCD, scaled, skipped};
 
-/// Writes through one master while another is disconnected, and then reconnects it.
+/// Disconnects the master `id`, runs `write` through another master, and then reconnects the master
+/// `id`. Returns the result of `write`.
 async fn write_while_disconnected<T>(
     network: &MemoryNetwork,
     id: u64,
@@ -75,7 +79,8 @@ async fn a_lagging_master_catches_up_before_refusing() {
         .expect(201);
     lagging_master.post(&format!("{accounts}/bot/token"), json!({"spec": {}})).await.expect(201);
 
-    // An address released through one master can be allocated through the other.
+    // A cluster IP that was released through the leader can be allocated again through the lagging
+    // master.
     let services = "/api/v1/namespaces/default/services";
     let service = |name: &str| {
         let spec = json!({"clusterIP": "10.96.7.7", "ports": [{"port": 80}]});
@@ -92,7 +97,8 @@ async fn a_lagging_master_catches_up_before_refusing() {
     .expect(200);
     lagging_master.post(services, service("new")).await.expect(201);
 
-    // A right is revoked while a master is down.
+    // Ann's permission is revoked while a master is stopped. After its restart, that master must
+    // not authorize her from its stale data.
     let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
     let binding = json!({
         "metadata": {"name": "ann"},
@@ -129,7 +135,8 @@ async fn a_single_master_judges_its_first_request() {
     server.send_as(ann(), http::Method::GET, "/api/v1/secrets", &[], "").await.expect(403);
 }
 
-/// Otherwise every refusal waits for the cache, until the next write.
+/// The authorization cache must also advance to revisions that have no watch event. Otherwise,
+/// every denied request would wait for the cache until the next write arrives.
 #[tokio::test]
 async fn authorization_passes_revisions_without_events() {
     if skipped(ETCD) {
@@ -141,7 +148,7 @@ async fn authorization_passes_revisions_without_events() {
     let cache = PolicyCache::new(store.clone());
     let before = store.revision();
     let check = async {
-        // The election takes revisions.
+        // A leader election raises etcd's revision, but changes no object.
         leader.close().await.unwrap();
         store.leadership().wait_for(|state| state.is_leader).await.unwrap();
         assert!(store.revision() > before);

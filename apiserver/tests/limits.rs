@@ -1,4 +1,4 @@
-//! The store's quota, and the limits of watches and traces.
+//! Tests the store's size quota, and the limits on the number of open watches and traces.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-/// Starts the server again with other limits.
+/// Restarts the API server on the same store. `change` modifies the default limits.
 async fn restart_with_limits(mut api: Server, change: impl FnOnce(&mut Limits)) -> Server {
     let dir = api.server.kubeconfig().parent().unwrap();
     let config = skiff_apiserver::Config::new(
@@ -183,7 +183,8 @@ async fn an_overview_reports_each_write_of_its_own_namespace() {
     api.post(PODS, pod("other")).await.expect(201);
     api.post("/api/v1/namespaces/mine/pods", pod("web")).await.expect(201);
     assert_eq!(next_ids().await, ["Pod/mine/web"]);
-    // The item stays the same, but the page has to read the object again.
+    // A new label does not change the pod's item in the overview. The item is still sent again,
+    // because the dashboard must then reload the object.
     let path = "/api/v1/namespaces/mine/pods/web";
     let label = json!({"metadata": {"labels": {"a": "b"}}});
     api.patch(path, "merge-patch", label).await.expect(200);

@@ -1,4 +1,5 @@
-//! The API server as its clients see it, on a store in memory or on etcd.
+//! Tests the API server as its clients see it. The server uses an in-memory store, or etcd if
+//! `SKIFF_TEST_STORE=etcd` is set.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

@@ -1,4 +1,4 @@
-//! Admission policies: CEL rules that refuse or change requests.
+//! Tests admission policies, whose CEL expressions reject requests or change objects.
 
 use crate::common::{Answer, Server, configmap, deployment, pod, start};
 use http::Method;
@@ -9,14 +9,16 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const ADMISSION_GROUP: &str = "/apis/admissionregistration.k8s.io";
 
-/// Constraints that match all operations on these resources in all groups.
+/// Builds a policy's `matchConstraints` that match all operations on `resources`, in all API
+/// groups.
 fn match_constraints(resources: &[&str]) -> Value {
     json!({ "resourceRules": [{
         "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources,
     }] })
 }
 
-/// Creates a ValidatingAdmissionPolicy and a binding with the same name.
+/// Creates a ValidatingAdmissionPolicy and a binding with the same name. The fields of `spec` are
+/// added to the policy, and the fields of `binding_spec` to the binding.
 async fn create_validating_policy(
     server: &Server,
     name: &str,
@@ -54,6 +56,8 @@ async fn create_mutating_policy(
     create_policy_and_binding(server, "v1/mutatingadmissionpolic", name, policy, binding).await;
 }
 
+/// Creates a policy and its binding. `path_prefix` is the common start of their two resource paths,
+/// such as `v1/mutatingadmissionpolic`.
 async fn create_policy_and_binding(
     server: &Server,
     path_prefix: &str,
@@ -108,7 +112,7 @@ async fn a_policy_refuses_warns_and_explains() {
     assert_refused(server.patch(&path, "merge-patch", change.clone()).await, 403, text);
     server.delete(&path, Value::Null).await.expect(200);
 
-    // The same rules only warn in another binding.
+    // If the binding's actions are `Warn` and `Audit`, a failed validation only causes a warning.
     let path = format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicybindings/strict");
     let warn = json!({ "spec": { "validationActions": ["Warn", "Audit"] } });
     server.patch(&path, "merge-patch", warn).await.expect(200);
@@ -127,7 +131,8 @@ async fn errors_follow_the_failure_policy() {
     create_validating_policy(&server, "closed", &["configmaps"], rules("Fail"), json!({})).await;
     let text = "configmaps \"b\" is forbidden: ValidatingAdmissionPolicy 'closed' with binding 'closed' denied request: expression 'object.data.nope == 'x'' resulted in error: no such key: nope";
     assert_refused(server.post(MAPS, configmap("b")).await, 422, text);
-    // Policies themselves are exempt, so that this one can be removed.
+    // Admission policies do not apply to policy objects, so that a broken policy can always be
+    // deleted.
     server
         .delete(&format!("{ADMISSION_GROUP}/v1/validatingadmissionpolicies/closed"), Value::Null)
         .await
@@ -230,7 +235,8 @@ async fn a_policy_changes_objects_before_defaults_and_validation() {
     assert_eq!(created["data"], json!({ "k": "v!" }));
     assert_eq!(created["metadata"]["labels"], json!({ "a/b": "CREATE" }));
     assert!(created["metadata"]["uid"].is_string());
-    // The test fails for the changed value.
+    // The value is no longer `v`, so the JSON Patch operation `test` fails, and the policy does not
+    // change this update.
     let change = json!({ "data": { "x": "y" } });
     let changed = server.patch(&format!("{MAPS}/a"), "merge-patch", change).await.expect(200);
     assert_eq!(changed["data"], json!({ "k": "v!", "x": "y" }));
@@ -268,7 +274,7 @@ async fn types_are_checked_and_parameters_must_be_readable() {
     assert_eq!(warnings.as_array().unwrap().len(), 1);
     assert_eq!(warnings[0]["fieldRef"], "spec.validations[1].expression");
 
-    // Jane writes policies, but reads no Secrets.
+    // Jane may write policies and read ConfigMaps, but she may not read Secrets.
     let role = json!({ "metadata": { "name": "policies" }, "rules": [
         { "verbs": ["*"], "apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"] },
         { "verbs": ["get"], "apiGroups": [""], "resources": ["configmaps"] },
@@ -301,7 +307,8 @@ async fn types_are_checked_and_parameters_must_be_readable() {
 #[tokio::test]
 async fn match_conditions_spare_a_webhook() {
     let server = start().await;
-    // Nothing listens there, and no condition lets a request get that far.
+    // No server listens at the webhook's URL. The match condition is never true, so the API server
+    // never calls the webhook.
     let hook = json!({
         "name": "never.example.com",
         "sideEffects": "None",

@@ -1,5 +1,5 @@
-//! Behaviour that upstream's conformance tests of sig-api-machinery, sig-auth and
-//! sig-instrumentation check, as far as the tests of the catalogue do not cover it.
+//! Tests behaviour that the Kubernetes conformance tests of sig-api-machinery, sig-auth and
+//! sig-instrumentation check. It leaves out what the tests in `catalogue` already cover.
 
 use crate::common::{configmap, pod, start};
 use base64::Engine as _;
@@ -22,7 +22,7 @@ async fn expired_lists_continue_with_the_newest_state() {
     }
     let first = server.get(&format!("{MAPS}?limit=2")).await.expect(200);
     let token = first["metadata"]["continue"].as_str().unwrap();
-    // The same token after more than five minutes.
+    // Make the continue token look more than five minutes old, so that it has expired.
     let mut token_fields: Value =
         serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token).unwrap()).unwrap();
     token_fields["since"] = json!(Timestamp::now().as_second() - 301);
@@ -36,7 +36,7 @@ async fn expired_lists_continue_with_the_newest_state() {
     assert_eq!(item_names(&second), ["m2", "m3"]);
     assert_ne!(second["metadata"]["resourceVersion"], first["metadata"]["resourceVersion"]);
     assert_eq!(second["metadata"]["remainingItemCount"], 2);
-    // All further pages have the same state again.
+    // The remaining pages are consistent with the second page, so they do not show later writes.
     let next = second["metadata"]["continue"].as_str().unwrap();
     server.post(MAPS, configmap("m8")).await.expect(201);
     let third = server.get(&format!("{MAPS}?limit=2&continue={next}")).await.expect(200);
@@ -142,7 +142,8 @@ async fn certificate_requests_have_approval_and_status_subresources() {
     assert_eq!(signed["status"]["certificate"], certificate);
     assert_eq!(signed["metadata"]["annotations"]["patchedstatus"], "true");
     assert_eq!(signed["status"]["conditions"].as_array().unwrap().len(), 2);
-    // An approval cannot be withdrawn, and the object itself does not accept a status.
+    // An approval cannot be withdrawn. A patch of the object itself ignores the status, and the
+    // `approval` subresource rejects the removal of the conditions.
     let remove_conditions = json!({"status": {"conditions": null}});
     let unchanged =
         server.patch(&request_uri, "merge-patch", remove_conditions.clone()).await.expect(200);
@@ -170,7 +171,7 @@ async fn namespaces_have_status_and_finalize_subresources() {
     finalized["spec"]["finalizers"] = json!(["kubernetes", "e2e.example.com/fakeFinalizer"]);
     let finalized = server.put(&format!("{namespace_uri}/finalize"), finalized).await.expect(200);
     assert_eq!(finalized["spec"]["finalizers"].as_array().unwrap().len(), 2);
-    // An update of the object itself does not change them.
+    // A patch of the Namespace itself does not change `spec.finalizers`.
     let remove_finalizers = json!({"spec": {"finalizers": []}});
     let unchanged = server.patch(namespace_uri, "merge-patch", remove_finalizers).await.expect(200);
     assert_eq!(unchanged["spec"], finalized["spec"]);
@@ -231,8 +232,9 @@ async fn service_account_tokens_are_verifiable_by_openid() {
         .expect(404);
 }
 
-/// Upstream's test parses each document into its types and serializes it again. So values
-/// that these types omit when empty must not be present. The name of the core group is empty.
+/// A Kubernetes conformance test parses each OpenAPI document into Go types, and serializes it
+/// again. These types omit empty values, so the documents must not contain empty values. The field
+/// `group` is an exception, because the name of the core API group is empty.
 #[tokio::test]
 async fn openapi_documents_have_no_empty_values() {
     let server = start().await;
@@ -252,6 +254,8 @@ async fn openapi_documents_have_no_empty_values() {
     }
 }
 
+/// Adds a description of each empty value inside `value` to `empty_values`. `path` is the position
+/// of `value` in its document.
 fn collect_empty_values(value: &Value, path: &str, empty_values: &mut Vec<String>) {
     match value {
         Value::Object(map) => {

@@ -1,4 +1,5 @@
-//! Lists, watches, content negotiation and non-resource pages.
+//! Tests read requests: lists, watches, content negotiation, and non-resource paths such as
+//! `/healthz`.
 
 use crate::common::{configmap, deployment, drain, pod, start, start_on, start_with};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -24,7 +25,7 @@ async fn pages_of_a_list_have_one_state() {
     assert_eq!(first["metadata"]["remainingItemCount"], 3);
     let revision = first["metadata"]["resourceVersion"].clone();
 
-    // Changes between the pages are not visible.
+    // The later pages of the list do not show changes that were made after the first page.
     server.delete(&format!("{MAPS}/m4"), Value::Null).await.expect(200);
     server.post(MAPS, configmap("m9")).await.expect(201);
     let mut names = Vec::new();
@@ -126,7 +127,7 @@ async fn watches_send_every_change_once_and_in_order() {
         (&deleted["type"], &deleted["object"]["data"]["k"]),
         (&json!("DELETED"), &json!("v"))
     );
-    // The event of a deletion has the deletion's revision.
+    // The object in a `DELETED` event has the revision of the deletion as its `resourceVersion`.
     assert_eq!(
         deleted["object"]["metadata"]["resourceVersion"],
         server.store.revision().to_string()
@@ -193,7 +194,8 @@ async fn watches_end_after_their_time_out_with_a_bookmark() {
         "{MAPS}?watch=1&timeoutSeconds=1&allowWatchBookmarks=true&resourceVersion={revision}"
     );
     let events = server.watch(&uri).await;
-    // A write outside the watch advances the revision.
+    // Creating a Namespace advances the store's revision, but causes no event in this watch of
+    // ConfigMaps.
     server.post("/api/v1/namespaces", json!({"metadata": {"name": "n"}})).await.expect(201);
     let all = drain(events).await;
     assert_eq!(all.len(), 1);
@@ -228,7 +230,7 @@ async fn watches_that_lag_behind_the_history_expire_in_the_stream() {
     server.patch(&configmap_uri, "merge-patch", change("first".into())).await.expect(200);
     assert_eq!(events.brief().await, "MODIFIED a", "the stream runs");
 
-    // Many more changes than fit into the history, while the client reads nothing.
+    // While the client reads nothing, write many more changes than fit into the store's history.
     for n in 0..64 {
         let text = format!("{n}{}", "x".repeat(8 << 10));
         server.patch(&configmap_uri, "merge-patch", change(text)).await.expect(200);
@@ -245,12 +247,13 @@ async fn selectors_cannot_widen_a_request_for_one_name() {
     for name in ["a", "b"] {
         server.post(MAPS, configmap(name)).await.expect(201);
     }
-    // The first value of a repeated parameter counts, for authorization and response.
+    // If a query parameter is repeated, both the authorization and the response use only its first
+    // value.
     let two_selectors = "fieldSelector=metadata.name%3Da&fieldSelector=metadata.name%3Db";
     let list = server.get(&format!("{MAPS}?{two_selectors}")).await.expect(200);
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
     assert_eq!(list["items"][0]["metadata"]["name"], "a");
-    // No continue token names another object.
+    // If a list selects one name, its continue token must not reveal the name of another object.
     let paged = "fieldSelector=metadata.name%3Da&limit=1";
     let list = server.get(&format!("{MAPS}?{paged}")).await.expect(200);
     assert_eq!(list["metadata"]["continue"], Value::Null);
@@ -331,7 +334,8 @@ async fn non_resource_pages_are_served() {
     assert_eq!((head.code, head.body), (200, json!("")));
 }
 
-/// Creates a user with all permissions, to whom the in-flight limits apply.
+/// Binds the user `name` to the ClusterRole `cluster-admin`. The user is not in the group
+/// `system:masters`, so the limits on requests in flight apply to it.
 async fn create_limited_admin(server: &crate::common::Server, name: &str) -> UserInfo {
     let binding = json!({
         "metadata": {"name": format!("test-{name}")},
@@ -371,7 +375,8 @@ async fn excess_requests_get_429_except_from_administrators() {
     let write_until_throttled = async || loop {
         let answer = write(&limited_user).await;
         if answer.code == 429 {
-            // The control plane, reads and administrators are not affected.
+            // While this user's writes get 429, the server still accepts reads, and writes by the
+            // scheduler and by administrators.
             write(&scheduler).await.expect(200);
             let read = server.send_as(
                 limited_user.clone(),
@@ -386,8 +391,8 @@ async fn excess_requests_get_429_except_from_administrators() {
         }
         tokio::task::yield_now().await;
     };
-    // A pod in a new namespace waits a second for its ServiceAccount, which no controller
-    // creates here.
+    // This request stays in flight for a second. A pod in a new namespace waits that long for its
+    // ServiceAccount, and no controller creates the ServiceAccount in this test.
     let slow_write = || {
         let body = crate::common::pod("slow").to_string();
         server.send_as(limited_user.clone(), Method::POST, "/api/v1/namespaces/new/pods", &[], body)
@@ -442,7 +447,8 @@ async fn a_bound_pod_is_added_to_the_watch_of_its_node() {
         server.watch(&format!("{PODS}?watch=1&fieldSelector=spec.nodeName%3Dn1")).await;
     for (name, node) in [("other", "n10"), ("own", "n1")] {
         server.post(PODS, pod(name)).await.expect(201);
-        // The label has the same text as the field.
+        // The label `nodeName: n1` looks like the selected field, but it must not match the field
+        // selector.
         let metadata = json!({"name": name, "labels": {"nodeName": "n1"}});
         let binding = json!({"metadata": metadata, "target": {"name": node}});
         server.post(&format!("{PODS}/{name}/binding"), binding).await.expect(201);

@@ -1,4 +1,5 @@
-//! The start of a master on a store that users and earlier versions have written.
+//! Tests the start of a master on a store that already contains objects, which users or earlier
+//! releases of Skiff wrote.
 
 use crate::common::{DEADLINE, Server, join_on, start};
 use serde_json::{Value, json};
@@ -10,7 +11,8 @@ const WEBHOOKS: &str = "/apis/admissionregistration.k8s.io/v1/validatingwebhookc
 const LOCAL_CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/local";
 const DNS_SERVICE: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
 
-/// A budget as release `6608394` stores it after an eviction.
+/// A PodDisruptionBudget as Skiff's release `6608394` stored it after an eviction. It wrongly has
+/// the kind and some fields of a Pod.
 const DAMAGED_BUDGET: &str = concat!(
     r#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":"1","generation":1,"#,
     r#""name":"b","namespace":"default","uid":"u"},"#,

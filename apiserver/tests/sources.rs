@@ -1,11 +1,13 @@
-//! Checks of the source code that no lint has.
+//! Checks the source code for mistakes that no Clippy lint detects.
 
 use std::path::{Path, PathBuf};
 
-/// Files that only write by index into JSON that they have created themselves.
+/// The paths that are exempt from the check. Their code writes by index only into JSON values that
+/// it has created itself.
 const EXEMPT_PATHS: [&str; 2] = ["apiserver/src/discovery/mod.rs", "apiserver/src/pki"];
 
-/// Code that writes if it follows an index.
+/// The pieces of code that modify a JSON value when they directly follow an index such as
+/// `["spec"]`.
 const WRITE_OPERATIONS: [&str; 6] =
     [" = ", ".take()", ".as_array_mut()", ".as_object_mut()", ".get_mut(", ".insert("];
 
@@ -20,7 +22,7 @@ fn collect_rust_files(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Whether a line writes into JSON by index, as `pod["spec"]["x"] = …` or
+/// Returns whether a line of code writes into JSON by index, as in `pod["spec"]["x"] = …` or
 /// `&mut pod["spec"]`.
 fn writes_by_index(line: &str) -> bool {
     let code = line.trim_start();

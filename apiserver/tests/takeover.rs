@@ -1,4 +1,7 @@
-//! Originals replace their built-in stand-ins, which return when the originals are deleted.
+//! Tests that an installed add-on can replace a CRD or APIService that Skiff has built in.
+//!
+//! The built-in object is called the stand-in, and the add-on's object is called the original. When
+//! the original is deleted, the server restores the stand-in.
 
 use std::time::{Duration, Instant};
 
@@ -29,6 +32,7 @@ fn routes_crd(version: &str, fields: Value) -> Value {
     })
 }
 
+/// Adds the CRD of Routes and one Route to the objects that the cluster starts with.
 fn with_bundled_routes(config: Config) -> Config {
     let bundled = || {
         let fields = json!({"host": {"type": "string"}, "new": {"type": "integer", "default": 1}});
@@ -43,6 +47,7 @@ async fn send_as_helm(server: &Server, method: Method, path: &str) -> Answer {
     server.send(method, path, &[("user-agent", "Helm/4.2.0")], "").await
 }
 
+/// Writes `object` with a server-side apply if `by_apply` is true, and otherwise with a POST.
 async fn post_or_apply(server: &Server, by_apply: bool, collection: &str, object: Value) -> Answer {
     if !by_apply {
         return server.post(collection, object).await;
@@ -52,6 +57,7 @@ async fn post_or_apply(server: &Server, by_apply: bool, collection: &str, object
     server.send(Method::PATCH, &path, &media, object.to_string()).await
 }
 
+/// Watches the object `name` until `condition` is true for it.
 async fn watch_until(server: &Server, collection: &str, name: &str, condition: fn(&Value) -> bool) {
     let path = format!("{collection}?watch=true&fieldSelector=metadata.name={name}");
     let mut events = server.watch(&path).await;

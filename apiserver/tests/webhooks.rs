@@ -1,4 +1,4 @@
-//! Admission webhooks on real HTTPS servers.
+//! Tests admission webhooks, which run on real HTTPS servers.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -15,8 +15,9 @@ use skiff_test_needs::scaled;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// Registers a webhook for all operations on `resources` of all groups. `overrides` replaces
-/// fields of the webhook.
+/// Registers a webhook for all operations on `resources` in all API groups. `kind` is `validating`
+/// or `mutating`. The fields of `overrides` are added to the webhook, and replace fields of the
+/// same name.
 async fn register_webhook(
     server: &Server,
     kind: &str,
@@ -36,12 +37,13 @@ async fn register_webhook(
     server.post(&path, configuration).await.expect(201);
 }
 
+/// Builds a webhook response that allows the request and applies these JSON Patch operations.
 fn allow_with_patch(operations: Value) -> Value {
     let patch = base64::engine::general_purpose::STANDARD.encode(operations.to_string());
     json!({ "allowed": true, "patch": patch, "patchType": "JSONPatch" })
 }
 
-/// A webhook that gives the same answer each time.
+/// Starts a webhook server that returns the same `response` for every AdmissionReview.
 async fn serve_fixed_response(response: Value) -> Https {
     serve(move |_, review| {
         let answer = reviewed(&review, response.clone());
@@ -121,7 +123,8 @@ async fn a_mutating_webhook_changes_objects_before_defaults_and_validation() {
     let created = server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
     assert_eq!(created["spec"]["containers"][1]["imagePullPolicy"], "Always");
     assert_eq!(created["metadata"]["labels"]["injected"], "yes");
-    // The plug-in ServiceAccount runs again for the new container.
+    // The ServiceAccount admission plug-in runs again after the webhook, so the added container
+    // also gets the token's volume mount.
     let mounts = created["spec"]["containers"][1]["volumeMounts"].as_array().unwrap();
     assert_eq!(mounts.len(), 1);
 
@@ -138,7 +141,8 @@ async fn a_mutating_webhook_changes_objects_before_defaults_and_validation() {
 #[tokio::test]
 async fn changed_objects_are_shown_again_to_those_who_want_it() {
     let server = start().await;
-    // `a` copies what `b` writes after it.
+    // The webhook `a` copies a value that the later webhook `b` adds. So `a` sees the value only if
+    // the server calls `a` a second time.
     let first = serve(|_, review| {
         let data = &review["request"]["object"]["data"];
         let response = match (&data["b"], &data["a"]) {
@@ -218,7 +222,8 @@ async fn failures_end_as_the_failure_policy_says() {
         assert!(message.starts_with(&expected_prefix) && message.contains(expected), "{message}");
         assert_eq!(refused["reason"], "InternalError");
 
-        // Configurations are never sent to webhooks, so that this always works.
+        // The server never sends webhook configurations to webhooks, so a broken webhook cannot
+        // block this patch of its own configuration.
         let path =
             format!("/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/{name}");
         let ignore =
@@ -241,7 +246,8 @@ async fn services_are_called_through_the_agent_of_an_endpoint() {
     }
     assert_eq!((hook.calls(), hook.connections.load(Ordering::SeqCst)), (5, 1));
 
-    // The error names the hop that fails: first the pod, then the agent.
+    // The error message says which connection failed. Stop the webhook's pod first, and then the
+    // node's agent.
     drop(hook);
     let message = async || {
         let refused = server.post(MAPS, configmap("late")).await.expect(500);
@@ -286,7 +292,7 @@ async fn rules_and_selectors_choose_the_requests() {
             format!("/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/{name}");
         server.delete(&path, Value::Null).await.expect(200);
     }
-    // The object came in the version of the rule.
+    // The webhook received the object in the API version that its rule specifies.
     let received = hook.heard.lock().unwrap();
     let request = &received[0].1["request"];
     assert_eq!(request["object"]["apiVersion"], "apps/v1beta1");
@@ -360,7 +366,8 @@ async fn dry_runs_skip_no_webhook_with_side_effects() {
     );
 }
 
-/// A webhook that writes objects for which it is called.
+/// Tests a webhook that creates a ConfigMap whenever it reviews a ConfigMap. Each call of the
+/// webhook therefore causes another call.
 #[tokio::test]
 async fn a_webhook_that_calls_itself_ends_in_a_status() {
     let server = start().await;
@@ -386,7 +393,7 @@ async fn a_webhook_that_calls_itself_ends_in_a_status() {
     assert!(refused.code >= 400, "{}", refused.body);
     let message = refused.body["message"].as_str().unwrap();
     assert!(message.contains("loop.example.com"), "{message}");
-    // Others are served meanwhile and afterwards.
+    // The server still serves other requests, both during the recursive calls and after them.
     server
         .post("/api/v1/namespaces/default/secrets", json!({ "metadata": { "name": "s" } }))
         .await

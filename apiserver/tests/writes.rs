@@ -1,4 +1,4 @@
-//! Create, update, patch and delete from a client's view.
+//! Tests create, update, patch and delete requests as a client sees them.
 
 use crate::common::{configmap, deployment, pod, start};
 use http::Method;
@@ -234,8 +234,8 @@ async fn updates_are_checked_against_the_stored_object() {
          to the latest version and try again"
     );
 
-    // Without a resourceVersion the last write wins. An update without changes gets no
-    // revision.
+    // An update without a `resourceVersion` overwrites the stored object. An update that changes
+    // nothing does not get a new revision.
     let plain = json!({"metadata": {"name": "u"}, "data": {"k": "2"}});
     let written = server.put(&uri, plain.clone()).await.expect(200);
     assert_eq!(server.put(&uri, plain).await.expect(200), written);
@@ -376,8 +376,8 @@ async fn a_collection_is_deleted_by_selector() {
 #[tokio::test]
 async fn a_dry_run_writes_nothing() {
     let server = start().await;
-    // The revisions of all objects. The store's own revision also includes writes of the
-    // server's background tasks.
+    // Compare the ConfigMaps, including their `resourceVersion`, instead of the store's revision.
+    // The server's background tasks can also raise the store's revision.
     let list_configmaps = async || server.get(MAPS).await.expect(200)["items"].clone();
     let before = list_configmaps().await;
     let dry_run = server.post(&format!("{MAPS}?dryRun=All"), configmap("dry")).await.expect(201);
@@ -469,7 +469,7 @@ async fn services_get_unique_addresses() {
     server.delete(&format!("{uri}/s0"), Value::Null).await.expect(200);
     server.post(uri, same_address).await.expect(201);
 
-    // An update that omits them keeps them.
+    // If an update omits the cluster IP and the node port, the Service keeps both.
     let updated = server.put(&format!("{uri}/s1"), service("s1")).await.expect(200);
     assert_eq!(updated["spec"]["clusterIP"], created[1]["spec"]["clusterIP"]);
     assert_eq!(updated["spec"]["ports"][0]["nodePort"], created[1]["spec"]["ports"][0]["nodePort"]);

@@ -1,7 +1,9 @@
-//! Serves `GET /skiff/v1/masters`: each master's report about its disk and its backups.
+//! Serves `GET /skiff/v1/masters`, which returns each master's report about its disk and its
+//! backups.
 //!
-//! The reports are in no store, because a slow disk must not cause writes. The master that gets
-//! the request asks the others, and leaves out those that do not answer.
+//! The reports are not kept in the store, because a slow disk must not cause further writes.
+//! Instead, the master that receives the request fetches the reports from the other masters. It
+//! leaves out the masters that do not respond.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,29 +19,29 @@ use skiff_store::Store;
 use crate::masters;
 use crate::pki::Pki;
 
-/// Path of all masters' reports.
+/// The URL path that returns the reports of all masters.
 pub const PATH: &str = "/skiff/v1/masters";
 
-/// Time-out for another master's report.
+/// The time-out for fetching the report of another master.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which a slow sync is reported.
+/// A slow disk sync appears in the master's report for this long after the sync has ended.
 const SLOW_SYNC_MAX_AGE: Duration = Duration::from_secs(300);
 
-/// The report of one master.
+/// One master's report about its disk and its scheduled backups.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Report {
-    /// The master's name; on etcd its address.
+    /// The master's name, or its address if the cluster uses etcd.
     pub name: String,
-    /// Its last slow sync of the last five minutes.
+    /// The master's latest slow disk sync, if there was one in the last five minutes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slow_sync: Option<SlowSync>,
-    /// Its scheduled backups.
+    /// The state of the master's scheduled backups that contain only objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backups: Option<Backups>,
-    /// Those with volumes.
+    /// The state of the master's scheduled backups that also contain volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_backups: Option<Backups>,
 }
@@ -49,9 +51,9 @@ pub struct Report {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct SlowSync {
-    /// Its duration.
+    /// The duration of the write, in seconds.
     pub seconds: f32,
-    /// Time since its end.
+    /// The number of seconds since the write ended.
     pub seconds_ago: u32,
 }
 
@@ -60,26 +62,28 @@ pub struct SlowSync {
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Backups {
-    /// File of the last backup.
+    /// The path of the latest complete backup.
     pub file: Option<String>,
-    /// Time of that backup.
+    /// The time of the latest complete backup.
     pub time: Option<Timestamp>,
-    /// Error of a later attempt.
+    /// The error of the most recent attempt to make a backup, if that attempt failed.
     pub error: Option<String>,
-    /// Fingerprint of the recovery key of the last backup of objects.
+    /// The fingerprint of the recovery key that opens the latest backup of objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key: Option<String>,
-    /// A sentence about each old backup that stays because it has the last copy of a volume.
+    /// One sentence about each old backup that is kept because it contains the last copy of a
+    /// volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
 }
 
-/// Makes and collects reports.
+/// Creates this master's report, and collects the reports of the other masters.
 pub(crate) struct MasterReports {
     store: Store,
     pki: Arc<Pki>,
     local_address: SocketAddr,
-    /// Those without volumes, and those with them.
+    /// The state of the scheduled backups: first of the series without volumes, then of the series
+    /// with volumes.
     backups: Mutex<[Option<Backups>; 2]>,
 }
 
@@ -125,7 +129,7 @@ impl MasterReports {
         }
     }
 
-    /// The reports of this master and of the others that answer.
+    /// Returns the reports of this master and of all other masters that respond.
     pub(crate) async fn collect_all_reports(&self) -> Vec<Report> {
         let local_id = self.store.stats().member;
         let other_masters =

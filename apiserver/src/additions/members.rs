@@ -1,18 +1,20 @@
-//! Serves `/skiff/v1/members` and `/skiff/v1/join`: manages the masters of the
+//! Serves `/skiff/v1/members` and `/skiff/v1/join`, which list, add and remove the masters of the
 //! cluster.
 //!
-//! These paths are Skiff's own, not part of the Kubernetes API. RBAC allows them as
-//! non-resource URLs: of the default roles, `cluster-admin` has all of them and
-//! `skiff:join-master` can join. A new master gets the cluster's keys, and with
-//! them full access. So it needs a join token for masters (see
-//! [`crate::additions::join::Purpose`]); one for nodes is refused.
+//! These paths are not part of the Kubernetes API. RBAC treats them as non-resource URLs. Among the
+//! default roles, `cluster-admin` may use all of them, and `skiff:join-master` may only join.
 //!
-//! | request | does |
+//! A new master receives the cluster's keys, which give it full access. It therefore needs a join
+//! token for masters (see [`crate::additions::join::Purpose`]). A join token for nodes is refused.
+//!
+//! | Request | Effect |
 //! |---|---|
-//! | `GET members` | lists the members, the leader and their progress |
-//! | `DELETE members/ID` | removes a member for good |
-//! | `POST members/ID/promote` | gives a learner a vote |
-//! | `POST join` | adds the caller as a learner; it votes once it has asked and has caught up |
+//! | `GET members` | Lists the members, the leader and the progress of each member. |
+//! | `DELETE members/ID` | Removes a member permanently. |
+//! | `POST members/ID/promote` | Makes a learner a voter. |
+//! | `POST join` | Adds the caller as a learner, which can become a voter after catching up. |
+//!
+//! A learner that has caught up is promoted as soon as it has requested a vote.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -36,156 +38,168 @@ use crate::request::response::ok_json_response;
 use crate::stored::object;
 use crate::stored::object_keys;
 
-/// Path that lists and changes members.
+/// The URL path for listing and changing the members of the Raft group.
 pub const MEMBERS_PATH: &str = "/skiff/v1/members";
 
-/// Greatest length of a body in bytes.
+/// The maximum size of a request body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 10;
 
-/// Attempts to change a group that is busy, and the pause between them. It is busy
-/// while its leader hands over or another change is in progress.
+/// The maximum number of retries of a membership change while the Raft group is busy. The group is
+/// busy while the leader hands over its leadership, or while another change is in progress.
 const MAX_RETRIES: u32 = 20;
+/// The pause before a membership change is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Longer than the time between two heartbeats of a node.
+/// A duration that is certainly longer than the time between two heartbeats of a node.
 const MAX_HEARTBEAT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1000);
 
-/// State of the group, as seen by one member.
+/// The state of the Raft group, as one member sees it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Group {
-    /// Id of the member that answers; 0 on etcd.
+    /// The id of the member that sent this response, or 0 if the cluster uses etcd.
     pub member: u64,
     /// The Raft term.
     pub term: u64,
-    /// The newest applied log entry.
+    /// The index of the newest log entry that the member has applied.
     pub applied_index: u64,
-    /// The newest revision.
+    /// The newest revision of the store.
     pub revision: u64,
-    /// Bytes of the log on disk.
+    /// The size of the Raft log on disk, in bytes.
     pub log_bytes: u64,
-    /// Bytes of the state on disk.
+    /// The size of the applied state on disk, in bytes.
     pub state_bytes: u64,
-    /// Number of durable writes.
+    /// The number of durable writes (disk syncs).
     pub syncs: u64,
     /// Average time of a durable write in microseconds.
     pub sync_micros: u64,
-    /// All members, by id.
+    /// All members of the Raft group, sorted by id.
     pub members: Vec<Member>,
 }
 
-/// Response to `GET members`. Masters of earlier releases send only the group.
+/// The response to `GET /skiff/v1/members`. Masters of earlier releases send only the fields of
+/// `group`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupStatus {
-    /// The members and the applied state.
+    /// The members of the Raft group, and the state that the responding member has applied.
     #[serde(flatten)]
     pub group: Group,
     /// Index of this member's newest log entry, committed or not.
     pub last_index: Option<u64>,
-    /// Term of that entry. Of two logs, the one with the higher term and then index is ahead.
+    /// The term of this member's newest log entry. When two logs are compared, the log with the
+    /// higher term is ahead. If the terms are equal, the log with the higher index is ahead.
     pub last_term: Option<u64>,
-    /// Whether a majority has confirmed a read for this response.
+    /// Whether the group has a quorum. To find out, the member performs a read that a majority must
+    /// confirm.
     pub has_quorum: Option<bool>,
 }
 
-/// One master.
+/// One master, as a member of the Raft group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Member {
-    /// Id in the group. Ids are not reused.
+    /// The member's id in the Raft group. Ids are never reused.
     pub id: u64,
-    /// Its name.
+    /// The master's name.
     pub name: String,
-    /// `HOST:PORT` of its API server, for clients and peers.
+    /// The `HOST:PORT` of the master's API server. Both clients and other masters connect to it.
     pub address: String,
-    /// Whether it has a vote.
+    /// Whether the member is a voter. Otherwise it is a learner.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// The newest log entry that it is known to have. Only the leader reports this.
+    /// The index of the newest log entry that the member is known to have. Only the leader reports
+    /// this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub matched_index: Option<u64>,
-    /// Whether it has responded recently. Only the leader reports this.
+    /// Whether the member has responded to the leader recently. Only the leader reports this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub active: Option<bool>,
 }
 
-/// Body of a request to join.
+/// The body of the request with which a new master joins the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// Its name.
+    /// The name of the new master.
     pub name: String,
-    /// `HOST:PORT` of its API server.
+    /// The `HOST:PORT` of the new master's API server.
     pub address: String,
 }
 
-/// Body of a request to join that may repeat an unfinished one.
+/// A join request that can also replace an earlier, unfinished attempt of the same master.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JoinAttempt {
-    /// The new master.
+    /// The name and the address of the new master.
     #[serde(flatten)]
     pub request: JoinRequest,
-    /// Id from its earlier attempt, under which it has received nothing.
+    /// The member id from the master's earlier attempt to join. The master has received no data
+    /// under that id.
     pub replaces: Option<u64>,
 }
 
-/// Body of a request to join from a master that may also be a node.
+/// A join request that also says whether the new master is a node as well.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeJoin {
-    /// The new master.
+    /// The new master's name and address, and its earlier attempt to join, if any.
     #[serde(flatten)]
     pub attempt: JoinAttempt,
-    /// Whether it also runs the node of its name.
+    /// Whether the new master also runs a node, which has the same name as the master.
     #[serde(default)]
     pub runs_node: bool,
 }
 
-/// Body of a request to join from a master that may ask for its vote later.
+/// The complete body of a join request. With it, a new master can postpone becoming a voter until
+/// it requests a vote.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MasterJoin {
     #[serde(flatten)]
     join: NodeJoin,
-    /// Masters of earlier releases never ask, so the leader promotes them by itself.
+    /// Whether the new master will request its vote later. Masters of earlier releases never
+    /// request a vote, so the leader promotes them automatically.
     #[serde(default)]
     asks_for_vote: bool,
+    /// Whether the new master may replace a voter that has the same address.
     #[serde(default)]
     takes_address: bool,
 }
 
 impl MasterJoin {
-    /// The request of a master that stays a learner until [`crate::ApiServer::obtain_vote`].
+    /// Creates the join request of a master that remains a learner until it calls
+    /// [`crate::ApiServer::obtain_vote`].
     pub fn new(join: NodeJoin) -> Self {
         Self { join, asks_for_vote: true, takes_address: false }
     }
 
-    /// Also replaces a voter at the master's address. The caller knows that none listens there.
+    /// Allows the new master to replace a voter that has the same address. The caller must know
+    /// that this voter no longer listens there.
     #[must_use]
     pub fn taking_address(self) -> Self {
         Self { takes_address: true, ..self }
     }
 }
 
-/// Response to a new master: its id, and the cluster's keys and settings.
+/// The response to a join request: the new master's id, and the cluster's keys and settings.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct JoinAnswer {
-    /// Its id in the group.
+    /// The new master's id in the Raft group.
     pub id: u64,
-    /// Files of the key store, by name.
+    /// The name and the content of each key file that all masters share.
     pub keys: Vec<(String, String)>,
-    /// Addresses of pods.
+    /// The address ranges for pods.
     pub cluster_cidr: skiff_ip::Cidrs,
-    /// Addresses of services.
+    /// The address ranges for Services.
     pub service_cidr: skiff_ip::Cidrs,
 }
 
-/// The files that all masters share.
+/// The names of the key and certificate files that all masters share.
 const SHARED_KEYS: [&str; 4] = ["ca.crt", "ca.key", "sa.key", "sealing.key"];
 
-/// Answers requests for these paths; `None` for other paths.
+/// Handles a request for [`MEMBERS_PATH`] or [`JOIN_PATH`]. Returns `None` if the request is for
+/// another route.
 pub(crate) async fn handle_request(
     method: &Method,
     path: &str,
@@ -222,17 +236,20 @@ pub(crate) async fn handle_request(
     Some(response.await)
 }
 
-/// Removes a member, which may be this one. On success the others go on without it.
+/// Removes a member from the Raft group. A member can also remove itself. On success, the other
+/// members continue without the removed member.
 pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
     match apply_membership_change(store, Change::Remove { id }).await {
-        // A survivor has told this member, before the change arrived here.
+        // This member has removed itself. Another member reported the removal before this member
+        // applied the change, so the error means success.
         Err(StoreError::Removed) if id == store.stats().member => Ok(()),
         result => result.map(drop),
     }
 }
 
-/// See [`crate::ApiServer::obtain_vote`]. The request is a flag in the member's contact, which
-/// leaders of all releases follow.
+/// Requests a vote for this member, and waits as [`crate::ApiServer::obtain_vote`] describes. To
+/// request the vote, the member sets the flag `promote` in its `Contact`. Leaders of all releases
+/// follow this flag.
 pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
     let id = store.stats().member;
     let mut members_changed_rx = store.members_changed();
@@ -266,7 +283,7 @@ async fn read_group_status(store: &Store) -> GroupStatus {
     GroupStatus { group: describe_raft_group(store), last_index, last_term, has_quorum }
 }
 
-/// Changes the group. Retries while it is busy.
+/// Changes the members of the Raft group. Retries the change while the group is busy.
 async fn apply_membership_change(store: &Store, change: Change) -> Result<u64, StoreError> {
     let mut retries = 0;
     loop {
@@ -324,7 +341,8 @@ async fn handle_join_request(
     if runs_node {
         check_node_name_is_free(&request, store).await?;
     }
-    // A master without its keys adds no member.
+    // Check first that this master can read its keys. Otherwise it would add a member to which it
+    // cannot send them.
     read_shared_keys(&config.data_dir)?;
     store.snapshot_latest().await?;
     for MemberStatus { id, contact, voter, leader, .. } in store.members() {
@@ -338,26 +356,30 @@ async fn handle_join_request(
             let message = format!("member {id} is at {} already; {advice}", contact.address);
             return Err(StoreError::Membership(message).into());
         }
-        // A learner may be left from an attempt whose answer was lost.
+        // Remove the member that the new master replaces. For example, a learner remains from an
+        // earlier attempt to join if the response to that attempt was lost.
         if has_same_address || !voter && Some(id) == replaces {
             apply_membership_change(store, Change::Remove { id }).await?;
         }
     }
     let contact = Contact { address: request.address, name: request.name, promote: !asks_for_vote };
     let id = apply_membership_change(store, Change::AddLearner { id: 0, contact }).await?;
-    // Read now, they include the key of any rotation that did not wait for the new member.
+    // Read the keys again after adding the member. They then include the new key of any key
+    // rotation that did not wait for the new member.
     let keys = read_shared_keys(&config.data_dir)?;
     let cluster_cidr = config.cluster_cidr;
     let service_cidr = config.service_cidr;
     ok_json_response(&JoinAnswer { id, keys, cluster_cidr, service_cidr })
 }
 
-/// Refuses the name of a living node at another address: both machines would run its pods.
+/// Rejects the join request if a Ready node with the same name has another address. Otherwise both
+/// machines would run the pods of that node.
 async fn check_node_name_is_free(request: &JoinRequest, store: &Store) -> Result<(), ApiError> {
     let key = object_keys::object("", "nodes", "", &request.name);
     let snapshot = store.snapshot_latest().await?;
     let Some(entry) = snapshot.get(&key) else { return Ok(()) };
-    // A node that has been silent since a restore or a recovery is Ready only in the old state.
+    // Ignore a node that has sent no heartbeat since a restore or a recovery, because its Ready
+    // condition is outdated.
     let lease_key =
         object_keys::object("coordination.k8s.io", "leases", "kube-node-lease", &request.name);
     let revisions_since_heartbeat =
@@ -387,6 +409,7 @@ pub(super) fn is_shared_key_file(name: &str) -> bool {
     SHARED_KEYS.contains(&name) || name == HISTORY
 }
 
+/// Reads the key files that all masters share. Returns the name and the content of each file.
 pub(super) fn read_shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>, ApiError> {
     let dir = pki::dir(data_dir);
     let read = |name: &str| match files::read(&dir.join(name)) {
@@ -398,11 +421,12 @@ pub(super) fn read_shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>,
     SHARED_KEYS.into_iter().chain(history).map(read).collect()
 }
 
-/// Writes the received keys to the key store of a new master.
+/// Writes the keys that a new master has received into its `pki` directory.
 pub fn save_keys(data_dir: &Path, keys: &[(String, String)]) -> Result<(), pki::PkiError> {
     let dir = pki::dir(data_dir);
     files::ensure_dir(&dir)?;
-    // The certificate comes last: an authority without it counts as not created yet.
+    // Write the certificate last, because a certificate authority without its certificate counts as
+    // not yet created.
     let (certificates, secrets): (Vec<_>, Vec<_>) =
         keys.iter().partition(|(name, _)| name.ends_with(".crt"));
     for (name, text) in secrets.into_iter().chain(certificates) {
@@ -451,7 +475,7 @@ mod tests {
             (Method::PUT, MEMBERS_PATH, "", 405),
             (Method::DELETE, "/skiff/v1/members/x", "", 400),
             (Method::DELETE, "/skiff/v1/members/1", "", 400),
-            // Without keys no master can join.
+            // A master cannot join while the key files do not exist.
             (Method::POST, JOIN_PATH, join, 500),
             (Method::POST, JOIN_PATH, r#"{"name":"two","address":"nowhere"}"#, 400),
         ];

@@ -1,7 +1,10 @@
-//! Signs the mesh's certificates: `POST …/serviceaccounts/NAME/meshcertificate`.
+//! Signs the certificates of the service mesh, at `POST …/serviceaccounts/NAME/meshcertificate`.
 //!
-//! The mesh's process gets the identities of the pods on its node, and the gateway only its own.
-//! Nobody else gets one, whatever the roles say. Nothing is stored, so renewals cost no write.
+//! A mesh proxy can get certificates for the service accounts of the pods on its node. The gateway
+//! can get a certificate only for its own service account. Nobody else gets a certificate, whatever
+//! the RBAC roles allow.
+//!
+//! Certificates are not stored, so a renewal causes no write.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -20,7 +23,7 @@ use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use crate::stored::Objects;
 
-/// Key in the mesh's ConfigMap.
+/// The key in the mesh's ConfigMap that sets the lifetime of certificates.
 const LIFETIME_KEY: &str = "certificate-lifetime";
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const ALLOWED_LIFETIME_SECONDS: RangeInclusive<u64> = 10..=720 * 3600;
@@ -30,7 +33,8 @@ pub(crate) fn is_certificate_request(info: &RequestInfo) -> bool {
         == ("meshcertificate", "serviceaccounts", "", "create")
 }
 
-/// Fails with a 403 unless the user may have the identity that the path names.
+/// Fails with status 403 unless the user may get a certificate for the service account in the
+/// request's path.
 pub(crate) async fn authorize(
     authorizer: &Authorizer,
     user: &UserInfo,
@@ -53,7 +57,8 @@ pub(crate) async fn authorize(
     Err(ApiError::forbidden("", "serviceaccounts", account, &why))
 }
 
-/// Answers an authorized request.
+/// Signs a certificate for the service account in the request's path. The caller must have
+/// authorized the request.
 pub(crate) async fn issue_certificate(
     pki: &Pki,
     objects: &Objects,
@@ -69,7 +74,8 @@ pub(crate) async fn issue_certificate(
     let lifetime = lifetime_or_default(settings["data"][LIFETIME_KEY].as_str());
     let id = mesh::spiffe_id(&info.namespace, &info.name);
     let authority = pki::mesh::derive_mesh_ca(pki.ca()).map_err(internal)?;
-    // Only the key comes from the request.
+    // Only the public key is taken from the signing request. The API server chooses everything
+    // else.
     let certificate = pki::mesh::issue_spiffe_certificate(
         &authority,
         &request.public_key,
@@ -84,7 +90,8 @@ pub(crate) async fn issue_certificate(
     }))
 }
 
-/// A mistake in the setting must not stop renewals.
+/// Parses the configured lifetime of certificates. An invalid setting results in the default
+/// lifetime, because a mistake in the setting must not stop renewals.
 fn lifetime_or_default(setting: Option<&str>) -> Duration {
     match setting.map(skiff_duration::parse_lenient) {
         None => DEFAULT_LIFETIME,

@@ -1,4 +1,5 @@
-//! Routes that Kubernetes does not have, most of them below `/skiff/v1/`.
+//! The API routes that Skiff adds to those of Kubernetes. Most of their paths begin with
+//! `/skiff/v1/`.
 
 pub mod backup;
 pub mod join;

@@ -1,11 +1,13 @@
-//! The recovery key: one lasting key with which a backup alone restores a cluster.
+//! Manages the recovery key. With this one long-lived key, a backup file is enough to restore a
+//! cluster.
 //!
-//! A master that has the key encrypts its other keys and its settings with it, and adds them to
-//! each backup. It reads all keys anew for each one, so neither a new recovery key nor a rotation
-//! needs a restart.
+//! A master that has the recovery key uses it to encrypt its other keys and its settings, and adds
+//! them to each backup. The master reads all keys again for each backup. So neither a new recovery
+//! key nor a key rotation needs a restart.
 //!
-//! The master's copy is outside `pki` and the store. Otherwise an old copy of those would open
-//! new backups, in spite of a rotation. So each master gets the key from its administrator.
+//! The master's copy of the recovery key is kept outside the `pki` directory and outside the store.
+//! Otherwise an old copy of `pki` or of the store would open new backups, even after a key
+//! rotation. For this reason, the administrator must give the recovery key to each master.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,10 +23,11 @@ use skiff_store::{BackupError, Store, key_id};
 use super::members::{is_shared_key_file, read_shared_keys};
 use crate::pki::encryption_key::{self, decode_base64_key};
 
-/// The master's copy of the key, in its data directory.
+/// The name of the file in the data directory that contains the master's copy of the recovery key.
 pub const KEY_FILE: &str = "recovery.key";
 
-/// Bytes that are read of a key file, which may be a backup by mistake.
+/// The maximum number of bytes that are read from a key file. The limit is needed because a user
+/// may specify a large backup file by mistake.
 const MAX_KEY_FILE_BYTES: u64 = 16 << 10;
 
 /// An error with a recovery key or with the keys in a backup.
@@ -37,24 +40,24 @@ pub enum RecoveryError {
     /// A key file cannot be written.
     #[error("cannot write the recovery key {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
-    /// The file has another content.
+    /// The file contains something other than a recovery key.
     #[error("{} holds no recovery key, which is one line of 44 characters", .0.display())]
     NotAKey(PathBuf),
-    /// The backup has no keys.
+    /// The backup contains no keys, because it was made without a recovery key.
     #[error(
         "this backup was made without a recovery key; name a copy of its master's pki directory \
          with --pki"
     )]
     Keyless,
-    /// The backup needs another key.
+    /// The backup was made with a different recovery key.
     #[error(
         "this backup needs the recovery key {needed}, not {given}; name that one with \
          --recovery-key, or a copy of its master's pki directory with --pki"
     )]
     OtherKey {
-        /// The fingerprint in the backup.
+        /// The fingerprint of the recovery key that the backup needs.
         needed: String,
-        /// That of the key.
+        /// The fingerprint of the recovery key that was given.
         given: String,
     },
     /// The backup is unreadable.
@@ -66,43 +69,45 @@ pub enum RecoveryError {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Settings {
-    /// `up` or `server`.
+    /// The subcommand that started the master: `up` or `server`.
     pub command: String,
-    /// Its name among the masters.
+    /// The master's name in the Raft group.
     pub master_name: String,
-    /// The name of its node, if it runs one.
+    /// The name of the master's node, if the master also runs a node.
     pub node_name: Option<String>,
-    /// Its flags as `SKIFF_` variables, without those that tie it to a machine or a group.
+    /// The master's flags, as `SKIFF_` environment variables. Flags that are specific to one
+    /// machine or one Raft group are left out.
     pub variables: Vec<(String, String)>,
-    /// The text of its audit policy.
+    /// The text of the master's audit policy.
     pub audit_policy: Option<String>,
 }
 
 /// The keys and the settings in a backup.
 pub struct Bundle {
-    /// The files of `pki` that all masters share, by name.
+    /// The contents of the files in the `pki` directory that all masters share, by file name.
     pub pki: BTreeMap<String, Vec<u8>>,
     /// The settings of the master that made the backup.
     pub settings: Settings,
 }
 
-/// A [`Bundle`] as JSON.
+/// The form in which a [`Bundle`] is serialized as JSON.
 #[derive(Serialize, Deserialize)]
 struct Saved {
     pki: Vec<(String, String)>,
     settings: Settings,
 }
 
-/// A recovery key.
+/// The secret key that opens the encrypted keys and settings in a backup.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecoveryKey([u8; 32]);
 
-/// Lets the backups of `store` carry the keys in `data_dir` and `settings`, whenever that
-/// directory has a recovery key.
+/// Makes `store` add the master's keys and its `settings` to each backup. The keys are read from
+/// `data_dir`. Nothing is added while that directory has no recovery key.
 pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
     let data_dir = data_dir.to_owned();
     store.set_recovery_source(Arc::new(move |needed| {
-        // The objects alone are better than no backup, and the lack of the key is reported.
+        // If the keys cannot be added, log the error and continue. A backup that contains only the
+        // objects is better than no backup.
         collect_recovery_data(&data_dir, &settings, needed).unwrap_or_else(|error| {
             tracing::error!(error = skiff_client::chain(&error), "this backup holds no keys");
             None
@@ -111,7 +116,7 @@ pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
 }
 
 impl RecoveryKey {
-    /// Creates a random key in a file that must not exist.
+    /// Creates a random recovery key, and writes it to `file`. Fails if the file already exists.
     pub fn create(file: &Path) -> Result<Self, RecoveryError> {
         let key = Self(rand::random());
         let create = || {
@@ -139,7 +144,8 @@ impl RecoveryKey {
         key.map(Self).ok_or_else(|| RecoveryError::NotAKey(file.into()))
     }
 
-    /// The key of the master in `data_dir`, if it has one.
+    /// Reads the recovery key from a master's data directory. Returns `None` if the master has no
+    /// recovery key.
     pub fn of_master(data_dir: &Path) -> Result<Option<Self>, RecoveryError> {
         match Self::read(&data_dir.join(KEY_FILE)) {
             Err(RecoveryError::Read(_, error)) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -147,7 +153,7 @@ impl RecoveryKey {
         }
     }
 
-    /// Makes this the key of the master in `data_dir`.
+    /// Saves this key as the recovery key of the master whose data directory is `data_dir`.
     pub fn save(&self, data_dir: &Path) -> Result<(), RecoveryError> {
         let file = data_dir.join(KEY_FILE);
         let save = || {
@@ -156,7 +162,8 @@ impl RecoveryKey {
                 self.to_file_content().as_bytes(),
                 skiff_files::Access::Private,
             )?;
-            // Root may act for a master that runs as another user.
+            // Give the file the same owner as the `pki` directory, because root may save the key
+            // for a master that runs as another user.
             let owner = crate::pki::dir(data_dir).metadata().ok().map(|metadata| metadata.uid());
             std::os::unix::fs::lchown(&file, owner, None)
         };
@@ -185,7 +192,7 @@ impl RecoveryKey {
 }
 
 impl Bundle {
-    /// The keys that encrypt Secrets, the current one first.
+    /// Returns the keys that encrypt Secrets. The current key comes first.
     pub fn sealing_keys(&self) -> Result<Vec<[u8; 32]>, RecoveryError> {
         let text = |name| str::from_utf8(self.pki.get(name)?).ok();
         let history = text(encryption_key::HISTORY).unwrap_or_default().split_whitespace();
@@ -204,7 +211,9 @@ impl Saved {
     }
 }
 
-/// The recovery key and the data for a backup whose Secrets need the key `needed`.
+/// Returns the recovery key, and the serialized keys and settings to add to a backup. Returns
+/// `None` if the master has no recovery key. `needed` is the fingerprint of the key that encrypts
+/// the Secrets in the backup.
 fn collect_recovery_data(
     data_dir: &Path,
     settings: &Settings,
@@ -293,7 +302,8 @@ mod tests {
 
         let refusal = other.open(&file).err().unwrap().to_string();
         assert!(refusal.contains(&key.id()) && refusal.contains(&other.id()), "{refusal}");
-        // A backup promises no keys that cannot open it.
+        // If the master's keys cannot decrypt the Secrets in a backup, the backup does not include
+        // these keys.
         store.use_key(&[4; 32]).await.unwrap();
         assert!(matches!(round_trip().await, Err(RecoveryError::Keyless)));
     }

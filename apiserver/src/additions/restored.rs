@@ -1,4 +1,5 @@
-//! Prepares the volumes of a restored store, before the API is served.
+//! Prepares the volumes in a store that was restored from a backup. This happens before the API
+//! server starts to serve requests.
 
 use std::time::Duration;
 
@@ -16,18 +17,24 @@ use crate::stored::{object, object_keys};
 const RECLAIM_POLICY: &str = "persistentVolumeReclaimPolicy";
 const VOLUMES: &str = "persistentvolumes";
 const CLAIMS: &str = "persistentvolumeclaims";
-/// Objects in one transaction. etcd allows 128 operations by default.
+/// The maximum number of objects in one etcd transaction. By default, etcd allows 128 operations in
+/// a transaction.
 const ETCD_BATCH_SIZE: usize = 50;
 
-/// Whether nothing was written since the store's revision leapt. A restored etcd has no other sign.
+/// Whether the store was restored and nothing has been written since. A restore makes the store's
+/// revision jump far ahead of the revisions of all objects. On etcd, this jump is the only sign of
+/// a restore.
 pub fn is_just_restored(store: &Store) -> bool {
     let snapshot = store.snapshot();
     let newest = snapshot.range(&KeyRange::all()).map(|entry| entry.modified.0).max();
     newest.is_some_and(|newest| is_leap(snapshot.revision().0.abs_diff(newest), Duration::MAX))
 }
 
-/// Marks a volume of a restored store as waiting for its data. It writes to the store itself,
-/// because nodes start pods as soon as the API is served. A missing volume is fine.
+/// Marks a volume of a restored store as waiting for its data. It is not an error if the volume
+/// does not exist.
+///
+/// This function writes directly to the store, because nodes start pods as soon as the API is
+/// served.
 pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
     let plan = |volume: Value| {
         if volume["metadata"]["name"] == name { plan_transfer_reset(volume, true) } else { None }
@@ -36,8 +43,11 @@ pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
     commit_in_batches(store, plan_object_writes(&snapshot, "", VOLUMES, &plan)?).await
 }
 
-/// Like [`hold_volume`] for those in `held`. In all others, it ends the move, import or restore
-/// that was under way during the backup: no command is left to finish it. Also sets [`HELD_BY`].
+/// Prepares all volumes of a restored store.
+///
+/// The volumes in `held` are marked as waiting for their data, as [`hold_volume`] does. For all
+/// other volumes, a move, import or restore that was in progress during the backup is cancelled,
+/// because no command is left to finish it. This function also sets the annotation [`HELD_BY`].
 pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiError> {
     let snapshot = store.snapshot_latest().await?;
     let mut writes = plan_object_writes(&snapshot, "", VOLUMES, &|saved| {
@@ -46,14 +56,16 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
     writes.extend(plan_object_writes(&snapshot, "", CLAIMS, &|claim| {
         (claim["status"]["phase"] != "Bound").then(|| with_held_by_annotation(claim))
     })?);
-    // Drivers attach again: a volume may have left its node, or become another device.
+    // Make the CSI drivers attach each volume again. Since the backup, a volume may have been
+    // detached from its node, or may have become another device.
     writes.extend(plan_object_writes(
         &snapshot,
         "storage.k8s.io",
         "volumeattachments",
         &|mut attachment| {
             attachment.put(&["status"], json!({"attached": false}));
-            // A later pod may have attached it anew.
+            // Cancel a pending deletion of the VolumeAttachment, because a later pod may have attached
+            // the volume again.
             attachment
                 .place(&["metadata"])
                 .as_object_mut()?
@@ -64,7 +76,8 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
     commit_in_batches(store, writes).await
 }
 
-/// The writes that apply `plan` to the objects of a kind.
+/// Returns the conditional writes that update the objects of one resource. `plan` returns the new
+/// form of an object, or `None` to leave the object unchanged.
 fn plan_object_writes(
     snapshot: &Snapshot,
     group: &str,
@@ -84,7 +97,8 @@ fn plan_object_writes(
     Ok(writes)
 }
 
-/// Writes as much at once as etcd takes, because the first write ends [`is_just_restored`].
+/// Commits the changes. On etcd, each transaction contains as many changes as etcd accepts, because
+/// [`is_just_restored`] returns false after the first write.
 async fn commit_in_batches(
     store: &Store,
     mut changes: Vec<(Compare, Write)>,
@@ -96,7 +110,7 @@ async fn commit_in_batches(
             batch.fold(Txn::default(), |txn, (unchanged, write)| txn.when(unchanged).write(write));
         match store.commit(txn).await {
             Ok(_) => {}
-            // Another master of the same etcd was first.
+            // Another master that uses the same etcd has changed these objects first.
             Err(StoreError::Conflict { .. }) if store.is_etcd() => {}
             Err(error) => return Err(error.into()),
         }
@@ -131,7 +145,8 @@ fn with_held_by_annotation(mut object: Value) -> Value {
     object
 }
 
-/// The user may have rescued such a volume after the backup.
+/// Whether the volume would be deleted, because its reclaim policy is `Delete` and its claim is
+/// deleted or terminating. The user may have rescued such a volume after the backup was made.
 fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
     let uid = &volume["spec"]["claimRef"]["uid"];
     let claim = &claim["metadata"];
@@ -139,11 +154,14 @@ fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
     volume["spec"][RECLAIM_POLICY] == "Delete" && uid.is_string() && is_claim_deleted
 }
 
+/// Returns the volume without the annotations of its earlier transfers, or `None` if nothing needs
+/// to change. If `is_held` is true, the volume is also marked as waiting for a restore.
 fn plan_transfer_reset(mut volume: Value, is_held: bool) -> Option<Value> {
-    // A controller continues a clone.
+    // An unfinished clone needs no reset, because a controller continues it.
     let has_interrupted_transfer =
         annotation(&volume, TRANSFER).is_some_and(|transfer| !transfer.starts_with("clone:"));
-    // A copy at the time of the backup may have become the volume since.
+    // The list of copies must be reset as well, because a copy from the time of the backup may
+    // since have become the real volume.
     if !is_held && !has_interrupted_transfer && annotation(&volume, COPIES).is_none() {
         return None;
     }
@@ -153,7 +171,8 @@ fn plan_transfer_reset(mut volume: Value, is_held: bool) -> Option<Value> {
     }
     match is_held {
         true => annotations.put(&[TRANSFER], Transfer::Restore.to_string()),
-        // Without its files, it is lost and not new.
+        // Record that the volume's directory has existed. If its files are missing, the volume then
+        // counts as lost and not as new.
         false => annotations.put(&[CREATED], "true"),
     };
     Some(volume)

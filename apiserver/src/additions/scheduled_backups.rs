@@ -1,10 +1,13 @@
-//! Backups on a schedule: a master writes them to a directory, and deletes its oldest ones.
+//! Makes backups on a schedule. A master writes its backups to a directory, and deletes its oldest
+//! backups.
 //!
-//! A file's name has the cluster's id, the master's name and the time. So masters can share a
-//! directory, and a new cluster deletes no backup of an earlier one. The files are the only
-//! state: a backup that fell due while the machine was off is made at the next start.
+//! The name of a backup file contains the cluster's id, the master's name and the time. So several
+//! masters can share a directory, and a new cluster never deletes a backup of an earlier cluster.
+//! The files are the only state. If a backup became due while the machine was off, it is made at
+//! the next start.
 //!
-//! Backups with volumes are a second series at the same times, so they delay no other.
+//! Backups with volumes form a second series with the same schedule, so that they do not delay the
+//! backups of objects.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -27,17 +30,20 @@ use tracing::{info, warn};
 use super::master_reports::{Backups, MasterReports};
 use crate::masters::cluster_id::Stamp;
 
-/// Reason of the Event about a failure. Its object is the Node with the master's name.
+/// The reason of the Event that reports a failed backup. The Event refers to the Node that has the
+/// master's name.
 pub const FAILED: &str = "BackupFailed";
 
-/// Addition to the name of a backup that lacks a volume.
+/// The suffix that is appended to the file name of a backup in which a volume is missing.
 pub const INCOMPLETE: &str = ".incomplete";
 
-/// Ends of the files' names.
+/// The last part of the file name of a backup of objects, as a `strftime` format.
 const OBJECTS_SUFFIX: &str = "%Y%m%dT%H%M%SZ.backup";
+/// The last part of the file name of a backup with volumes, as a `strftime` format.
 const VOLUMES_SUFFIX: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 
-/// Room that a backup leaves on the disk of the data directory, for the store and the pods.
+/// The number of bytes that a backup must leave free on the disk of the data directory, for the
+/// store and the pods.
 pub const RESERVE: u64 = 256 << 20;
 
 /// The kind of error with which [`Nodes::save`] fails if it has not copied any volume yet. Only
@@ -47,44 +53,47 @@ pub const NOT_STARTED: io::ErrorKind = io::ErrorKind::ResourceBusy;
 /// The pause before a failed backup is tried again. It doubles with each further failure.
 const FIRST_RETRY: Duration = Duration::from_secs(300);
 
-/// The pause stops growing at this length.
+/// The maximum pause before a failed backup is tried again.
 const LONGEST_RETRY: Duration = Duration::from_secs(24 * 3600);
 
-/// Least time after which a backup that outlasts the next scheduled one counts as hanging.
+/// A backup counts as hanging if it is still running when the next backup is due, and has also run
+/// for at least this long.
 const MIN_HANG_TIME: Duration = Duration::from_secs(1800);
 
-/// The directory, the times and the number of the backups.
+/// The settings of scheduled backups: where and when to write them, and how many to keep.
 #[derive(Clone)]
 pub struct Settings {
-    /// The directory of the files.
+    /// The directory in which the backup files are written.
     pub dir: PathBuf,
-    /// Their times, in this machine's time zone.
+    /// The cron schedule of the backups, in this machine's time zone.
     pub schedule: Schedule,
-    /// The number of files that this master keeps.
+    /// The number of backup files that this master keeps.
     pub keep: u16,
 }
 
-/// The part of scheduled backups that needs the nodes.
+/// The operations for scheduled backups that need access to the nodes, such as copying volumes.
 pub trait Nodes: Sync {
     /// The eviction thresholds of this machine.
     fn thresholds(&self) -> BoxFuture<'_, Thresholds>;
-    /// Whether backups with volumes are wanted.
+    /// Whether the master should also make backups that include volumes.
     fn saves_volumes(&self) -> bool;
-    /// Writes one, and prunes the `older` ones, of which the newest is first.
+    /// Writes a backup with volumes to `file`, and deletes the `older` backups that are no longer
+    /// needed. `older` is sorted with the newest backup first.
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>>;
-    /// A sentence about each old backup that stays because it has the last copy of a volume.
+    /// Returns one sentence about each old backup that is kept because it contains the last copy of
+    /// a volume.
     fn last_copies(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// The first time of a schedule after `since`.
+/// Returns the first time after `since` at which the schedule is due.
 pub fn next(schedule: &Schedule, since: Timestamp) -> Option<Timestamp> {
     Times { schedule, zone: &TimeZone::system(), since }.after(since).next()
 }
 
-/// Makes the backups of the master `name`, with its data and its store in `master_dirs`.
-/// A failure is reported and tried again.
+/// Makes the scheduled backups of the master `name`. `master_dirs` contains the master's data
+/// directory and the directory of its store. A failed backup is reported and tried again.
 pub(crate) async fn run(
     settings: Settings,
     master_dirs: [PathBuf; 2],
@@ -134,7 +143,8 @@ impl BackupRunner<'_> {
         loop {
             let timer = WallTimer::start();
             let now = skiff_clock::now();
-            // An attempt in the future means that the clock has gone back.
+            // If the last attempt is in the future, the clock has been set back. The backup is then
+            // made at once.
             if let Some(last) = last_attempt.filter(|last| *last <= now) {
                 let retry = retry_pause.map(|pause| skiff_clock::later(last, pause));
                 let due = next(&self.schedule, last).into_iter().chain(retry).min();
@@ -191,6 +201,7 @@ impl BackupRunner<'_> {
         series.run_blocking(move |series| series.add_backup(backup, bytes, &thresholds, now)).await
     }
 
+    /// Logs the result of a backup. A failure is also recorded as an Event.
     fn log_and_record_result(&self, file: &str, report: &Backups, has_volumes: bool) {
         match (&report.error, &report.recovery_key) {
             (Some(error), _) => {
@@ -231,22 +242,23 @@ fn plan_retry(
     previous: Option<Duration>,
 ) -> Option<Duration> {
     let failure = failure?;
-    // Copying all volumes again would most likely end the same way. It would also wear the disk
-    // out, and push out the older generations.
+    // Do not retry a backup that failed while it copied volumes. The retry would most likely fail
+    // in the same way. It would also wear out the disk, and cause older backups to be deleted.
     if has_volumes && failure.kind() != NOT_STARTED {
         return None;
     }
     Some(previous.map_or(FIRST_RETRY, |pause| pause.saturating_mul(2).min(LONGEST_RETRY)))
 }
 
-/// One series of backups of one master in one cluster.
+/// One series of backup files, which one master of one cluster writes to a directory.
 #[derive(Clone)]
 struct BackupSeries {
     dir: PathBuf,
     prefix: String,
     suffix: &'static str,
     keep: u16,
-    /// The directories of data and store, whose disks must not fill up.
+    /// The master's data directory and the directory of its store. A backup must not fill their
+    /// disks.
     master_dirs: [PathBuf; 2],
 }
 
@@ -264,8 +276,8 @@ impl BackupSeries {
         tokio::task::spawn_blocking(move || work(&series)).await?
     }
 
-    /// The files in the order of their creation. Those after `now` are from before a step back of
-    /// the clock.
+    /// Lists the backup files with their times, in the order in which they were created. A file
+    /// whose time is after `now` comes first, because it was written before the clock was set back.
     fn list_files(&self, now: Timestamp) -> Vec<(Timestamp, PathBuf)> {
         let with_time = |file: std::fs::DirEntry| {
             let name = file.file_name().into_string().ok()?;
@@ -279,7 +291,8 @@ impl BackupSeries {
         files
     }
 
-    /// The state that the files show, and the time of the newest one.
+    /// Derives the state of the backups from the files in the directory. Also returns the time of
+    /// the newest file, even if that backup is incomplete.
     fn report_from_files(&self) -> io::Result<(Backups, Option<Timestamp>)> {
         let now = skiff_clock::now();
         let mut files = self.list_files(now);
@@ -296,13 +309,15 @@ impl BackupSeries {
         Ok((report, files.last().map(|(time, _)| *time)))
     }
 
-    /// Creates the directory without its parents, which may be on a disk that is not mounted.
+    /// Creates the backup directory, but not its parent directories. A missing parent may mean that
+    /// a disk is not mounted.
     fn ensure_dir(&self) -> io::Result<()> {
         let created = std::fs::DirBuilder::new().mode(0o700).create(&self.dir);
         if self.dir.is_dir() { Ok(()) } else { created }
     }
 
-    /// Writes and verifies a backup of about this size. Until then, `keep` older ones stay.
+    /// Writes and verifies a new backup, whose size is about `bytes`. The newest `keep` of the
+    /// older backups are kept until the new backup is complete.
     fn add_backup(
         &self,
         backup: Backup,
@@ -333,7 +348,8 @@ impl BackupSeries {
     ) -> io::Result<()> {
         let output = Output::open(file)?;
         let part = output.part()?;
-        // A full disk would end the master.
+        // If the backup shares a disk with the master's data, check the free space first. A full
+        // disk would stop the master.
         let device = |dir: &Path| dir.metadata().ok().map(|metadata| metadata.dev());
         if self.master_dirs.iter().any(|master_dir| device(master_dir) == device(&self.dir)) {
             let disk = rustix::fs::statvfs(&self.dir)?;
@@ -369,7 +385,7 @@ mod tests {
         }
         assert_eq!(plan_retry(None, false, Some(FIRST_RETRY)), None, "it has succeeded");
 
-        // A backup that costs little is repeated, but ever more rarely.
+        // A backup that is cheap to repeat is retried, with a pause that doubles each time.
         for (kind, has_volumes) in [(NOT_STARTED, true), (StorageFull, false)] {
             let failure = io::Error::from(kind);
             let mut pause = None;
@@ -405,7 +421,7 @@ mod tests {
         let past = Timestamp::UNIX_EPOCH;
         std::fs::write(volumes.path_for_time(past).with_added_extension("incomplete"), "").unwrap();
         other.add_backup(store.backup().await.unwrap(), 0, no_thresholds, at(0)).unwrap();
-        // The clock goes back after the third one.
+        // The clock is set back after the third backup.
         for (hour, kept) in
             [(10, [10, 10]), (11, [10, 11]), (12, [11, 12]), (1, [12, 1]), (2, [1, 2])]
         {

@@ -1,8 +1,10 @@
-//! Serves `GET …/pods/NAME/scheduling`: why a pod has its node, or none.
+//! Serves `GET …/pods/NAME/scheduling`, which explains why the scheduler chose a pod's node, or why
+//! it found no node.
 //!
-//! This subresource is Skiff's own. Like the log of a pod it is not an object: the
-//! scheduler answers. It runs on the leading master, so other masters pass the
-//! request on, as the user [`PEER_USER`], after they have authorized it.
+//! Kubernetes does not have this subresource. Like a pod's log, it is not a stored object. The
+//! scheduler computes the response, and the scheduler runs only on the leading master. Other
+//! masters therefore authorize the request, and then forward it to the leader as the user
+//! [`PEER_USER`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,17 +25,19 @@ use crate::request::response::ok_json_response;
 use crate::request::user::UserInfo;
 
 const SUBRESOURCE: &str = "scheduling";
-/// Time-out for the answer of the leading master.
+/// The time-out for a request that is forwarded to the leading master.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The answer of a scheduler; `None` if it has ended.
+/// A future that yields the scheduler's explanation for a pod, or `None` if the scheduler has
+/// stopped.
 pub type Answer = Pin<Box<dyn Future<Output = Option<Explanation>> + Send>>;
-/// Asks a scheduler about a pod.
+/// A function that asks a scheduler to explain its decision about a pod.
 pub type Explain = Arc<dyn Fn(Pod) -> Answer + Send + Sync>;
 
-/// Finds the scheduler that knows the reasons.
+/// Gets explanations of scheduling decisions from the scheduler, which runs on this master or on
+/// the leader.
 pub(crate) struct SchedulingExplainer {
-    /// The scheduler of this master, while it leads.
+    /// The scheduler that runs on this master. It is `None` unless this master is the leader.
     local_scheduler: RwLock<Option<Explain>>,
     pki: Arc<Pki>,
 }
@@ -43,17 +47,18 @@ impl SchedulingExplainer {
         Self { local_scheduler: RwLock::default(), pki }
     }
 
-    /// Sets the scheduler of this master.
+    /// Registers the scheduler that runs on this master. `None` removes the registration.
     pub(crate) fn set_local_scheduler(&self, explain: Option<Explain>) {
         *self.local_scheduler.write() = explain;
     }
 
-    /// Whether this module answers the request.
+    /// Whether the request is for the `scheduling` subresource of a pod.
     pub(crate) fn is_scheduling_request(info: &RequestInfo) -> bool {
         info.api_group.is_empty() && info.resource == "pods" && info.subresource == SUBRESOURCE
     }
 
-    /// Answers an authorized request.
+    /// Handles a request for the `scheduling` subresource. The caller must have authorized the
+    /// request.
     pub(crate) async fn handle_request(
         &self,
         registry: &Registry,
@@ -70,7 +75,8 @@ impl SchedulingExplainer {
         ok_json_response(&explanation)
     }
 
-    /// Asks this master's scheduler about a pod, or with `may_forward` the leader's.
+    /// Asks this master's scheduler to explain its decision about a pod. If this master runs no
+    /// scheduler and `may_forward` is true, the request is forwarded to the leader.
     pub(crate) async fn explain_pod(
         &self,
         registry: &Registry,
@@ -88,14 +94,15 @@ impl SchedulingExplainer {
                 let pod = skiff_codec::decode(&pod).map_err(internal)?;
                 explain(pod).await
             }
-            // The leader has changed since the other master asked.
+            // This master runs no scheduler, and may not forward the request. For example, the
+            // leader has changed since another master forwarded the request here.
             None if !may_forward => None,
             None => Some(self.forward_to_leader(registry, namespace, name).await?),
         };
         explanation.ok_or_else(no_scheduler_error)
     }
 
-    /// Passes the request on to the leading master.
+    /// Forwards the request for an explanation to the leading master.
     async fn forward_to_leader(
         &self,
         registry: &Registry,

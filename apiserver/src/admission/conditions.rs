@@ -1,5 +1,7 @@
-//! Match conditions: CEL expressions that decide whether a webhook or a policy applies to
-//! a request that its rules match.
+//! Evaluates the `matchConditions` of webhooks and admission policies.
+//!
+//! Match conditions are CEL expressions. After the rules of a webhook or policy have matched a
+//! request, the conditions decide whether the webhook or policy really applies.
 
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
@@ -10,12 +12,13 @@ use skiff_cel::MATCH_CONDITIONS_LIMIT;
 use super::expressions::{EvaluationError, Expression, ExpressionInput};
 use super::{Attributes, review};
 
-/// The conditions of a webhook or a policy.
+/// The compiled `matchConditions` of a webhook or an admission policy.
 #[derive(Debug, Default)]
 pub(crate) struct MatchConditions(Vec<Expression>);
 
 impl MatchConditions {
-    /// Compiles the field `matchConditions`. Those of a policy may read its parameters.
+    /// Compiles the field `matchConditions`. If `has_params` is true, the expressions may read the
+    /// parameters of their policy.
     pub(crate) fn compile(conditions: &Value, has_params: bool) -> Self {
         if items(conditions).is_empty() {
             return Self::default();
@@ -26,8 +29,8 @@ impl MatchConditions {
         Self(items(conditions).iter().map(compile).collect())
     }
 
-    /// Whether all conditions hold for a request that is reviewed in `version`. `object` is
-    /// the new object, `None` for a deletion.
+    /// Whether all conditions are true for a request. The conditions see the request's objects in
+    /// the API version `version`. `object` is the new object, or `None` for a deletion.
     pub(crate) fn matches(
         &self,
         request: &Attributes<'_>,
@@ -43,7 +46,8 @@ impl MatchConditions {
         self.evaluate(input.cel_data())
     }
 
-    /// Whether all conditions hold. One that does not decides, even if others fail.
+    /// Returns whether all conditions are true. If any condition is false, the result is
+    /// `Ok(false)`, even if other conditions have failed with an error.
     pub(super) fn evaluate(&self, data: Data<'_>) -> Result<bool, EvaluationError> {
         if self.0.is_empty() {
             return Ok(true);

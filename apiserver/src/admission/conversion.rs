@@ -1,5 +1,8 @@
-//! Converts custom objects for the webhooks and policies that name another version than the
-//! request, where the kind has a conversion webhook. `review` does all other conversions.
+//! Converts custom resources between API versions for admission, by calling conversion webhooks.
+//!
+//! An admission webhook or policy may want an object in another version than the request uses. This
+//! module handles the kinds whose CRD has a conversion webhook. The module `review` does all other
+//! conversions.
 
 use std::sync::Arc;
 
@@ -11,10 +14,11 @@ use crate::error::ApiError;
 use crate::extensions::conversion_webhook;
 use crate::extensions::service_client::ServiceClient;
 
-/// Calls conversion webhooks.
+/// Converts custom resources between API versions by calling their conversion webhooks.
 pub(super) struct WebhookConversions(pub(super) Arc<ServiceClient>);
 
-/// The new and the old object of a request, if they had to be converted by a webhook.
+/// The new and the old object of a request after a conversion webhook has converted them. A field
+/// is `None` if there was nothing for a webhook to convert.
 #[derive(Default)]
 pub(super) struct ConvertedObjects {
     pub(super) object: Option<Value>,
@@ -22,7 +26,8 @@ pub(super) struct ConvertedObjects {
 }
 
 impl ConvertedObjects {
-    /// The request with the converted old object.
+    /// Returns a copy of `request` whose old object is replaced by the converted old object, if
+    /// there is one.
     pub(super) fn request_with_converted_old<'a>(
         &'a self,
         request: &Attributes<'a>,
@@ -32,7 +37,8 @@ impl ConvertedObjects {
 }
 
 impl WebhookConversions {
-    /// The objects of a request that only a conversion webhook can bring into `version`.
+    /// Converts the new and the old object of a request to the API version `version`, if this
+    /// conversion needs a conversion webhook.
     pub(super) async fn convert_request_objects(
         &self,
         request: &Attributes<'_>,
@@ -52,7 +58,8 @@ impl WebhookConversions {
         Ok(converted)
     }
 
-    /// Brings a changed object back into the version of the request.
+    /// Converts an object that a policy or webhook has changed back to the API version of the
+    /// request.
     pub(super) async fn convert_to_request_version(
         &self,
         request: &Attributes<'_>,
@@ -64,7 +71,8 @@ impl WebhookConversions {
         Ok(self.convert_object(request.resource, &shown).await?.unwrap_or(shown))
     }
 
-    /// A custom object in `version`; `None` if no webhook is needed for that.
+    /// Converts a custom resource to the API version `version` by calling its conversion webhook.
+    /// Returns `None` if the conversion needs no webhook.
     pub(super) async fn convert_object(
         &self,
         version: &'static Resource,
@@ -78,7 +86,8 @@ impl WebhookConversions {
         }
         let conversion = definition.conversion();
         let objects = vec![object.clone()];
-        // Boxed, so that the futures of all other requests stay small.
+        // The future is boxed, so that it does not enlarge the futures of requests that need no
+        // conversion.
         let converted =
             Box::pin(conversion_webhook::convert_objects(&self.0, conversion, &wanted, objects));
         Ok(converted.await?.pop())

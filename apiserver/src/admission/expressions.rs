@@ -1,7 +1,8 @@
-//! CEL expressions of webhooks and admission policies, and what they see of a request.
+//! Compiles and evaluates the CEL expressions of webhooks and admission policies, and provides the
+//! data of a request to them.
 //!
-//! The evaluator is in `skiff-cel`, the variables and functions in
-//! `skiff_api::expressions`.
+//! The evaluator is in the crate `skiff-cel`. The variables and functions that expressions can use
+//! are in `skiff_api::expressions`.
 
 use std::fmt;
 use std::rc::Rc;
@@ -19,35 +20,40 @@ use crate::authz::{self, Decision, policy_cache::PolicyCache};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
 
-/// An expression with its program, or the reason why it has none.
+/// A CEL expression: its source text, and either the compiled program or the compilation error.
 #[derive(Debug)]
 pub(super) struct Expression {
     pub(super) source: String,
     program: Result<Program, String>,
 }
 
-/// The reason why an expression, or the policy or condition around it, has no result.
+/// The reason why a CEL expression, a match condition or a policy could not be evaluated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EvaluationError {
-    /// Only this expression failed.
+    /// One expression failed. Other expressions can still be evaluated.
     #[error("{0}")]
     Expression(String),
-    /// The budget of all expressions is used up.
+    /// The cost budget that the expressions share is used up.
     #[error("{}", Fault::OutOfBudget)]
     Budget,
     /// The policy's parameters cannot be found.
     #[error("{0}")]
     Params(String),
+    /// The patch that a mutating policy produced cannot be applied to the object.
     #[error("error applying patch: {0}")]
     Patch(String),
-    /// The object cannot be converted for the expression, or back.
+    /// The object cannot be converted to the API version that the expression needs, or cannot be
+    /// converted back.
     #[error(transparent)]
     Object(#[from] ApiError),
 }
 
 impl Expression {
-    /// Compiles a text in JSON. Validation has refused most errors when the object was
-    /// written, but not in objects that an older version wrote.
+    /// Compiles the CEL expression in the JSON string `source`.
+    ///
+    /// A compilation error is kept and reported when the expression is evaluated. Validation
+    /// rejects most such errors when a policy or webhook is written, but an older version of Skiff
+    /// may have stored an invalid expression.
     pub(super) fn compile(env: &Env, source: &Value) -> Self {
         let source = source.as_str().unwrap_or_default().to_owned();
         let program = env.compile(&source).map_err(|error| format!("compilation error: {error}"));
@@ -72,7 +78,8 @@ impl Expression {
     }
 }
 
-/// A request in the version that a webhook or policy asks for.
+/// The data of a request that CEL expressions can read. The objects are in the API version that the
+/// webhook or policy has requested.
 pub(super) struct ExpressionInput {
     pub(super) object: Option<Value>,
     old: Option<Value>,
@@ -82,7 +89,8 @@ pub(super) struct ExpressionInput {
 }
 
 impl ExpressionInput {
-    /// `object` is the new object as it is shown; for a deletion there is none.
+    /// Collects the data of `request`. `object` is the new object, already converted to `version`,
+    /// or `None` for a deletion.
     pub(super) fn new(
         request: &Attributes<'_>,
         version: &'static Resource,
@@ -112,7 +120,7 @@ impl ExpressionInput {
         })
     }
 
-    /// The variables that all expressions may read.
+    /// Returns the values of the CEL variables that all expressions may read.
     pub(super) fn cel_data(&self) -> Data<'_> {
         Data {
             object: self.object.as_ref(),
@@ -124,7 +132,8 @@ impl ExpressionInput {
     }
 }
 
-/// The variable `authorizer`: permissions of the request's user and of service accounts.
+/// Implements the CEL variable `authorizer`, with which an expression can check the permissions of
+/// the request's user or of a ServiceAccount.
 #[derive(Clone)]
 struct Permissions {
     cache: Arc<PolicyCache>,

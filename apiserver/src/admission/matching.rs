@@ -1,8 +1,9 @@
-//! Matches requests with the rules and selectors of webhooks and admission policies.
+//! Decides whether a request matches the rules and label selectors of a webhook or an admission
+//! policy.
 //!
-//! A rule names operations and resources. With the match policy `Equivalent` it also
-//! applies to a request on another version of the same kind; the webhook or policy
-//! then gets the object in the version that the rule names.
+//! A rule lists operations and resources. If the `matchPolicy` is `Equivalent`, a rule also matches
+//! a request for another API version of the same kind. The webhook or policy then receives the
+//! object in the version that the rule specifies.
 
 use serde_json::Value;
 use skiff_api::catalogue::{self, Resource};
@@ -12,41 +13,43 @@ use skiff_api::untyped::items;
 use super::{Attributes, Operation};
 use crate::error::{ApiError, internal};
 
-/// The group of webhook configurations and admission policies.
+/// The API group of webhook configurations and admission policies.
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// The requests to which a webhook or a policy applies.
+/// The rules and label selectors that decide to which requests a webhook or a policy applies.
 #[derive(Debug)]
 pub(crate) struct RequestMatcher {
     rules: Vec<Rule>,
     exclude_rules: Vec<Rule>,
-    /// The match policy is `Exact`.
+    /// Whether `matchPolicy` is `Exact`, so that rules match only the API versions that they list.
     is_exact: bool,
     namespace_selector: Result<LabelSelector, SelectorError>,
     object_selector: Result<LabelSelector, SelectorError>,
 }
 
-/// One rule; `*` stands for everything.
+/// One rule of a webhook or policy, which lists operations and resources. In each list, `*` matches
+/// every value.
 #[derive(Debug)]
 struct Rule {
     operations: Vec<String>,
     groups: Vec<String>,
     versions: Vec<String>,
-    /// `pods`, `pods/status`, `pods/*`, `*/status`…
+    /// The resources that the rule matches, such as `pods`, `pods/status`, `pods/*` or `*/status`.
     resources: Vec<String>,
-    /// Object names; all if empty.
+    /// The object names that the rule matches. An empty list matches all names.
     names: Vec<String>,
     scope: Option<String>,
 }
 
-/// Whether webhooks never see a request, since it is for a webhook configuration or a policy:
-/// a broken one could not be repaired otherwise.
+/// Whether a request skips all webhooks. Requests for webhook configurations and admission policies
+/// do, because otherwise a broken webhook could block its own repair.
 pub(crate) fn is_exempt_from_webhooks(request: &Attributes<'_>) -> bool {
     request.info.api_group == GROUP
 }
 
-/// Whether policies never see a request: it is for a policy or its binding, or it is a review,
-/// on which authentication and authorization in other servers depend.
+/// Whether a request skips all admission policies. Requests for policies and their bindings do. So
+/// do reviews such as TokenReview, because other servers depend on them for authentication and
+/// authorization.
 pub(crate) fn is_exempt_from_policies(request: &Attributes<'_>) -> bool {
     match request.info.api_group.as_str() {
         GROUP => !request.info.resource.ends_with("webhookconfigurations"),
@@ -56,7 +59,8 @@ pub(crate) fn is_exempt_from_policies(request: &Attributes<'_>) -> bool {
 }
 
 impl RequestMatcher {
-    /// Reads a webhook, or the `matchConstraints` or `matchResources` of a policy.
+    /// Parses the rules and selectors of a webhook, of a policy's `matchConstraints`, or of a
+    /// binding's `matchResources`.
     pub(crate) fn parse(value: &Value) -> Self {
         let rules = |field: &str| items(&value[field]).iter().map(Rule::parse).collect::<Vec<_>>();
         let selector = |field: &str| match &value[field] {
@@ -74,14 +78,16 @@ impl RequestMatcher {
         }
     }
 
-    /// The version in which a matching request is reviewed; `None` if it does not match.
-    /// `object` is the new object, `None` for a deletion.
+    /// Checks whether the request matches. If it does, returns the API version in which the webhook
+    /// or policy reviews the request, and otherwise `None`. `object` is the new object, or `None`
+    /// for a deletion.
     pub(crate) fn matching_version(
         &self,
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<Option<&'static Resource>, ApiError> {
-        // An error of a selector counts only if the rules match.
+        // If a selector fails with an error, the error is returned only if the rules match the
+        // request.
         let in_namespace = self.matches_namespace(request, object);
         if matches!(in_namespace, Ok(false)) {
             return Ok(None);
@@ -100,7 +106,8 @@ impl RequestMatcher {
         Ok(Some(version))
     }
 
-    /// The version that the first matching rule names.
+    /// Returns the API version in which one of `rules` matches the request, or `None` if no rule
+    /// matches. The request's own version is preferred to equivalent versions.
     fn version_matched_by_rules(
         &self,
         rules: &[Rule],
@@ -130,7 +137,8 @@ impl RequestMatcher {
             return Ok(true);
         }
         if request.is_for("", "namespaces") && request.operation != Operation::Delete {
-            // The stored namespace does not have the new labels yet.
+            // The request writes the Namespace itself. Match the labels in the request, because the
+            // stored Namespace does not have them yet.
             return Ok(object.is_some_and(|namespace| selector.matches_object(namespace)));
         }
         let namespace = request.objects.get("", "namespaces", "", name);
@@ -144,7 +152,9 @@ impl RequestMatcher {
         object: Option<&Value>,
     ) -> Result<bool, ApiError> {
         let selector = self.object_selector.as_ref().map_err(internal)?;
-        // A Scale has no labels. Those of its workload can select it, but not exempt it.
+        // A Scale object has no labels, so the request matches if the selector matches an object
+        // without labels. The labels of the scaled workload can also make the request match, but
+        // they cannot exempt the request.
         if request.info.subresource == "scale" && selector.matches_object(&Value::Null) {
             return Ok(true);
         }
@@ -168,7 +178,8 @@ impl Rule {
         }
     }
 
-    /// Whether the rule matches a request if that were for the version `resource`.
+    /// Whether the rule matches the request, assuming that the request were for the API version
+    /// `resource`.
     fn matches(&self, request: &Attributes<'_>, resource: &Resource) -> bool {
         let is_listed =
             |list: &[String], text: &str| list.iter().any(|entry| entry == "*" || entry == text);
@@ -177,7 +188,8 @@ impl Rule {
             (plural == "*" || plural == resource.plural)
                 && (subresource == "*" || subresource == request.info.subresource)
         };
-        // A namespace is an object of the whole cluster, although its path names one.
+        // A Namespace object is cluster-scoped, although the URL of a request for it contains a
+        // namespace name.
         let in_namespace = !request.info.namespace.is_empty()
             && (&*request.info.api_group, &*request.info.resource) != ("", "namespaces");
         let in_scope = match self.scope.as_deref() {
@@ -194,7 +206,7 @@ impl Rule {
     }
 }
 
-/// The other versions under which the kind of a request is served.
+/// Returns the other API versions in which the request's kind and subresource are served.
 fn equivalent_versions(request: &Attributes<'_>) -> Vec<&'static Resource> {
     let resource = request.resource;
     let subresource = request.info.subresource.as_str();

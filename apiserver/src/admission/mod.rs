@@ -1,10 +1,10 @@
-//! Admission plug-ins: complete or refuse a request after authorization.
+//! Admission: the step after authorization that changes or rejects the object of a request.
 //!
-//! A create or an update passes all plug-ins twice, in the order of `PLUGINS`.
-//! First `Plugin::mutate` edits the object. Then, after the validation of its
-//! kind, `Plugin::validate` may refuse it in its final form. Admission policies
-//! (`cel_policy`) and webhooks (`webhook`) follow the plug-ins each time. They also
-//! review requests that write no object, such as `kubectl exec`; see [`Chain::review`].
+//! A create or update request passes through all plug-ins twice, in the order of `PLUGINS`. First
+//! `Plugin::mutate` edits the object. Then the object is validated by the rules of its kind. After
+//! that, `Plugin::validate` may reject the final object. In both phases, the admission policies
+//! (`cel_policy`) and the webhooks (`webhook`) run after the plug-ins. Policies and webhooks also
+//! review requests that store no object, such as `kubectl exec`; see [`Chain::review`].
 //!
 //! To add a plug-in:
 //!
@@ -12,12 +12,12 @@
 //!    `mutate`, `validate` or both. `namespace_lifecycle.rs` is a short example.
 //! 2. Add its `mod` line there, and the struct to `PLUGINS`.
 //!
-//! Plug-ins have no state. [`Attributes`] gives them the request, the stored
-//! objects, RBAC, and a way to warn the client. A plug-in that decides access reads
-//! typed objects; see `typed`.
+//! Plug-ins have no state. [`Attributes`] gives them the request, the stored objects, RBAC, and a
+//! way to warn the client. A plug-in that decides about access must read typed objects; see the
+//! module `typed`.
 //!
-//! ResourceQuota is not in the list, because it is part of the commit; see
-//! `plugins::resource_quota`.
+//! ResourceQuota is not in `PLUGINS`, because quotas are checked as part of the store transaction
+//! that writes the object; see `plugins::resource_quota`.
 
 pub(crate) mod cel_policy;
 pub(crate) mod conditions;
@@ -79,14 +79,15 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::storage::PersistentVolumeClaimResize,
     &plugins::pem_fields::PemFields,
     &plugins::dns_settings::DnsSettings,
-    // Last, so that a refused request gets no warnings about the object.
+    // The plug-ins that only warn run last, so that a rejected request gets no warnings about its
+    // object.
     &plugins::warnings::ObjectWarnings,
     &plugins::gateway::route_warnings::RouteWarnings,
 ];
 
-/// One admission step.
+/// An admission plug-in, which can change or reject the object of a request.
 trait Plugin: Sync {
-    /// Whether the step makes sense only in a cluster with controllers.
+    /// Whether the plug-in is skipped on an API server that runs without controllers.
     fn needs_controllers(&self) -> bool {
         false
     }
@@ -96,27 +97,28 @@ trait Plugin: Sync {
         Ok(())
     }
 
-    /// Refuses the object in its final form; for a deletion the stored one.
+    /// Checks the final object, and returns an error to reject the request. For a deletion,
+    /// `_object` is the stored object.
     fn validate(&self, _request: &Attributes<'_>, _object: &Value) -> Result<(), ApiError> {
         Ok(())
     }
 }
 
-/// Kind of access to an object.
+/// The operation that a request performs on an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// A new object.
+    /// The request creates a new object.
     Create,
-    /// A change by PUT or PATCH.
+    /// The request changes an object with PUT or PATCH.
     Update,
-    /// A deletion.
+    /// The request deletes an object.
     Delete,
-    /// A stream such as exec.
+    /// The request opens a stream, as `kubectl exec` does.
     Connect,
 }
 
 impl Operation {
-    /// The name in rules and reviews.
+    /// Returns the operation's name as it appears in webhook rules and in an `AdmissionReview`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Create => "CREATE",
@@ -127,43 +129,45 @@ impl Operation {
     }
 }
 
-/// One request as plug-ins see it, and what they may look up for it.
+/// The request that a plug-in checks, together with the cluster state that the plug-in may look up.
 pub struct Attributes<'a> {
-    /// Resource, subresource, namespace and name, in the group and version of the
-    /// stored kind. The name is final, even if the server generated it.
+    /// The request's resource, subresource, namespace and object name. The group and version are
+    /// those in which the kind is stored. If the server generates the object's name, this already
+    /// contains the generated name.
     pub info: &'a RequestInfo,
-    /// The catalogue's entry for the path of the request, which may name another
-    /// version than the stored one.
+    /// The catalogue entry of the resource in the request's URL. Its API version may differ from
+    /// the version in which the kind is stored.
     pub resource: &'static Resource,
     /// The user who sends the request.
     pub user: &'a UserInfo,
-    /// Kind of access.
+    /// Whether the request creates, updates, deletes or connects to the object.
     pub operation: Operation,
-    /// The stored object, for an update or a deletion.
+    /// The object as it is currently stored, if the request is an update or a deletion.
     pub old: Option<&'a Value>,
-    /// Whether nothing will be written.
+    /// Whether the request is a dry run, which stores nothing.
     pub dry_run: bool,
-    /// Whether the server has generated the name.
+    /// Whether the server has generated the object's name from `metadata.generateName`.
     pub(crate) generated_name: bool,
-    /// Whether this is a step of a request that webhooks have already reviewed.
+    /// Whether this request is an internal step of another request that webhooks have already
+    /// reviewed. Policies and webhooks skip such a step.
     pub(crate) already_reviewed: bool,
-    /// Options in the query.
+    /// The options from the query string of the request's URL.
     pub(crate) options: &'a QueryOptions,
-    /// Options of a deletion.
+    /// The request's `DeleteOptions`, if the request is a deletion.
     pub(crate) delete_options: Option<&'a DeleteOptions>,
-    /// Takes warnings for the client and annotations for the audit log.
+    /// Collects warnings for the client and annotations for the audit log.
     pub recorder: &'a Recorder,
-    /// The stored objects.
+    /// Read access to all objects in the store.
     pub(crate) objects: &'a Objects,
-    /// Built-in and custom kinds.
+    /// The kinds that the API server serves, both built-in and custom.
     pub(crate) kinds: &'a KindRegistry,
-    /// Roles and bindings.
+    /// The cached RBAC roles and bindings, for checks of the user's permissions.
     pub(crate) policy_cache: &'a Arc<PolicyCache>,
 }
 
 impl Attributes<'_> {
-    /// Whether the request is for this resource of this group, subresource
-    /// included (`pods`, `pods/status`).
+    /// Whether the request is for `resource` in the API group `group`. The subresource must match
+    /// too, so `pods` does not match a request for `pods/status`.
     fn is_for(&self, group: &str, resource: &str) -> bool {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         self.info.api_group == group
@@ -175,7 +179,8 @@ impl Attributes<'_> {
         self.operation == Operation::Create && self.is_for(group, resource)
     }
 
-    /// The namespace of the object; for a namespace its own name.
+    /// Returns the object's namespace. If the object is itself a Namespace, returns the object's
+    /// name.
     pub(crate) fn namespace(&self) -> &str {
         let is_namespace = self.info.api_group.is_empty() && self.info.resource == "namespaces";
         if is_namespace { &self.info.name } else { &self.info.namespace }
@@ -186,7 +191,7 @@ impl Attributes<'_> {
         matches!(self.operation, Operation::Create | Operation::Update)
     }
 
-    /// A 403 error for this request.
+    /// Builds the error 403 Forbidden for this request, with `why` as the explanation.
     fn forbidden(&self, why: impl AsRef<str>) -> ApiError {
         ApiError::forbidden(
             &self.info.api_group,
@@ -196,11 +201,12 @@ impl Attributes<'_> {
         )
     }
 
+    /// Builds the error 422 Invalid for the request's object from a list of field errors.
     fn invalid(&self, errors: Vec<FieldError>) -> ApiError {
         ApiError::invalid(&self.info.api_group, self.resource.kind, &self.info.name, errors)
     }
 
-    /// Forbids the request with the reason `why`, unless `is_allowed`.
+    /// Returns the error 403 Forbidden with the explanation `why`, unless `is_allowed` is true.
     fn forbid_unless(
         &self,
         is_allowed: bool,
@@ -209,8 +215,8 @@ impl Attributes<'_> {
         if is_allowed { Ok(()) } else { Err(self.forbidden(why())) }
     }
 
-    /// Whether the user has a permission beyond that for the request itself, such
-    /// as `approve` on a signer.
+    /// Whether the user has the given permission. Plug-ins use this for additional permissions that
+    /// authorization has not checked, such as `approve` on a signer.
     fn user_has_permission(
         &self,
         verb: &str,
@@ -258,19 +264,20 @@ impl Attributes<'_> {
     }
 }
 
-/// Time that the creation of a pod waits for its namespace's ServiceAccount,
-/// which a controller creates right after the namespace.
+/// How long the creation of a pod waits for the pod's ServiceAccount to exist. In a new namespace,
+/// a controller needs a moment to create the default ServiceAccount.
 const SERVICE_ACCOUNT_WAIT: Duration = Duration::from_millis(1000);
 
-/// Runs the plug-ins and webhooks over requests.
+/// The admission chain, which runs the plug-ins, admission policies and webhooks for each request.
 pub struct Chain {
     pub(crate) objects: Objects,
     pub(crate) policy_cache: Arc<PolicyCache>,
-    /// Serialize creations under quota, which is part of the commit.
+    /// Locks that make creations run one at a time in a namespace that has a ResourceQuota. The
+    /// quota itself is checked when the object is committed to the store.
     pub(crate) quota_locks: plugins::resource_quota::QuotaLocks,
     /// Validating plug-ins that the configuration turns on.
     optional_plugins: Vec<&'static dyn Plugin>,
-    /// The last plug-in, set only in labs.
+    /// An additional plug-in that runs last. It is set only if the cluster is a lab.
     lab_plugin: OnceLock<&'static dyn Plugin>,
     mode: ServerMode,
     policies: cel_policy::Policies,
@@ -278,8 +285,8 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// A chain whose plug-ins look up `objects` and `policy_cache`. Webhooks are called
-    /// through `services`.
+    /// Creates an admission chain. The plug-ins read stored objects from `objects` and permissions
+    /// from `policy_cache`. Webhooks are called through `services`.
     pub(crate) fn new(
         objects: Objects,
         policy_cache: Arc<PolicyCache>,
@@ -300,7 +307,8 @@ impl Chain {
         }
     }
 
-    /// Selects the plug-ins of `config` and `mode`.
+    /// Enables the optional plug-ins that `config` turns on. `mode` decides whether the plug-ins
+    /// that need controllers run.
     pub(crate) fn with_optional_plugins(
         mut self,
         config: &crate::Config,
@@ -317,8 +325,10 @@ impl Chain {
         self.lab_plugin.get_or_init(|| &plugins::lab_host_paths::LabHostPaths);
     }
 
-    /// Lets every plug-in and webhook edit the object. Returns whether a webhook has
-    /// changed it, so that the caller must restore the fields that clients cannot set.
+    /// Lets every plug-in, mutating policy and mutating webhook edit the object.
+    ///
+    /// Returns `true` if a policy or a webhook has changed the object. The caller must then restore
+    /// the fields that clients are not allowed to set.
     pub async fn mutate(
         &self,
         request: &Attributes<'_>,
@@ -330,13 +340,15 @@ impl Chain {
         let mut rounds = MutationRounds::default();
         self.run_mutation_round(request, object, &mut rounds).await?;
         if rounds.has_changed_object() {
-            // The plug-ins have not seen the changes yet.
+            // A policy or a webhook has changed the object. Run a second round, so that the
+            // plug-ins see these changes.
             rounds.begin_second_round();
             self.run_mutation_round(request, object, &mut rounds).await?;
-            // Signers trust the requester, so no webhook has the last word on it.
+            // Certificate signers trust the requester that a CertificateSigningRequest records. Set
+            // the requester again, in case a webhook has changed it.
             plugins::certificates::CertificateRequester.mutate(request, object)?;
         }
-        // Last, because it needs the pod's final labels.
+        // This plug-in runs last, because it needs the pod's final labels.
         plugins::affinity_keys::AffinityKeys.mutate(request, object)?;
         Ok(rounds.has_changed_object())
     }
@@ -352,8 +364,8 @@ impl Chain {
         self.webhooks.mutate(request, Some(object), &mut rounds.webhooks).await
     }
 
-    /// Lets every plug-in and webhook refuse the object in its final form; for a deletion
-    /// the stored one.
+    /// Lets every plug-in, policy and webhook check the final object and reject the request. For a
+    /// deletion, `object` is the stored object, and the mutating webhooks are called here too.
     pub async fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         plugins::rbac_escalation::wait_for_newest_roles(request).await?;
         self.check(request, object)?;
@@ -369,7 +381,8 @@ impl Chain {
         self.webhooks.validate(request, None).await
     }
 
-    /// Lets every plug-in refuse the object, without webhooks.
+    /// Lets every plug-in check the object and reject the request. Policies and webhooks do not
+    /// run.
     pub fn check(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         self.enabled_plugins().try_for_each(|plugin| plugin.validate(request, object))
     }
@@ -379,8 +392,10 @@ impl Chain {
         all.filter(|plugin| self.mode == ServerMode::Cluster || !plugin.needs_controllers())
     }
 
-    /// Lets the webhooks edit and refuse an object that is only sent: a Binding, a
-    /// review, or the options of a stream. Returns it with their changes.
+    /// Runs the policies and webhooks on an object that the client sends but the server does not
+    /// store. Examples are a Binding, a TokenReview and the options of `kubectl exec`.
+    ///
+    /// Returns the object with the changes that the policies and webhooks have made.
     pub async fn review(
         &self,
         request: &Attributes<'_>,
@@ -400,9 +415,9 @@ impl Chain {
         Ok(object)
     }
 
-    /// Waits a moment for a pod's missing ServiceAccount: a controller may be
-    /// about to create it in a new namespace. The plug-in ServiceAccount refuses
-    /// the pod if it is still missing.
+    /// Waits briefly if the pod's ServiceAccount does not exist yet, because in a new namespace a
+    /// controller may be about to create it. If the ServiceAccount is still missing afterwards, the
+    /// ServiceAccount plug-in rejects the pod.
     async fn await_service_account(&self, namespace: &str, pod: &Value) {
         let name = plugins::service_account::service_account_name(pod);
         let exists = || self.objects.entry("", "serviceaccounts", namespace, name).is_some();
@@ -416,14 +431,16 @@ impl Chain {
     }
 }
 
-/// One list of a pod's containers. An absent list stays absent: a `null` would count as a
-/// change, for which webhooks are called again.
+/// Iterates over the containers in the field `list` of the pod's spec, such as `initContainers`.
+///
+/// A missing field is not created. A new `null` would count as a change of the pod, and webhooks
+/// would then be called again.
 fn containers_mut<'a>(pod: &'a mut Value, list: &str) -> impl Iterator<Item = &'a mut Value> {
     pod.place(&["spec"]).get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// The list at `key` in `object`, created if absent. `None` if another type is
-/// there, which validation refuses.
+/// Returns the list in the field `key` of `object`, and first creates the list if it is missing.
+/// Returns `None` if the field has another type. Validation rejects such an object later.
 fn get_or_create_list<'a>(object: &'a mut Value, key: &str) -> Option<&'a mut Vec<Value>> {
     let slot = object.as_object_mut()?.entry(key).or_insert(Value::Null);
     if slot.is_null() {

@@ -1,36 +1,38 @@
-//! Warnings and audit annotations of one request.
+//! Collects the warnings and audit annotations of one request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Number and bytes of warnings after which further ones are dropped.
+/// The maximum number of warnings for one request. Further warnings are dropped.
 const MAX_WARNINGS: usize = 1_000;
+/// Further warnings are dropped once the warnings of a request have this many bytes in total.
 const MAX_WARNING_BYTES: usize = 1 << 20;
 
-/// Records warnings for the client and annotations for the audit log. Shared by
-/// everything that works on the request.
+/// Records warnings for the client and annotations for the audit log. All code that handles a
+/// request shares one recorder.
 #[derive(Debug, Default)]
 pub struct Recorder(Mutex<RecordedData>);
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// `Recorder` is unwind safe in Skiff's released API, but the mutex of `parking_lot` is not. This
+// impl keeps the API compatible.
 impl std::panic::RefUnwindSafe for Recorder {}
 
 #[derive(Debug, Default)]
 struct RecordedData {
     warnings: Vec<String>,
     warning_bytes: usize,
-    /// Time for which admission policies have computed.
+    /// The total time that admission policies have spent computing for this request.
     policy_time: Duration,
     annotations: BTreeMap<String, String>,
-    /// Annotations with parts of the object.
+    /// Audit annotations that contain parts of the request's object.
     content_annotations: BTreeMap<String, String>,
 }
 
 impl Recorder {
-    /// Adds a warning, unless it is there already: a write that lost a race passes
-    /// admission again.
+    /// Adds a warning for the client. Duplicates are dropped, because a write that conflicts with
+    /// another write is retried and passes through admission again.
     pub fn warn(&self, warning: impl Into<String>) {
         let warning = warning.into();
         let mut records = self.0.lock();
@@ -47,30 +49,31 @@ impl Recorder {
         self.0.lock().annotations.insert(key.to_owned(), value.into());
     }
 
-    /// Adds an annotation that has parts of the object, so that only audit events with
-    /// objects may contain it.
+    /// Adds an audit annotation that contains parts of the request's object. The annotation is
+    /// logged only if the audit level includes objects.
     pub(crate) fn annotate_with_object_content(&self, key: &str, value: impl Into<String>) {
         self.0.lock().content_annotations.insert(key.to_owned(), value.into());
     }
 
-    /// Adds to the time for which policies have computed, and returns the sum.
+    /// Adds `time` to the total time that admission policies have spent on this request, and
+    /// returns the new total.
     pub(super) fn add_policy_time(&self, time: Duration) -> Duration {
         let mut records = self.0.lock();
         records.policy_time = records.policy_time.saturating_add(time);
         records.policy_time
     }
 
-    /// The warnings so far.
+    /// Returns the warnings that have been recorded so far.
     pub fn warnings(&self) -> Vec<String> {
         self.0.lock().warnings.clone()
     }
 
-    /// The annotations so far.
+    /// Returns the audit annotations that have been recorded so far.
     pub fn annotations(&self) -> BTreeMap<String, String> {
         self.0.lock().annotations.clone()
     }
 
-    /// The annotations with parts of the object.
+    /// Returns the audit annotations that contain parts of the request's object.
     pub(crate) fn content_annotations(&self) -> BTreeMap<String, String> {
         self.0.lock().content_annotations.clone()
     }

@@ -1,14 +1,14 @@
-//! The second round of mutation.
+//! Tracks which mutating policies and webhooks must be called a second time (reinvocation).
 //!
-//! If a mutating policy or webhook has changed the object, all plug-ins run a second time.
-//! Of the policies and webhooks only those run again that want it and whose input has
-//! changed since.
+//! If a mutating policy or webhook has changed the object, a second round of mutation follows, in
+//! which all plug-ins run again. A policy or webhook runs again only if its `reinvocationPolicy` is
+//! `IfNeeded` and the object has changed since its first call.
 
 use std::collections::HashSet;
 
 use serde_json::Value;
 
-/// State of the mutating policies and webhooks of one request.
+/// The reinvocation state of the mutating policies and of the mutating webhooks for one request.
 #[derive(Debug, Default)]
 pub(crate) struct MutationRounds {
     pub(crate) policies: ReinvocationState,
@@ -21,41 +21,50 @@ impl MutationRounds {
         self.policies.has_changed_object || self.webhooks.has_changed_object
     }
 
-    /// Begins the second round.
+    /// Switches to the second round of mutation, in which only some policies and webhooks are
+    /// called again.
     pub(crate) fn begin_second_round(&mut self) {
         self.policies.is_second_round = true;
         self.webhooks.is_second_round = true;
     }
 }
 
-/// State of either the policies or the webhooks.
+/// Tracks which mutating policies, or which mutating webhooks, must be called again in the second
+/// round.
 #[derive(Debug, Default)]
 pub(crate) struct ReinvocationState {
-    /// Whether this is the second round.
+    /// Whether the request is in its second round of mutation.
     pub(crate) is_second_round: bool,
     has_changed_object: bool,
-    /// Webhooks and policies that were called and want to be called again, and those of
-    /// them after whose call the object has changed.
+    /// The IDs of the webhooks or policies that allow reinvocation and have seen the current
+    /// object.
     up_to_date: HashSet<String>,
+    /// The IDs of the webhooks or policies that must be called again, because the object has
+    /// changed since their call.
     outdated: HashSet<String>,
     /// The object at the end of the first round.
     first_round_object: Option<Value>,
 }
 
 impl ReinvocationState {
-    /// Begins the calls. In the second round the plug-ins may have changed the object.
+    /// Starts a round of calls. In the second round, the plug-ins may have changed the object since
+    /// the first round ended. In that case, all webhooks or policies that allow reinvocation must
+    /// be called again.
     pub(crate) fn begin_calls(&mut self, object: Option<&Value>) {
         if self.is_second_round && self.first_round_object.as_ref() != object {
             self.outdated.extend(self.up_to_date.drain());
         }
     }
 
-    /// Whether this policy or webhook has nothing new to see.
+    /// Whether the policy or webhook `id` is skipped, because this is the second round and it needs
+    /// no reinvocation.
     pub(crate) fn should_skip(&self, id: &str) -> bool {
         self.is_second_round && !self.outdated.contains(id)
     }
 
-    /// Notes a call, whether it has changed the object, and whether it may be repeated.
+    /// Records that the policy or webhook `id` was called. `changed` says whether the call has
+    /// changed the object. `allows_reinvocation` says whether the call may be repeated in the
+    /// second round.
     pub(crate) fn record_call(&mut self, id: &str, changed: bool, allows_reinvocation: bool) {
         if changed {
             self.has_changed_object = true;
@@ -66,7 +75,8 @@ impl ReinvocationState {
         }
     }
 
-    /// Ends the calls.
+    /// Finishes a round of calls. After the first round, saves the object so that later changes can
+    /// be detected.
     pub(crate) fn end_calls(&mut self, object: Option<&Value>) {
         if !self.is_second_round {
             self.first_round_object = object.cloned();

@@ -1,5 +1,7 @@
-//! Requests as webhooks and admission policies see them: the `AdmissionRequest`, and the
-//! objects in the version that a rule names.
+//! Prepares a request for review by webhooks and admission policies.
+//!
+//! This module builds the `AdmissionRequest`, converts the request's objects to the API version
+//! that a rule specifies, and converts changed objects back.
 
 use serde_json::{Map, Value, json};
 use skiff_api::catalogue::{self, Resource};
@@ -10,14 +12,16 @@ use crate::error::ApiError;
 use crate::request::options::{DeleteOptions, QueryOptions};
 use crate::stored::{object, scale};
 
-/// Form of a request's object.
+/// How the object that webhooks and policies review relates to the stored object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ObjectForm {
-    /// The stored object, or a subresource of the same type such as `status`.
+    /// The reviewed object has the type of the stored object. This includes subresources such as
+    /// `status`.
     Stored,
-    /// The Scale of the stored object.
+    /// The reviewed object is the `Scale` subresource of the stored object.
     Scale,
-    /// An object that is only sent, such as a Binding or the options of `kubectl exec`.
+    /// The reviewed object is sent by the client but never stored, such as a Binding or the options
+    /// of `kubectl exec`.
     Sent,
 }
 
@@ -32,8 +36,8 @@ fn object_form(request: &Attributes<'_>) -> ObjectForm {
     }
 }
 
-/// The `AdmissionRequest` of a request that is reviewed in `version`, without uid and
-/// objects.
+/// Builds the `AdmissionRequest` for a request that is reviewed in the API version `version`. The
+/// fields `uid`, `object` and `oldObject` are left out.
 pub(crate) fn admission_request(request: &Attributes<'_>, version: &'static Resource) -> Value {
     let info = request.info;
     let mut review = Map::new();
@@ -67,7 +71,8 @@ pub(crate) fn admission_request(request: &Attributes<'_>, version: &'static Reso
     Value::Object(review)
 }
 
-/// The kind that a resource or subresource exchanges.
+/// Returns the group, version and kind of the objects that clients send to, and receive from, a
+/// resource or its subresource.
 fn group_version_kind(version: &Resource, subresource: &str) -> Value {
     let (group, version, kind) = match version.subresource(subresource) {
         Some(sub) => (sub.group, sub.version, sub.kind),
@@ -91,7 +96,8 @@ fn user_info_json(request: &Attributes<'_>) -> Value {
     info
 }
 
-/// The options of the request as an object of `meta.k8s.io`.
+/// Returns the request's options as a `CreateOptions`, `UpdateOptions` or `DeleteOptions` object of
+/// the API group `meta.k8s.io`.
 fn request_options_json(request: &Attributes<'_>) -> Value {
     let kind = match request.operation {
         Operation::Create => "CreateOptions",
@@ -131,8 +137,8 @@ fn add_delete_options(options: &mut Value, given: &DeleteOptions) {
     }
 }
 
-/// An object of the request in the version that a webhook or policy asks for, with all
-/// fields of the API's responses.
+/// Converts an object of the request to the API version that a webhook or policy has requested. The
+/// result has all the fields that an API response would have.
 pub(crate) fn object_for_review(
     request: &Attributes<'_>,
     version: &'static Resource,
@@ -156,13 +162,14 @@ pub(crate) fn object_for_review(
     }
 }
 
-/// Gives a custom object another version of its kind. Only the name differs: where a
-/// webhook converts objects, `conversion` has called it.
+/// Sets the `apiVersion` of a custom resource. No other field needs to change here, because if the
+/// CRD has a conversion webhook, the module `conversion` has already called it.
 fn set_api_version(version: &Resource, object: &mut Value) {
     object.put(&["apiVersion"], json!(version.api_version()));
 }
 
-/// Writes a changed object back: the reverse of [`shown`].
+/// Converts `shown`, which a webhook or policy has changed, back to the form of the request's
+/// object, and writes the result to `object`. This is the reverse of [`object_for_review`].
 pub(crate) fn write_back_reviewed_object(
     request: &Attributes<'_>,
     version: &'static Resource,
@@ -190,8 +197,11 @@ pub(crate) fn write_back_reviewed_object(
     Ok(())
 }
 
-/// A new object before the server completes its metadata, as upstream shows it to mutating
-/// webhooks and policies; every other object as it is.
+/// Converts an object to the form that mutating webhooks and policies receive.
+///
+/// As in Kubernetes, an object that is being created is shown without the metadata that the server
+/// fills in: its UID, its creation time and a generated name. For other objects, this is the same
+/// as [`object_for_review`].
 pub(crate) fn object_for_mutation(
     request: &Attributes<'_>,
     version: &'static Resource,
@@ -212,14 +222,15 @@ pub(crate) fn object_for_mutation(
     Ok(shown)
 }
 
-/// Whether the server has generated the name of a new object. Mutating webhooks and
-/// policies do not see it yet.
+/// Whether the request creates an object whose name the server has generated. Such a name is hidden
+/// from mutating webhooks and policies.
 pub(crate) fn has_generated_name(request: &Attributes<'_>) -> bool {
     let is_new = request.operation == Operation::Create && request.info.subresource.is_empty();
     is_new && request.generated_name
 }
 
-/// Writes a changed object back: the reverse of [`shown_new`].
+/// Writes the changes of a mutating webhook or policy to `object`, and restores the metadata that
+/// was hidden from the webhook or policy. This is the reverse of [`object_for_mutation`].
 pub(crate) fn write_back_mutated_object(
     request: &Attributes<'_>,
     version: &'static Resource,
@@ -246,8 +257,8 @@ pub(crate) fn write_back_mutated_object(
     Ok(())
 }
 
-/// The namespace of the request's object; `None` for namespaces and other objects of the
-/// whole cluster.
+/// Returns the Namespace object that contains the request's object. Returns `None` if the request's
+/// object is cluster-scoped, which includes Namespaces themselves.
 pub(crate) fn namespace_object(request: &Attributes<'_>) -> Result<Option<Value>, ApiError> {
     let name = request.info.namespace.as_str();
     let Some(kind) = catalogue::find("", "v1", "namespaces") else { return Ok(None) };

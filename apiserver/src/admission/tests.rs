@@ -1,4 +1,4 @@
-//! Runs the whole chain over an in-memory store.
+//! Tests that run the whole admission chain with an in-memory store.
 
 use serde_json::json;
 use skiff_api::catalogue;
@@ -7,7 +7,8 @@ use skiff_store::{Draft, Store, Txn, Write};
 use super::*;
 use crate::stored::object_keys;
 
-/// A chain over `objects`, given as group, resource and object.
+/// Creates an admission chain whose store contains `objects`. Each entry is a tuple of API group,
+/// resource and object.
 async fn chain_with_objects(objects: &[(&str, &str, Value)]) -> Chain {
     let store = Store::memory().await.unwrap();
     for (group, resource, object) in objects {
@@ -28,8 +29,8 @@ fn request_info(method: http::Method, path: &str, name: &str) -> RequestInfo {
     info
 }
 
-/// Runs both phases. Returns the object as it would be stored, or the error's
-/// message.
+/// Runs the mutating and the validating phase of admission. Returns the object as it would be
+/// stored, or the message of the error that rejected it.
 async fn admit(
     chain: &Chain,
     user: &UserInfo,
@@ -161,7 +162,8 @@ async fn pods_can_do_without_a_token() {
 #[tokio::test]
 async fn refusals_name_the_missing_object() {
     let chain = chain_with_objects(&[namespace("a", false), namespace("dying", true)]).await;
-    // Not earlier: the store answers from another thread, which a paused clock outruns.
+    // Pause the clock only after the store is filled. The store responds from another thread, and a
+    // paused clock would jump ahead while the test waits for that thread.
     tokio::time::pause();
     let jane = UserInfo::new("jane", []);
     let cases = [

@@ -1,7 +1,8 @@
-//! Typed objects for the plug-ins that decide access.
+//! Decodes objects into Rust types for the plug-ins that decide about access.
 //!
-//! In untyped JSON a misspelt field is null in the old and the new object, and so passes as
-//! unchanged. Here it does not compile, and an object that cannot be decoded refuses the request.
+//! Untyped JSON is dangerous for such checks. A misspelt field is null in both the old and the new
+//! object, so a check would see the field as unchanged. With types, a misspelt field does not
+//! compile. If an object cannot be decoded, the request is rejected.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize as _;
@@ -13,12 +14,12 @@ use super::Attributes;
 use crate::error::ApiError;
 
 impl<'a> Attributes<'a> {
-    /// The stored object, or null for a creation.
+    /// Returns the currently stored object, or JSON `null` if the request creates a new object.
     pub(super) fn old_or_null(&self) -> &'a Value {
         self.old.unwrap_or(&Value::Null)
     }
 
-    /// Decodes a whole object. Null is an empty one.
+    /// Decodes a whole object into the type `T`. JSON `null` gives `T::default()`.
     pub(super) fn decode<T: DeserializeOwned + Default>(
         &self,
         object: &Value,
@@ -29,7 +30,8 @@ impl<'a> Attributes<'a> {
         skiff_codec::decode(object).map_err(|_| self.undecodable_error())
     }
 
-    /// Decodes only the spec. Each `T` adds a decoder to the program, so use it for small types.
+    /// Decodes only the object's `spec`. Each new type `T` adds a decoder to the binary, so use
+    /// this method only for small types.
     pub(super) fn decode_spec<T: DeserializeOwned + Default>(
         &self,
         object: &Value,
@@ -37,7 +39,8 @@ impl<'a> Attributes<'a> {
         self.decode(&object["spec"])
     }
 
-    /// Decodes only the metadata, without the managed fields, which are most of it.
+    /// Decodes only the object's metadata. `managedFields` is skipped, because it makes up most of
+    /// the metadata.
     pub(super) fn decode_metadata(&self, object: &Value) -> Result<ObjectMeta, ApiError> {
         let metadata = &object["metadata"];
         let Some(fields) = metadata.as_object() else { return self.decode(metadata) };
@@ -47,8 +50,11 @@ impl<'a> Attributes<'a> {
             .map_err(|_: serde_json::Error| self.undecodable_error())
     }
 
-    /// Looks up another object and decodes it without the managed fields, whose times are
-    /// stored as a client sent them.
+    /// Reads another object from the store and decodes it. Returns `None` if the object does not
+    /// exist.
+    ///
+    /// `managedFields` is skipped, because its timestamps are stored exactly as a client sent them
+    /// and may not be decodable.
     pub(super) fn decode_stored_object<T: DeserializeOwned + Default>(
         &self,
         group: &str,
@@ -65,13 +71,14 @@ impl<'a> Attributes<'a> {
         self.decode(&object).map(Some)
     }
 
-    /// Leaves out the decoder's message, which may quote an object that the user cannot read.
+    /// Builds the error for an object that cannot be decoded. The error leaves out the decoder's
+    /// message, because that message may quote an object that the user is not allowed to read.
     fn undecodable_error(&self) -> ApiError {
         self.forbidden("an object that decides on this request cannot be decoded")
     }
 }
 
-/// The value of a label.
+/// Returns the value of the label `key`, or `None` if the object does not have this label.
 pub(super) fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }

@@ -1,8 +1,8 @@
 //! Chooses the IP families of a Service from `ipFamilyPolicy`, `ipFamilies`,
 //! `clusterIPs` and the families of the cluster.
 //!
-//! The first family and its address never change. The second comes and goes with the
-//! policy. A headless Service without a selector may have any family, because the user
+//! The first family and its address never change. The second family is added or removed when the
+//! policy changes. A headless Service without a selector may have any family, because the user
 //! writes its endpoints.
 
 use std::net::IpAddr;
@@ -15,7 +15,8 @@ use skiff_ip::{Cidrs, Family};
 use super::{cluster_ips, strings_in_array};
 use crate::error::invalid_field;
 
-/// The families of a validated spec. `old` is the stored spec, or null.
+/// Chooses the IP families for a Service's validated `spec`. `old` is the stored spec, or null for
+/// a new Service.
 pub(super) fn plan_ip_families(
     spec: &Value,
     old: &Value,
@@ -28,8 +29,10 @@ pub(super) fn plan_ip_families(
     let old_families = listed_ip_families(old);
     let ips = cluster_ips(spec);
     let old_ips = cluster_ips(old);
-    // Status updates and finalizers must pass, whatever rules an object was stored under.
-    // `PreferDualStack` also keeps its one family when the cluster gains another.
+    // An update that changes none of the fields about IP families and addresses is accepted as it
+    // is. Updates of the status or of finalizers must succeed, even if the Service was stored under
+    // other rules. This also means that a `PreferDualStack` Service keeps its single family when
+    // the cluster gains a second family.
     let is_same = |field: &&str| spec[field] == old[field];
     if !old_ips.is_empty()
         && !families.is_empty()
@@ -80,11 +83,11 @@ pub(super) fn plan_ip_families(
     Ok(if may_have_both && !is_single_stack { vec![first, first.other()] } else { vec![first] })
 }
 
-/// The fields that decide families and addresses.
+/// The fields of a Service's spec that determine its IP families and cluster IPs.
 const ADDRESS_FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"];
 
-/// Completes an update: copies omitted fields, and drops the second family if the policy
-/// has become `SingleStack`.
+/// Completes the update of a Service's spec. Copies the omitted IP families and addresses from the
+/// old spec, and drops the second family if the policy has become `SingleStack`.
 pub(super) fn carry_over_address_fields(spec: &mut Value, old: &Value) {
     let is_omitted = |value: &Value| value.is_null() || *value == json!([]);
     for field in ADDRESS_FIELDS {

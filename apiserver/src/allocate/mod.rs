@@ -1,9 +1,11 @@
 //! Allocates cluster IPs and node ports to Services.
 //!
-//! Each allocation is a key in the store, written in the same transaction as the
-//! Service. `Compare::Absent` prevents that two Services get the same address, and no
-//! repair loop is necessary. The `plan_*` functions fill in a Service and return the
-//! keys to write and delete; nothing here writes.
+//! Each allocation is a key in the store, which is written in the same transaction as the Service.
+//! The condition `Compare::Absent` makes the transaction fail if the key already exists. Two
+//! Services can therefore never get the same address, and no repair loop is necessary.
+//!
+//! The `plan_*` functions fill in a Service and return the keys to write and to delete. This module
+//! never writes to the store.
 
 mod families;
 mod ranges;
@@ -25,20 +27,23 @@ use crate::stored::object;
 use crate::stored::object_keys;
 use ranges::{AddressRange, PortRange};
 
-/// Prefix of allocation keys. No API group starts with `~`.
+/// The key prefix of allocated cluster IPs. Allocation keys cannot collide with the keys of
+/// objects, because no API group starts with `~`.
 const ADDRESS_KEY_PREFIX: &str = "/~allocations/clusterips/";
+/// The key prefix of allocated node ports.
 const PORT_KEY_PREFIX: &str = "/~allocations/nodeports/";
 
 const PORT_RANGE_FULL: &str = "failed to allocate a nodePort: range is full";
 
-/// Allocates addresses and ports.
+/// Allocates cluster IPs and node ports to Services.
 #[derive(Debug, Clone)]
 pub(crate) struct Allocator {
     networks: Cidrs,
     ports: PortRange,
 }
 
-/// Conditions and writes that belong to the write of a Service.
+/// The conditions and writes of allocation keys that must be in the same transaction as the write
+/// of a Service.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllocationPlan {
     pub(crate) compares: Vec<Compare>,
@@ -46,7 +51,7 @@ pub(crate) struct AllocationPlan {
 }
 
 impl AllocationPlan {
-    /// Makes the plan a part of a transaction.
+    /// Adds the plan's conditions and writes to a transaction.
     pub(crate) fn add_to(self, txn: &mut skiff_store::Txn) {
         txn.compares.extend(self.compares);
         txn.writes.extend(self.writes);
@@ -54,17 +59,19 @@ impl AllocationPlan {
 }
 
 impl Allocator {
-    /// Allocates from a network per IP family and a range of ports.
+    /// Creates an allocator that takes cluster IPs from `networks` (one network for each IP family)
+    /// and node ports from `ports`.
     pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
         Self { networks, ports: PortRange::new(ports) }
     }
 
-    /// Whether objects of a kind have allocations.
+    /// Returns whether objects of this resource need allocations. Only Services do.
     pub(crate) fn needs_allocations(resource: &Resource) -> bool {
         resource.group.is_empty() && resource.plural == "services"
     }
 
-    /// Fills in the allocations of a new Service.
+    /// Fills in the cluster IPs and node ports of a new Service, and returns the writes that
+    /// allocate them.
     pub(crate) fn plan_create(
         &self,
         snapshot: &Snapshot,
@@ -73,15 +80,19 @@ impl Allocator {
         self.plan_update(snapshot, service, &Value::Null)
     }
 
-    /// Releases the allocations of a Service.
+    /// Returns the writes that release the cluster IPs and node ports of a Service.
     fn plan_release_allocations(service: &Value) -> AllocationPlan {
         let writes =
             allocation_keys(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
         AllocationPlan { compares: Vec::new(), writes }
     }
 
-    /// As `plan_delete`, and deletes hand-made Endpoints, which a later Service of
-    /// this name would inherit. Those of a selector are left to their controller.
+    /// Returns the writes that accompany the removal of a Service: they release the Service's
+    /// allocations.
+    ///
+    /// If the Service has no selector, a user wrote its Endpoints object. That object is deleted
+    /// too, unless it has finalizers, because a later Service with the same name would inherit it.
+    /// The Endpoints of a Service with a selector are left to their controller.
     pub(crate) fn plan_service_removal(snapshot: &Snapshot, service: &Value) -> AllocationPlan {
         let mut plan = Self::plan_release_allocations(service);
         let namespace = object::meta(service, "namespace");
@@ -98,8 +109,8 @@ impl Allocator {
         plan
     }
 
-    /// Releases the allocations of the Service `owner` (`namespace/name`), found by their
-    /// own keys. This is for a stored Service that cannot be parsed.
+    /// Releases the allocations of a stored Service that cannot be parsed. The function searches
+    /// all allocation keys for the value `owner`, which is the Service's `namespace/name`.
     pub(crate) fn plan_release_by_owner(snapshot: &Snapshot, owner: &str) -> AllocationPlan {
         let owned_keys = [ADDRESS_KEY_PREFIX, PORT_KEY_PREFIX].into_iter().flat_map(|prefix| {
             let range = KeyRange::prefix(prefix);
@@ -113,7 +124,8 @@ impl Allocator {
         AllocationPlan { compares: Vec::new(), writes: owned_keys.map(Write::Delete).collect() }
     }
 
-    /// Fills in the allocations of a changed Service, after [`carry_over`].
+    /// Fills in the cluster IPs and node ports of an updated Service, and returns the writes that
+    /// allocate and release them. Call [`carry_over`] on the Service first.
     pub(crate) fn plan_update(
         &self,
         snapshot: &Snapshot,
@@ -151,7 +163,8 @@ impl Allocator {
         Ok(plan)
     }
 
-    /// Fills in the families, and an address of each. `old_keys` are the keys of `old`.
+    /// Fills in the Service's IP families, and one cluster IP for each family. `old_keys` contains
+    /// the allocation keys of `old`, the stored version of the Service.
     fn fill_cluster_ips(
         &self,
         snapshot: &Snapshot,
@@ -200,6 +213,8 @@ impl Allocator {
         Ok(())
     }
 
+    /// Checks the node ports that the Service requests, and picks the missing node ports.
+    /// `old_keys` contains the allocation keys of the stored version of the Service.
     fn fill_node_ports(
         &self,
         snapshot: &Snapshot,
@@ -215,7 +230,8 @@ impl Allocator {
             let key = port_key(i64::from(port));
             !used_keys.contains(&key) && (old_keys.contains(&key) || snapshot.get(&key).is_none())
         };
-        // A port that the Service has stays valid when the range changes.
+        // A node port that the Service already has remains valid, even if the configured range has
+        // changed.
         let check_requested = |requested: i64, used_keys: &BTreeSet<String>| {
             let key = port_key(requested);
             if old_keys.contains(&key) && !used_keys.contains(&key) {
@@ -225,7 +241,8 @@ impl Allocator {
         };
         let picks_missing_ports = gets_automatic_node_ports(service);
         let health_check_port = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
-        // Two protocols of one Service may share a number.
+        // The keys of the node ports that this Service uses so far. Two ports of one Service may
+        // share a node port if their protocols differ.
         let mut used_keys: BTreeSet<String> = BTreeSet::new();
         let mut ports = service.place(&["spec", "ports"]).take();
         for (index, port) in ports.as_array_mut().into_iter().flatten().enumerate() {
@@ -312,13 +329,14 @@ fn share_node_ports(ports: &mut Value) {
     }
 }
 
-/// The node port of a Service's port, or 0.
+/// Returns the `nodePort` of a Service's port, or 0 if it has none.
 fn node_port(port: &Value) -> i64 {
     port["nodePort"].as_i64().unwrap_or(0)
 }
 
-/// Completes an update before it is validated: copies omitted allocations from the old
-/// version, and removes fields that the new type does not use.
+/// Completes the update of a Service before it is validated. Copies the cluster IPs and node ports
+/// that the update omits from the old version, and removes the fields that the Service's new type
+/// does not use.
 pub(crate) fn carry_over(service: &mut Value, old: &Value) {
     let old_type = string_at(old, "/spec/type").to_owned();
     let new_type = string_at(service, "/spec/type").to_owned();
@@ -338,7 +356,8 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
             }
         }
     }
-    // Without automatic node ports, one that is missing has been removed on purpose.
+    // If the Service does not get node ports automatically, an omitted node port was removed on
+    // purpose, so it is not copied.
     if has_ports(&old_type) && (picks_missing_ports || !has_ports(&new_type)) {
         carry_over_node_ports(spec.place(&["ports"]), &old_spec["ports"], has_ports(&new_type));
     }
@@ -376,9 +395,9 @@ pub(crate) fn carry_over(service: &mut Value, old: &Value) {
     }
 }
 
-/// Copies omitted node ports from the old version, matched by the name of the port,
-/// since its number may have changed. If the new type has no node ports, the old ones
-/// are removed.
+/// Copies omitted node ports from the old version of a Service. Ports are matched by name, because
+/// a port's number may have changed. If the Service's new type has no node ports, the old node
+/// ports are removed instead.
 fn carry_over_node_ports(ports: &mut Value, old_ports: &Value, type_has_node_ports: bool) {
     let name = |port: &Value| port["name"].as_str().unwrap_or_default().to_owned();
     let numbers = |ports: &Value| -> HashSet<i64> {
@@ -396,7 +415,7 @@ fn carry_over_node_ports(ports: &mut Value, old_ports: &Value, type_has_node_por
         match node_port(port) {
             0 if type_has_node_ports => {
                 let old_number = by_name.get(&name(port)).copied().unwrap_or(0);
-                // Another port of the new version may request it.
+                // Keep the old node port, unless another port of the new version requests it.
                 if old_number != 0 && !requested_numbers.contains(&old_number) {
                     port.put(&["nodePort"], old_number);
                 }
@@ -409,12 +428,13 @@ fn carry_over_node_ports(ports: &mut Value, old_ports: &Value, type_has_node_por
     }
 }
 
-/// The keys of a Service's allocations.
+/// Returns the store keys of the cluster IPs and node ports that a Service has.
 fn allocation_keys(service: &Value) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     if string_at(service, "/spec/type") != "ExternalName" {
         let ips = cluster_ips(&service["spec"]).into_iter().filter_map(|ip| ip.parse().ok());
-        // Services from before dual stack may list a second address without having it.
+        // A Service that was stored without dual-stack support may list a second address that was
+        // never allocated to it. So count only one address for each IP family.
         let families = strings_in_array(&service["spec"]["ipFamilies"]).len().max(1);
         keys.extend(ips.take(families).map(|ip| address_key(&ip)));
     }
@@ -432,7 +452,7 @@ fn allocation_keys(service: &Value) -> BTreeSet<String> {
     keys
 }
 
-/// `clusterIPs`, or else `clusterIP`.
+/// Returns the addresses in `clusterIPs`. If that list is empty, returns `clusterIP`.
 fn cluster_ips(spec: &Value) -> Vec<&str> {
     let mut ips = strings_in_array(&spec["clusterIPs"]);
     if ips.is_empty() {
@@ -449,7 +469,7 @@ fn type_uses_node_ports(service: &Value) -> bool {
     matches!(string_at(service, "/spec/type"), "NodePort" | "LoadBalancer")
 }
 
-/// Whether ports without a `nodePort` get one.
+/// Returns whether the API server picks a node port for each port that has no `nodePort`.
 fn gets_automatic_node_ports(service: &Value) -> bool {
     type_uses_node_ports(service)
         && (string_at(service, "/spec/type") == "NodePort"

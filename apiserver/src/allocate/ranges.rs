@@ -1,7 +1,7 @@
-//! Ranges of addresses and ports for allocations.
+//! The ranges from which cluster IPs and node ports are allocated.
 //!
-//! Picks are random, so that two concurrent writers seldom pick the same. The low end
-//! of a range is used last, because users request specific numbers there.
+//! Free numbers are picked at random, so that two concurrent requests seldom pick the same number.
+//! The low end of a range is used last, because users request specific numbers there.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -28,20 +28,21 @@ impl AddressRange {
     /// Number of usable addresses.
     fn size(&self) -> u32 {
         let bits = self.network.max_prefix_len() - self.network.prefix_len();
-        // Of a large network only the first 2^20 addresses are used.
+        // In a large network, only the first 2^20 addresses are used.
         let all = if bits >= 20 { 1 << 20 } else { 1u32 << bits };
         all.saturating_sub(2)
     }
 
     pub(super) fn pick_free_address(&self, is_free: impl Fn(&IpAddr) -> bool) -> Option<IpAddr> {
         let size = self.size();
-        // As upstream, 16 to 256 low addresses are reserved for explicit requests.
+        // As in Kubernetes, the lowest 16 to 256 addresses are reserved for Services that request a
+        // specific address.
         let reserved = (size / 16).clamp(16, 256).min(size);
         pick_free_number(reserved, size, |n| is_free(&nth_address(&self.network, n + 1)))
             .map(|n| nth_address(&self.network, n + 1))
     }
 
-    /// Checks a requested address.
+    /// Checks that a requested address is inside the range and is free.
     pub(super) fn check_requested_address(
         &self,
         requested: &str,
@@ -74,13 +75,14 @@ impl PortRange {
         let first = u32::from(*self.range.start());
         let last = u32::from(*self.range.end());
         let size = last - first + 1;
-        // As upstream, 16 to 128 low ports are reserved for explicit requests.
+        // As in Kubernetes, the lowest 16 to 128 ports are reserved for Services that request a
+        // specific node port.
         let reserved = if size < 32 { 0 } else { (size / 32).clamp(16, 128) };
         let port = |n: u32| u16::try_from(first + n).unwrap_or(*self.range.end());
         pick_free_number(reserved, size, |n| is_free(port(n))).map(port)
     }
 
-    /// Checks a requested port.
+    /// Checks that a requested port is inside the range and is free.
     pub(super) fn check_requested_port(
         &self,
         requested: i64,
@@ -94,7 +96,7 @@ impl PortRange {
     }
 }
 
-/// The reason why a requested address or port cannot be given.
+/// The reason why a requested address or port cannot be allocated.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum AllocationError {
     #[error("it is not an IP address")]
@@ -109,8 +111,10 @@ pub(super) enum AllocationError {
     PortTaken,
 }
 
-/// A free number below `size`: a random one of at least `reserved`, then any such
-/// number, then a reserved one.
+/// Picks a free number below `size`. The numbers below `reserved` are used last.
+///
+/// The function first tries random unreserved numbers. Then it searches the unreserved numbers in
+/// order, and finally the reserved numbers.
 fn pick_free_number(reserved: u32, size: u32, is_free: impl Fn(u32) -> bool) -> Option<u32> {
     if reserved < size {
         let mut random = rand::rng();

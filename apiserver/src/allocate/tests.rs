@@ -79,14 +79,14 @@ async fn updates_keep_and_release_allocations() {
     let plan = allocator().plan_create(&store.snapshot(), &mut old).unwrap();
     commit_plan(&store, plan).await;
 
-    // An apply that names neither address nor port keeps both.
+    // An update that specifies neither a cluster IP nor a node port keeps both.
     let mut same = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
     carry_over(&mut same, &old);
     let plan = allocator().plan_update(&store.snapshot(), &mut same, &old).unwrap();
     assert_eq!(plan, AllocationPlan::default());
     assert_eq!(same["spec"]["clusterIP"], old["spec"]["clusterIP"]);
 
-    // Back to ClusterIP frees the port and keeps the address.
+    // Changing the type to ClusterIP releases the node port and keeps the cluster IP.
     let mut plain = old.clone();
     plain["spec"]["type"] = json!("ClusterIP");
     carry_over(&mut plain, &old);
@@ -94,7 +94,7 @@ async fn updates_keep_and_release_allocations() {
     let plan = allocator().plan_update(&store.snapshot(), &mut plain, &old).unwrap();
     assert_eq!((plan.compares.len(), plan.writes.len()), (0, 1));
 
-    // To ExternalName frees everything.
+    // Changing the type to ExternalName releases the cluster IP and the node port.
     let mut external = old.clone();
     external["spec"]["type"] = json!("ExternalName");
     carry_over(&mut external, &old);
@@ -223,7 +223,8 @@ async fn dual_stack_is_allowed_as_preference_only() {
 
 const DUAL_STACK_CIDRS: &str = "10.96.0.0/16,fd00::/112";
 
-/// The families of a planned Service, or the fields of its errors.
+/// Returns the Service's IP families if planning succeeded, and otherwise the fields that have
+/// errors. The items are joined by spaces.
 fn families_or_error_fields(planned: &Result<AllocationPlan, ApiError>, service: &Value) -> String {
     let Err(error) = planned else {
         return strings_in_array(&service["spec"]["ipFamilies"]).join(" ");
@@ -284,7 +285,7 @@ async fn the_policy_adds_and_removes_the_second_address() {
     let allocator = Allocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 30000..=32767);
     let mut old = service_with_spec(json!({"clusterIP": "10.96.0.7"}));
     commit_plan(&store, allocator.plan_create(&store.snapshot(), &mut old).unwrap()).await;
-    // The update, its outcome, and the allocations after it.
+    // Each step lists an update, its expected outcome, and the number of allocations afterwards.
     let steps = [
         (json!({"ipFamilyPolicy": "PreferDualStack"}), "IPv4 IPv6", 2),
         (json!({"clusterIP": "10.96.0.7"}), "IPv4 IPv6", 2),

@@ -1,5 +1,5 @@
-//! Bootstrap tokens, with which a machine joins as a node. Each is a Secret
-//! `bootstrap-token-ID` in kube-system.
+//! Authenticates bootstrap tokens, with which a machine joins the cluster as a node. Each token is
+//! stored in a Secret named `bootstrap-token-ID` in the namespace `kube-system`.
 
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
@@ -10,19 +10,20 @@ use crate::stored::Objects;
 
 pub use crate::compat::bootstrap_token::*;
 
-/// Type of the Secret.
+/// The `type` of a Secret that contains a bootstrap token.
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
-/// Namespace of the Secret.
+/// The namespace of the Secrets that contain bootstrap tokens.
 pub const NAMESPACE: &str = "kube-system";
 
-/// The user of a valid bootstrap token.
+/// Returns the user of a bootstrap token, or `None` if the token is not valid.
 pub(super) fn authenticate(objects: &Objects, token: &str, now: Timestamp) -> Option<UserInfo> {
     let (id, secret) = split_id_and_secret(token)?;
     let object = objects.get("", "secrets", NAMESPACE, &format!("bootstrap-token-{id}"))?;
     verify_against_secret(&object, id, secret, now)
 }
 
-/// Splits `abcdef.0123456789abcdef`.
+/// Splits a bootstrap token such as `abcdef.0123456789abcdef` into its ID and its secret part.
+/// Returns `None` if the token does not have this format.
 pub(crate) fn split_id_and_secret(token: &str) -> Option<(&str, &str)> {
     let (id, secret) = token.split_once('.')?;
     let is_lowercase_alphanumeric =
@@ -34,7 +35,8 @@ pub(crate) fn split_id_and_secret(token: &str) -> Option<(&str, &str)> {
     .then_some((id, secret))
 }
 
-/// Id and secret of a valid token that signs `cluster-info`.
+/// Returns the ID and the secret part of the bootstrap token in the Secret `object`, if the token
+/// is valid and may sign the ConfigMap `cluster-info`.
 pub(crate) fn signing_key(object: &Value, now: Timestamp) -> Option<(String, String)> {
     let (id, secret) = usable_token(object, "usage-bootstrap-signing", now)?;
     let is_named = object["metadata"]["name"] == format!("bootstrap-token-{id}");
@@ -46,7 +48,8 @@ fn secret_data_text(object: &Value, key: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&skiff_json::base64(text)?).into_owned())
 }
 
-/// Id and secret of a token that has this usage, and is neither expired nor being deleted.
+/// Returns the ID and the secret part of the bootstrap token in the Secret `object`. Returns `None`
+/// if the token is not enabled for `usage`, has expired, or is being deleted.
 fn usable_token(object: &Value, usage: &str, now: Timestamp) -> Option<(String, String)> {
     if object["type"] != SECRET_TYPE
         || !object["metadata"]["deletionTimestamp"].is_null()
@@ -56,7 +59,7 @@ fn usable_token(object: &Value, usage: &str, now: Timestamp) -> Option<(String, 
     }
     if let Some(expiration) = secret_data_text(object, "expiration").filter(|text| !text.is_empty())
     {
-        // A token with an unreadable expiry is refused.
+        // A token is rejected if its expiration time cannot be parsed.
         let expires: Timestamp = expiration.parse().ok()?;
         if expires <= now {
             return None;
@@ -65,6 +68,8 @@ fn usable_token(object: &Value, usage: &str, now: Timestamp) -> Option<(String, 
     secret_data_text(object, "token-id").zip(secret_data_text(object, "token-secret"))
 }
 
+/// Compares the token that a client has sent with the token in the Secret `object`. If they match
+/// and the token is valid, returns the token's user.
 fn verify_against_secret(
     object: &Value,
     id: &str,
@@ -81,7 +86,8 @@ fn verify_against_secret(
     let mut user = UserInfo::new(&format!("system:bootstrap:{id}"), [BOOTSTRAPPERS]);
     if let Some(groups) = secret_data_text(object, "auth-extra-groups") {
         for group in groups.split(',').map(str::trim).filter(|group| !group.is_empty()) {
-            // Other groups could grant any permission.
+            // Only groups with this prefix are accepted, because any other group could have
+            // arbitrary permissions.
             let suffix = group.strip_prefix("system:bootstrappers:")?;
             let is_valid_char =
                 |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ":-".contains(c);

@@ -1,8 +1,9 @@
-//! Impersonation (`kubectl --as`): lets a user act as another. Each user, group, uid
-//! and extra value needs the permission `impersonate`.
+//! Impersonation (`kubectl --as`) lets a user act as another user. The real user needs the
+//! permission `impersonate` for each user name, group, UID and extra value in the request's
+//! headers.
 //!
-//! An empty `Impersonate-User` header is refused, so that a proxy does not act as itself by
-//! mistake.
+//! An empty `Impersonate-User` header is rejected, so that a proxy does not act with its own
+//! permissions by mistake.
 
 use http::HeaderMap;
 
@@ -15,7 +16,7 @@ const GROUP_HEADER: &str = "impersonate-group";
 const UID_HEADER: &str = "impersonate-uid";
 const EXTRA_HEADER_PREFIX: &str = "impersonate-extra-";
 
-/// Permission to impersonate one value.
+/// A permission that is needed to impersonate one user name, group, UID or extra value.
 #[derive(Debug, PartialEq, Eq)]
 struct Permission {
     group: &'static str,
@@ -25,7 +26,8 @@ struct Permission {
     name: String,
 }
 
-/// The impersonated user, or `user` itself if the headers name no other.
+/// Returns the user that the request's headers impersonate, or `user` if there are no impersonation
+/// headers. Fails if `user` lacks a necessary permission.
 pub async fn impersonate(
     authorizer: &Authorizer,
     user: UserInfo,
@@ -51,8 +53,8 @@ pub async fn impersonate(
     Ok(impersonated)
 }
 
-/// Reads the impersonated user and the necessary permissions from the headers.
-/// `None` without impersonation.
+/// Reads the impersonation headers. Returns the impersonated user and the permissions that the real
+/// user needs, or `None` if the request impersonates nobody.
 fn plan_impersonation(
     headers: &HeaderMap,
 ) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiError> {
@@ -118,6 +120,8 @@ fn plan_impersonation(
     Ok(Some((user, permissions)))
 }
 
+/// Returns the namespace and the name in a user name of the form
+/// `system:serviceaccount:NAMESPACE:NAME`.
 fn parse_service_account_user(user: &str) -> Option<(&str, &str)> {
     let (namespace, name) = user.strip_prefix("system:serviceaccount:")?.split_once(':')?;
     (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))

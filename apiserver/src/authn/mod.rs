@@ -1,13 +1,13 @@
-//! Authentication: finds the user of a request by certificate or token.
+//! Authentication: finds out who sent a request, from a client certificate or a token.
 //!
-//! The client certificate of the connection comes first, then the bearer token
-//! (ServiceAccount, then bootstrap). A client without credentials is
-//! `system:anonymous`; one with invalid credentials gets a 401 and is never treated
-//! as anonymous.
+//! The connection's client certificate is tried first. Then the bearer token is tried, first as a
+//! ServiceAccount token and then as a bootstrap token. A client without credentials is the user
+//! `system:anonymous`. A client with invalid credentials gets the response 401, and is never
+//! treated as anonymous.
 //!
-//! ServiceAccounts, Pods, Nodes and Secrets are read from the store at every
-//! request, so a deleted account is locked out at once. Only the result of verifying
-//! a token's signature is cached, because it cannot change.
+//! ServiceAccounts, Pods, Nodes and Secrets are read from the store for every request, so a deleted
+//! ServiceAccount is locked out at once. Only the verification of a token's signature is cached,
+//! because its result cannot change.
 //!
 //! Unlike in Kubernetes, the user of a client certificate has no UID and no `credential-id`.
 
@@ -35,25 +35,27 @@ pub(crate) use service_account::service_account_user;
 
 pub use crate::compat::authn::*;
 
-/// The client of a connection, by its certificate. Created once per connection.
+/// The identity that a client has shown with its TLS certificate. It is determined once for each
+/// connection.
 #[derive(Debug, Clone, Default)]
 pub enum Peer {
     /// The client has no certificate.
     #[default]
     Unknown,
-    /// A certificate of the cluster's authority.
+    /// The client has a valid certificate from the cluster's certificate authority.
     Certificate {
-        /// Name and groups, from common name and organizations.
+        /// The user. The certificate's common name is the user name, and its organizations are the
+        /// groups.
         user: UserInfo,
-        /// Expiry of the certificate, which the connection may outlive.
+        /// The time at which the certificate expires. The connection may stay open for longer.
         not_after: Timestamp,
     },
-    /// An invalid certificate.
+    /// The client has presented an invalid certificate.
     Refused,
 }
 
 impl Peer {
-    /// Reads the certificates of a finished handshake.
+    /// Identifies the client from the certificate chain that it presented in the TLS handshake.
     pub fn new(verifier: &ClientVerifier, chain: Option<&[CertificateDer<'_>]>) -> Self {
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else { return Self::Unknown };
         match Self::from_certificate_chain(verifier, chain) {
@@ -65,7 +67,7 @@ impl Peer {
         }
     }
 
-    /// Whether the client has a certificate that does not authenticate it at that time.
+    /// Whether the client has presented a certificate that is invalid or has expired at `time`.
     pub(crate) fn is_refused_at(&self, time: Timestamp) -> bool {
         match self {
             Self::Unknown => false,
@@ -105,7 +107,8 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Checks certificates and tokens against `pki` and stored objects.
+    /// Creates an authenticator that verifies tokens with the keys in `pki`, and checks them
+    /// against the stored `objects`.
     pub fn new(objects: Objects, pki: Arc<Pki>, cluster_domain: &str) -> Self {
         let issuer = format!("https://kubernetes.default.svc.{cluster_domain}");
         Self {
@@ -117,19 +120,24 @@ impl Authenticator {
         }
     }
 
-    /// Issuer of ServiceAccount tokens, which is also the API server's audience.
+    /// Returns the issuer of ServiceAccount tokens. The same URL is the audience of tokens that are
+    /// meant for the API server.
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// Authenticates a request with these headers on a connection of `peer`.
-    /// Impersonation is applied later, see [`impersonation`].
+    /// Returns the user who sent a request, from the request's headers and the connection's client
+    /// certificate in `peer`. Impersonation is applied later; see [`impersonation`].
     pub fn authenticate(&self, headers: &HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
         self.authenticate_at(headers, peer, skiff_clock::now())
     }
 
-    /// Catches up with the other masters if the cluster has signed `token`, and returns whether
-    /// it has. A refused token may belong to an account or pod that has not arrived here yet.
+    /// If this cluster has signed `token`, waits until this master has all writes that the other
+    /// masters have committed. Returns whether the cluster has signed the token, in which case
+    /// authentication is worth retrying.
+    ///
+    /// A rejected token may belong to a ServiceAccount or pod that has not been replicated to this
+    /// master yet.
     pub(crate) async fn catch_up_if_token_is_signed(
         &self,
         token: Option<&str>,
@@ -141,7 +149,9 @@ impl Authenticator {
         Ok(is_signed)
     }
 
-    /// As [`Self::authenticate`], also for the token of a browser and on a lagging master.
+    /// Like [`Self::authenticate`], with two additions. It accepts a token that a browser sends as
+    /// a WebSocket subprotocol. It also retries a rejected token after this master has caught up
+    /// with the other masters.
     pub(crate) async fn authenticate_request(
         &self,
         headers: &mut HeaderMap,
@@ -179,7 +189,9 @@ impl Authenticator {
         }
     }
 
-    /// The user of a token, and those of `audiences` for which it is valid.
+    /// Returns the user of a ServiceAccount token or bootstrap token, and the entries of
+    /// `audiences` for which the token is valid. Returns `None` if the token is not valid for any
+    /// of them.
     fn authenticate_token(
         &self,
         token: &str,
@@ -194,7 +206,8 @@ impl Authenticator {
         audiences.contains(&self.issuer.as_str()).then(|| (user, vec![self.issuer.clone()]))
     }
 
-    /// The document at `/.well-known/openid-configuration`.
+    /// Returns the OpenID discovery document, which is served at
+    /// `/.well-known/openid-configuration`.
     pub fn openid_configuration(&self) -> serde_json::Value {
         serde_json::json!({
             "issuer": self.issuer,
@@ -205,7 +218,8 @@ impl Authenticator {
         })
     }
 
-    /// The document at `/openid/v1/jwks`.
+    /// Returns the public keys that verify ServiceAccount tokens, as the JSON Web Key Set that is
+    /// served at `/openid/v1/jwks`.
     pub fn jwks(&self) -> serde_json::Value {
         self.pki.service_account().jwks()
     }
@@ -218,8 +232,12 @@ fn with_authenticated_group(mut user: UserInfo) -> UserInfo {
     user
 }
 
-/// Moves a token from the WebSocket subprotocols, the only header that a browser can set, to
-/// `Authorization`, which is never forwarded to nodes or pods. `None` if it is malformed.
+/// Moves a bearer token from the header `Sec-WebSocket-Protocol` to the header `Authorization`.
+/// Returns `None` if such a token is present but malformed.
+///
+/// Browsers send the token as a subprotocol, because they cannot set any other header of a
+/// WebSocket request. The token is safer in `Authorization`, because that header is never forwarded
+/// to nodes or pods.
 fn move_websocket_token_to_authorization(headers: &mut HeaderMap) -> Option<()> {
     const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
     let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).into_iter();
@@ -240,11 +258,12 @@ fn move_websocket_token_to_authorization(headers: &mut HeaderMap) -> Option<()> 
     Some(())
 }
 
-/// The bearer token of a request. Other schemes are ignored, as upstream. A header
-/// that is not text is an error.
+/// Returns the bearer token in the `Authorization` header, if there is one. As in Kubernetes, other
+/// authentication schemes are ignored. Returns an error if the header is not ASCII text.
 fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let Some(value) = headers.get(header::AUTHORIZATION) else { return Ok(None) };
-    // `HeaderValue::to_str` checks the same, but byte by byte, and tokens are long.
+    // `HeaderValue::to_str` would do the same check, but it works byte by byte, which is slow for
+    // long tokens.
     let text = str::from_utf8(value.as_bytes()).ok().filter(|text| text.is_ascii());
     let text = text.ok_or_else(ApiError::unauthorized)?;
     let Some((scheme, token)) = text.trim().split_once(' ') else { return Ok(None) };

@@ -1,10 +1,11 @@
-//! Long-lived ServiceAccount tokens in Secrets, which upstream calls legacy tokens.
+//! Issues and checks long-lived ServiceAccount tokens that are stored in Secrets. Kubernetes calls
+//! them legacy tokens.
 //!
-//! Such a token has no expiry and no audience. It is valid while its Secret holds it and its
-//! account exists. The controllers fill the Secrets with the help of [`issue`].
+//! Such a token has no expiration time and no audience. It is valid as long as its Secret contains
+//! it and its ServiceAccount exists. The controllers call [`issue`] to fill the Secrets.
 //!
-//! Each master writes the day of a token's last use into a label of the Secret. No request
-//! waits for that write.
+//! Each master records the day on which a token was last used in a label of the Secret. This write
+//! happens in the background, so no request waits for it.
 
 use std::collections::BTreeSet;
 
@@ -23,14 +24,16 @@ use crate::pki::{Pki, PkiError};
 use crate::request::in_process;
 use crate::request::user::UserInfo;
 
-/// The same in all clusters. Vault and others recognize these tokens by it.
+/// The issuer of all legacy tokens, which is the same in every cluster. Vault and other software
+/// recognize legacy tokens by this issuer.
 const ISSUER: &str = "kubernetes/serviceaccount";
-/// Label of the Secret: the day of the last use, in UTC.
+/// The label of a token's Secret that records the day (in UTC) on which the token was last used.
 const LAST_USED_LABEL: &str = "kubernetes.io/legacy-token-last-used";
-/// Label of the Secret that suspends its token.
+/// The label of a token's Secret that makes the token invalid for as long as the label is set.
 const INVALID_SINCE_LABEL: &str = "kubernetes.io/legacy-token-invalid-since";
 
-/// Signs a token of `account` for the Secret of this name in its namespace.
+/// Creates and signs a legacy token for the ServiceAccount `account`. `secret` is the name of the
+/// Secret, in the same namespace, that will store the token.
 pub fn issue(pki: &Pki, account: &ServiceAccount, secret: &str) -> Result<String, PkiError> {
     let account = &account.metadata;
     let [namespace, name, uid] = [&account.namespace, &account.name, &account.uid]
@@ -54,7 +57,8 @@ pub(super) struct Claims {
     sub: String,
 }
 
-/// Secrets whose label [`LAST_USED`] is outdated, each with its path and uid.
+/// The Secrets whose token was used and whose label [`LAST_USED_LABEL`] must be updated. Each
+/// Secret is identified by its URL path and its UID.
 #[derive(Default)]
 pub(super) struct UnrecordedTokenUses {
     secrets: Mutex<BTreeSet<(String, String)>>,
@@ -62,7 +66,8 @@ pub(super) struct UnrecordedTokenUses {
 }
 
 impl Authenticator {
-    /// The user of `token`, whose verified claims these are, if it is still valid.
+    /// Returns the user of a legacy token, or `None` if the token is no longer valid. `claims` are
+    /// the token's claims, whose signature the caller has verified.
     pub(super) fn authenticate_secret_token(
         &self,
         token: &str,
@@ -94,7 +99,8 @@ impl Authenticator {
         meta::label(&secret, INVALID_SINCE_LABEL).is_none_or(str::is_empty).then_some(user)
     }
 
-    /// Labels the Secrets of used tokens, forever. The next use repeats a failed write.
+    /// Runs forever, and writes today's date into the last-used label of each Secret whose token
+    /// was used. If a write fails, it is repeated when the token is used again.
     pub(crate) async fn label_used_tokens(&self, client: kube::Client) {
         loop {
             self.token_uses.added.notified().await;
@@ -122,7 +128,8 @@ fn utc_date(now: Timestamp) -> Date {
     Offset::UTC.to_datetime(now).date()
 }
 
-/// Tomorrow is current too, or masters whose clocks differ would undo each other's writes.
+/// Whether the last-used label of a Secret must be updated. Tomorrow's date also counts as up to
+/// date, because otherwise masters whose clocks differ would undo each other's writes.
 fn is_last_used_label_outdated(label: Option<&str>, today: Date) -> bool {
     let labelled: Option<Date> = label.and_then(|label| label.parse().ok());
     labelled != Some(today) && labelled != today.tomorrow().ok()

@@ -1,8 +1,8 @@
 //! Verifies ServiceAccount tokens.
 //!
-//! The signature of a token is verified once, and its claims are cached by the
-//! token's digest. Expiry, the ServiceAccount and the object that the token is bound
-//! to are checked at every request.
+//! The signature of a token is verified only once. The token's claims are then cached, with the
+//! token's digest as the key. The expiration time, the ServiceAccount and the object that the token
+//! is bound to are checked for every request.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -17,16 +17,20 @@ use super::{Authenticator, secret_token};
 use crate::request::user::UserInfo;
 use crate::stored::Objects;
 
-/// Number of cached tokens. A full cache is emptied.
+/// The maximum number of verified tokens in the cache. When the cache is full, all entries are
+/// removed.
 const CACHE_SIZE: usize = 4096;
 
-/// Time that tokens outlive the `deletionTimestamp` of an object that is still stored.
+/// How long a token remains valid after the `deletionTimestamp` of its ServiceAccount or bound
+/// object, if that object is still stored.
 const DELETION_LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
-/// Tolerated difference between the clocks of the issuing and the verifying master.
+/// The tolerated clock difference between the master that issues a token and the master that
+/// verifies it.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
-/// Claims of either kind of token.
+/// The JWT claims of a ServiceAccount token, which either comes from a TokenRequest or is a legacy
+/// token in a Secret.
 #[derive(Deserialize)]
 #[serde(untagged)]
 pub(super) enum Token {
@@ -34,7 +38,7 @@ pub(super) enum Token {
     InSecret(secret_token::Claims),
 }
 
-/// Claims of a token from a TokenRequest.
+/// The JWT claims of a token that was issued for a TokenRequest.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Claims {
     iss: String,
@@ -49,6 +53,8 @@ pub(super) struct Claims {
     bound: Bound,
 }
 
+/// The `kubernetes.io` claim of a token: its ServiceAccount, and the objects that the token is
+/// bound to.
 #[derive(Debug, Clone, Deserialize)]
 struct Bound {
     namespace: String,
@@ -58,19 +64,21 @@ struct Bound {
     secret: Option<Ref>,
 }
 
+/// The name and UID of an object that a token refers to.
 #[derive(Debug, Clone, Deserialize)]
 struct Ref {
     name: String,
     uid: String,
 }
 
-/// Cache of claims with a valid signature, by the token's digest.
+/// Caches the claims of tokens whose signature is valid. The key is the SHA-256 digest of the
+/// token.
 #[derive(Default)]
 pub(super) struct VerifiedTokens(Mutex<HashMap<[u8; 32], Arc<Token>>>);
 
 impl Authenticator {
-    /// The user of a ServiceAccount token, and those of `audiences` for which it is
-    /// valid.
+    /// Returns the user of a ServiceAccount token, and the entries of `audiences` for which the
+    /// token is valid. Returns `None` if the token is not valid for any of them.
     pub(super) fn authenticate_service_account(
         &self,
         token: &str,
@@ -99,6 +107,8 @@ impl Authenticator {
         Some((user, matching_audiences))
     }
 
+    /// Returns the claims of a token, or `None` if the token is malformed or its signature is
+    /// invalid.
     pub(super) fn verified_claims(&self, token: &str) -> Option<Arc<Token>> {
         let digest: [u8; 32] = digest(&SHA256, token.as_bytes()).as_ref().try_into().ok()?;
         let cached_claims = |tokens: &VerifiedTokens| tokens.0.lock().get(&digest).cloned();
@@ -128,7 +138,8 @@ pub(crate) fn service_account_user(namespace: &str, name: &str, uid: &str) -> Us
     }
 }
 
-/// The user of these claims, if they are valid now.
+/// Returns the user that a token's claims describe. Returns `None` if the claims are not valid at
+/// the time `now`, or if the ServiceAccount or a bound object no longer exists.
 fn user_from_valid_claims(
     claims: &Claims,
     issuer: &str,
@@ -157,7 +168,8 @@ fn user_from_valid_claims(
             exists(resource, namespace, bound)?;
         }
     }
-    // In a pod's token the node is only informational.
+    // A token that is bound to a pod mentions the pod's node only for information. The Node must
+    // exist only if the token is bound to the Node itself.
     if let (Some(node), None) = (node, pod) {
         exists("nodes", "", node)?;
     }

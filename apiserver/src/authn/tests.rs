@@ -1,4 +1,5 @@
-//! Tests of tokens with stored objects, and of certificates at different times.
+//! Tests that authenticate tokens against stored objects, and certificates before and after they
+//! expire.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Issues ServiceAccount tokens: TokenRequest at `POST …/serviceaccounts/NAME/token`.
+//! Issues ServiceAccount tokens. A client requests a token by sending a TokenRequest with
+//! `POST …/serviceaccounts/NAME/token`.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -11,23 +12,27 @@ const GROUP: &str = "authentication.k8s.io";
 const DEFAULT_LIFETIME_SECONDS: i64 = 3600;
 const MIN_LIFETIME_SECONDS: i64 = 600;
 const MAX_LIFETIME_SECONDS: i64 = 1 << 32;
-/// Lifetime that marks the token which admission mounts into pods.
+/// The lifetime that the ServiceAccount admission plug-in requests for the token that it mounts
+/// into pods. The API server recognizes such a token by this unusual value.
 const MOUNTED_LIFETIME_SECONDS: i64 = 3607;
-/// Real lifetime of such a token, for programs that read it only once. The answer has the
-/// short one, so that nodes still renew it.
+/// The real lifetime of a token that is mounted into a pod: one year, because some applications
+/// read the token only once. The response still reports the short lifetime, so that nodes keep
+/// renewing the token.
 const EXTENDED_LIFETIME_SECONDS: i64 = 365 * 24 * 3600;
 
-/// The object whose deletion makes a token invalid.
+/// The pod, Secret or Node that a token is bound to. The token becomes invalid when this object is
+/// deleted.
 struct BoundObject {
     kind: String,
     name: String,
     uid: String,
-    /// The node of a bound pod: name and uid. The uid is empty if the Node is missing.
+    /// If the bound object is a pod, the name and UID of the pod's node. The UID is empty if the
+    /// Node does not exist.
     node: Option<(String, String)>,
 }
 
 impl Authenticator {
-    /// Answers a TokenRequest for a ServiceAccount with its status filled in.
+    /// Issues a token for a ServiceAccount. Returns the TokenRequest with the token in its status.
     pub fn request_token(
         &self,
         namespace: &str,
@@ -37,7 +42,8 @@ impl Authenticator {
         self.request_token_at(namespace, name, request, skiff_clock::now())
     }
 
-    /// Fills in the lifetime and audiences that a TokenRequest leaves out, for admission.
+    /// Fills in the default lifetime and audiences if a TokenRequest omits them, so that admission
+    /// sees the complete request.
     pub(crate) fn set_token_request_defaults(&self, request: &mut Value) -> Result<(), ApiError> {
         if request["spec"]["expirationSeconds"].is_null() {
             request.put(&["spec", "expirationSeconds"], DEFAULT_LIFETIME_SECONDS);
@@ -203,7 +209,7 @@ fn parse_lifetime_seconds(requested: &Value) -> Result<i64, ApiError> {
     Err(ApiError::invalid(GROUP, "TokenRequest", "", vec![error]))
 }
 
-/// A time in whole seconds, in Kubernetes' format.
+/// Formats a Unix timestamp in seconds as an RFC 3339 time, as Kubernetes does.
 fn format_rfc3339(second: i64) -> String {
     Timestamp::from_second(second).unwrap_or(Timestamp::MAX).to_string()
 }

@@ -1,4 +1,5 @@
-//! TokenReview and SelfSubjectReview: authentication for other programs.
+//! Handles TokenReview, with which other servers check a token, and SelfSubjectReview, with which a
+//! client finds out its own user.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items};
@@ -7,8 +8,8 @@ use super::{Authenticator, with_authenticated_group};
 use crate::request::user::UserInfo;
 
 impl Authenticator {
-    /// Fills in the status of a TokenReview. An invalid token is a result, not an
-    /// error.
+    /// Checks the token in a TokenReview, and returns the review with the result in its status. An
+    /// invalid token is reported in the status, and is not an error.
     pub fn review_token(&self, mut review: Value) -> Value {
         let mut audiences: Vec<&str> =
             items(&review["spec"]["audiences"]).iter().filter_map(Value::as_str).collect();
@@ -29,13 +30,13 @@ impl Authenticator {
     }
 }
 
-/// Fills in the status of a SelfSubjectReview.
+/// Returns the SelfSubjectReview with a description of `user` in its status.
 pub fn review_self(user: &UserInfo, mut review: Value) -> Value {
     review.put(&["status"], json!({ "userInfo": user_value(user) }));
     review
 }
 
-/// A user as `authentication.k8s.io/v1` UserInfo.
+/// Converts a user to the JSON form of the type `UserInfo` in `authentication.k8s.io/v1`.
 pub fn user_value(user: &UserInfo) -> Value {
     let mut value = json!({ "username": user.name, "groups": user.groups });
     if !user.uid.is_empty() {

@@ -1,10 +1,10 @@
-//! ClusterRole aggregation: copies the rules of selected ClusterRoles into aggregated
-//! ones.
+//! ClusterRole aggregation: copies rules into each aggregated ClusterRole from the ClusterRoles
+//! that its `aggregationRule` selects.
 //!
-//! [`Policy::plan_aggregation`](super::rbac::Policy) decides; this file waits for
-//! changes and writes. Each write changes a role and so triggers another pass, which
-//! finds nothing to do. After a failed write the next pass starts by a timer. Only
-//! the leading master writes.
+//! [`Policy::plan_aggregation`](super::rbac::Policy) decides what to write. This file waits for
+//! changes of ClusterRoles and performs the writes. Each write changes a role and so triggers
+//! another pass, which finds nothing to do. After a failed write, a timer starts the next pass.
+//! Only the leading master writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use skiff_client::Api;
 
 use super::policy_cache::PolicyCache;
 
-/// Pause after a failed write.
+/// How long to wait before a failed write of aggregated rules is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Waits until all aggregated roles are up to date, but no longer than `limit`.
@@ -39,10 +39,11 @@ pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
     }
 }
 
-/// Updates aggregated roles until the store closes.
+/// Keeps the rules of aggregated ClusterRoles up to date. Runs until the store closes.
 pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
     let api: Api<ClusterRole> = Api::all(client);
-    // Kubernetes' name, by which GitOps tools are told to ignore these rules.
+    // Use the same field manager name as Kubernetes, because users configure GitOps tools to ignore
+    // the fields of this manager.
     let field_manager = Some("clusterrole-aggregation-controller".to_owned());
     let params = PatchParams { field_manager, ..PatchParams::default() };
     let mut changes = policy_cache.role_changes();
@@ -52,7 +53,8 @@ pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
             let patch = Patch::Merge(json!({ "rules": rules }));
             match api.patch(&name, &params, &patch).await {
                 Ok(_) => tracing::debug!(role = name, "aggregated rules written"),
-                // The role was deleted or changed, which triggers another pass.
+                // The role was deleted or changed in the meantime. No retry is needed, because that
+                // change triggers another pass.
                 Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => {}
                 Err(error) => {
                     tracing::warn!(role = name, %error, "cannot write aggregated rules");

@@ -1,54 +1,59 @@
-//! Compares RBAC rules: finds the permissions in some rules that others do not cover.
-//! This prevents privilege escalation.
+//! Compares two sets of RBAC rules, and finds the requested permissions that the owned rules do not
+//! cover. This check prevents privilege escalation.
 //!
-//! A rule is a product of its verbs, resources, groups and names. Three lists of a
-//! thousand values are 10⁹ permissions. But the same owned rules usually allow many
-//! values of a list. Such values form a class, and only the classes are multiplied.
+//! A rule grants every combination of its verbs, resources, API groups and names. Three lists with
+//! a thousand values each give 10⁹ permissions, which are too many to check one by one. But usually
+//! the same owned rules allow many values of a list. Such values form an equivalence class, and
+//! only the combinations of classes are checked.
 
 use std::collections::{BTreeSet, HashMap};
 
 use super::rbac::Rule;
 
-/// Greatest number of comparisons for one rule. Permissions beyond it count as not
-/// covered.
+/// The maximum number of comparisons for one requested rule. When the limit is reached, the rule
+/// counts as not covered.
 const MAX_STEPS: usize = 5_000_000;
 
-/// Greatest number of missing rules reported for one rule.
+/// The maximum number of uncovered parts that are reported for one requested rule.
 const MAX_REPORTED_PARTS: usize = 100;
 
-/// Indices of owned rules, sorted.
+/// A sorted list of indexes into the slice of rules that the user owns.
 type RuleIndexes = Vec<usize>;
 
-/// The permissions in `requested` that the rules `owned` do not cover.
+/// Returns the permissions in the rules `requested` that the rules `owned` do not cover. The result
+/// is empty if all permissions are covered.
 pub fn uncovered(owned: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     let index = OwnedRulesIndex::new(owned);
     requested.iter().flat_map(|rule| index.uncovered_parts(rule)).collect()
 }
 
-/// The owned rules by each value that they name.
+/// An index of the rules that a user owns. For each verb, API group, resource, name and URL, it
+/// lists the rules that contain this value.
 #[derive(Default)]
 struct OwnedRulesIndex<'a> {
     verbs: HashMap<&'a str, RuleIndexes>,
     groups: HashMap<&'a str, RuleIndexes>,
     resources: HashMap<&'a str, RuleIndexes>,
     names: HashMap<&'a str, RuleIndexes>,
-    /// Rules for all names.
+    /// The rules without `resourceNames`, which apply to objects of any name.
     for_all_names: RuleIndexes,
     urls: HashMap<&'a str, RuleIndexes>,
-    /// Paths that end with `*`, without it.
+    /// The rules that have a URL pattern ending with `*`. The key is the pattern without the `*`.
     url_prefixes: HashMap<&'a str, RuleIndexes>,
-    /// Lengths of these paths.
+    /// The lengths of all keys in `url_prefixes`.
     url_prefix_lengths: BTreeSet<usize>,
 }
 
-/// One list of an asked rule, divided into classes.
+/// One list of a requested rule, such as its verbs. The values are grouped into classes by the
+/// owned rules that allow them.
 struct ClassifiedValues<'a> {
-    /// The owned rules that allow any value.
+    /// The owned rules that allow every value of this list, for example with `*`.
     wildcard_rules: &'a [usize],
     classes: Vec<ValueClass>,
 }
 
-/// Values that the same owned rules allow, without the rules for any value.
+/// A group of requested values that are all allowed by the same owned rules. `rules` does not list
+/// the wildcard rules, which allow every value.
 struct ValueClass {
     values: Vec<String>,
     rules: RuleIndexes,
@@ -145,7 +150,8 @@ impl<'a> OwnedRulesIndex<'a> {
 }
 
 impl<'a> ClassifiedValues<'a> {
-    /// A list in which `*` stands for any value.
+    /// Groups `values` into classes, for a list in which an owned rule with `*` allows every value.
+    /// `allowed_by` returns the other owned rules that allow a value.
     fn with_star_wildcard(
         values: &[String],
         owned: &'a HashMap<&str, RuleIndexes>,
@@ -167,7 +173,7 @@ fn wildcard_rules<'a>(owned: &'a HashMap<&str, RuleIndexes>, wildcard: &str) -> 
     owned.get(wildcard).map_or(&[], Vec::as_slice)
 }
 
-/// The union of sorted lists.
+/// Merges lists of rule indexes into one sorted list without duplicates.
 fn sorted_union<'a>(lists: impl IntoIterator<Item = Option<&'a RuleIndexes>>) -> RuleIndexes {
     let mut all: RuleIndexes = lists.into_iter().flatten().flatten().copied().collect();
     all.sort_unstable();
@@ -191,8 +197,9 @@ fn group_into_classes(
     classes
 }
 
-/// Calls `missing` for each combination of classes that no single owned rule allows,
-/// and for the one at which `steps_left` run out.
+/// Checks every combination of one class from each list. Calls `missing` with the values of each
+/// combination that no single owned rule allows. If `steps_left` reaches zero, also reports the
+/// current combination as missing, and stops.
 fn find_uncovered_combinations<const N: usize>(
     lists: [&ClassifiedValues<'_>; N],
     steps_left: &mut usize,
@@ -295,7 +302,8 @@ mod tests {
             verbs: many("v"),
             ..Rule::default()
         };
-        // A separate owned rule for each value makes each value a class.
+        // In the worst case, each value is allowed by a different owned rule, so each value forms
+        // its own class.
         let owned: Vec<Rule> = (0..3000)
             .map(|n| rule(&[&format!("g{n}")], &[&format!("r{n}")], &[&format!("v{n}")]))
             .collect();

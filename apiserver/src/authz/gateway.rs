@@ -1,14 +1,15 @@
-//! Narrows the gateway's reads of Secrets, ConfigMaps and pods.
+//! Restricts which Secrets, ConfigMaps and pods the gateway can read.
 //!
-//! Every node can get the gateway's token, so its account may not list these kinds. Its
-//! three watches are authorized as the subresource `gateway`, which no path reaches. They
-//! show only the Secrets and ConfigMaps that routes name, and the gateway's own pods;
-//! `registry::gateway` serves them.
+//! Every node can get the gateway's token, so the gateway's ServiceAccount is not allowed to list
+//! these kinds. Instead, the gateway's three watches are authorized as requests for the subresource
+//! `gateway`, which has no URL of its own. These watches show only the Secrets and ConfigMaps that
+//! routes refer to, and the gateway's own pods. The module `registry::gateway` serves them.
 //!
-//! The requests have the ordinary paths, so gateways and masters of different releases
-//! work together. The admission plug-in GatewayRestriction checks the account's writes.
+//! The gateway sends its requests to the ordinary URLs, so gateways and masters of different
+//! releases work together. The admission plug-in GatewayRestriction checks the gateway's writes.
 //!
-//! The mesh's account has the same watches of ConfigMaps and of its own pods, and no Secrets.
+//! The mesh's ServiceAccount can watch ConfigMaps and its own pods in the same way, but it cannot
+//! read Secrets.
 
 use skiff_api::gateway::{NAME, NAMESPACE, POD_LABEL, SECRET_SELECTOR, USER};
 use skiff_api::mesh;
@@ -20,7 +21,9 @@ use crate::request::user::UserInfo;
 
 const SUBRESOURCE: &str = "gateway";
 
-/// Turns one of the gateway's lists and watches into a request for the subresource.
+/// If the request is one of the known list or watch requests of the gateway or the mesh, turns it
+/// into a request for the subresource `gateway`. That subresource shows only the objects that they
+/// need.
 pub(crate) fn restrict_to_gateway_subresource(
     user: &UserInfo,
     info: &mut RequestInfo,
@@ -44,8 +47,12 @@ pub(crate) fn restrict_to_gateway_subresource(
     }
 }
 
-/// The reason to refuse an access whatever the roles say. A master serves for a moment before it
-/// has reset the gateway's role, and a master of an older release widens that role again.
+/// Returns the reason why the gateway or the mesh is denied an access to Secrets, regardless of its
+/// RBAC roles. Returns `None` for all other accesses.
+///
+/// The roles alone are not enough. A starting master serves requests for a moment before it has
+/// reset the gateway's role, and a master of an older release adds the wider rules to that role
+/// again.
 pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'static str> {
     match (access.group, access.resource, access.subresource, &*access.user.name) {
         ("", "secrets", "", USER) => Some("the gateway gets only the Secrets that routes name"),
@@ -54,7 +61,8 @@ pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'s
     }
 }
 
-/// Whether [`narrow`] has changed the request. In a path a subresource follows a name.
+/// Whether [`restrict_to_gateway_subresource`] has changed the request. No URL can give the same
+/// result, because in a URL a subresource always follows an object name.
 pub(crate) fn is_gateway_subresource_request(info: &RequestInfo) -> bool {
     info.subresource == SUBRESOURCE && info.name.is_empty()
 }

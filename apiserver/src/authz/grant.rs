@@ -1,7 +1,9 @@
-//! Authorizes a node's watch of a Secret or ConfigMap again before each change is sent.
+//! Repeats the authorization of a node's watch of a Secret or ConfigMap before each change is sent
+//! to the node.
 //!
-//! Other watches are authorized once, as in Kubernetes. A node's right ends with its pod,
-//! and the Secret that replaces a stolen one must not reach the thief.
+//! All other watches are authorized only once, as in Kubernetes. But a node may read a Secret only
+//! while it runs a pod that uses the Secret. If an attacker on the node has stolen the Secret and
+//! the Secret is then replaced, the open watch must not deliver the new value.
 
 use std::sync::Arc;
 
@@ -10,7 +12,8 @@ use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
-/// An access that was allowed when its watch began.
+/// The access of a watch that was allowed when the watch began, and that must be authorized again
+/// later.
 pub(crate) struct WatchGrant {
     authorizer: Arc<Authorizer>,
     user: UserInfo,
@@ -18,7 +21,8 @@ pub(crate) struct WatchGrant {
 }
 
 impl WatchGrant {
-    /// The access of a request, if it has to be checked again.
+    /// Returns a grant if the watch must be authorized repeatedly, which is the case if a node
+    /// watches Secrets or ConfigMaps. Returns `None` for all other watches.
     pub(crate) fn if_reauthorization_needed(
         user: &UserInfo,
         info: &RequestInfo,
@@ -31,7 +35,8 @@ impl WatchGrant {
         })
     }
 
-    /// Fails with a 403 unless the newest state still allows the access.
+    /// Authorizes the watch again with the newest roles and pods. Returns the error 403 Forbidden
+    /// if the access is no longer allowed.
     pub(crate) async fn reauthorize(&self) -> Result<(), ApiError> {
         self.authorizer.policy_cache().catch_up(CATCH_UP_TIMEOUT).await;
         self.authorizer.require(&Attributes::new(&self.user, &self.info)).await

@@ -1,12 +1,12 @@
 //! Authorization: decides whether a user is allowed to send a request.
 //!
-//! The group `system:masters` may do everything. The Node authorizer ([`node`])
-//! decides for nodes, and RBAC ([`rbac`]) for all users; one approval is enough.
+//! The group `system:masters` may do everything. The Node authorizer ([`node`]) decides for nodes,
+//! and RBAC ([`rbac`]) decides for all users. A request is allowed if either of them allows it.
 //!
-//! Decisions read memory only: [`policy_cache`] follows the store's watch and keeps
-//! roles, bindings and the references of each node's pods. It lags writes by a
-//! moment. So before a refusal [`Authorizer::authorize`] waits until the cache has
-//! all writes committed so far: a client that has seen a new role can use it.
+//! Decisions use only data in memory. [`policy_cache`] watches the store, and keeps the roles, the
+//! bindings and the objects that each node's pods refer to. This cache lags slightly behind the
+//! store. So before [`Authorizer::authorize`] denies a request, it waits until the cache contains
+//! all committed writes. A client that has seen a new role can therefore use it at once.
 
 pub mod aggregation;
 pub mod bootstrap;
@@ -27,38 +27,42 @@ use policy_cache::PolicyCache;
 
 pub use crate::compat::authz::*;
 
-/// Time that a refusal waits for the newest roles.
+/// The maximum time to wait for the RBAC cache to catch up with the store before a request is
+/// denied.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// One access to authorize.
+/// Describes an access that must be authorized: who wants to perform which verb on which resource
+/// or URL path.
 #[derive(Debug, Clone, Copy)]
 pub struct Attributes<'a> {
-    /// The user.
+    /// The user who requests the access.
     pub user: &'a UserInfo,
-    /// `get`, `create`, `impersonate`…
+    /// The requested verb, such as `get`, `create` or `impersonate`.
     pub verb: &'a str,
-    /// API group; empty for the core group.
+    /// The API group of the resource. It is empty for the core group.
     pub group: &'a str,
-    /// API version.
+    /// The API version of the resource, such as `v1`.
     pub version: &'a str,
-    /// Plural resource name.
+    /// The plural name of the resource, such as `pods`.
     pub resource: &'a str,
-    /// Subresource; empty for the object itself.
+    /// The subresource, such as `status`. It is empty for an access to the object itself.
     pub subresource: &'a str,
-    /// Namespace; empty for the whole cluster.
+    /// The namespace. It is empty for an access to the whole cluster.
     pub namespace: &'a str,
-    /// Object name; empty for collections.
+    /// The name of the object. It is empty for an access to a collection, such as a list request.
     pub name: &'a str,
-    /// Value of `spec.nodeName` in the field selector; see [`RequestInfo::node`].
+    /// The node name that the request's field selector requires in `spec.nodeName`; see
+    /// [`RequestInfo::node`].
     pub node: &'a str,
-    /// Path of a non-resource request.
+    /// The URL path of a request that is not for a resource, such as `/metrics`.
     pub path: &'a str,
-    /// Whether the access is to a resource and not to `path`.
+    /// Whether the access is to an API resource. If it is not, the field `path` describes the
+    /// access.
     pub resource_request: bool,
 }
 
 impl<'a> Attributes<'a> {
-    /// The access of a request.
+    /// Describes the access that `user` needs for the request `info`.
     pub fn new(user: &'a UserInfo, info: &'a RequestInfo) -> Self {
         Self {
             user,
@@ -75,7 +79,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// The 403 error for a refused access.
+    /// Builds the error 403 Forbidden for a denied access.
     fn forbidden(&self, reason: &str) -> ApiError {
         let user = &self.user.name;
         let verb = self.verb;
@@ -109,9 +113,9 @@ impl<'a> Attributes<'a> {
 /// Result of authorization.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// Allowed, with a reason that may be empty.
+    /// The access is allowed. The string gives the reason, and may be empty.
     Allow(String),
-    /// Not allowed; the reason may be empty.
+    /// The access is denied. The string gives the reason, and may be empty.
     Deny(String),
 }
 
@@ -122,17 +126,18 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Decides from `policy_cache`.
+    /// Creates an authorizer that bases its decisions on `policy_cache`.
     pub fn new(policy_cache: Arc<PolicyCache>) -> Self {
         Self { policy_cache }
     }
 
-    /// The policy on which decisions are based.
+    /// Returns the cache of roles, bindings and pod references on which the decisions are based.
     pub fn policy_cache(&self) -> &Arc<PolicyCache> {
         &self.policy_cache
     }
 
-    /// Decides on one access.
+    /// Decides whether an access is allowed. If the cache denies the access but is stale, waits for
+    /// the cache and decides again.
     pub async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         match self.policy_cache.decide(attributes) {
             Decision::Deny(reason) if !self.policy_cache.is_current() => {
@@ -146,7 +151,7 @@ impl Authorizer {
         }
     }
 
-    /// Whether a pod on `node` has this ServiceAccount. Mirror pods do not count.
+    /// Whether a pod on `node` uses the ServiceAccount `account`. Mirror pods do not count.
     pub(crate) async fn node_runs_service_account(
         &self,
         node: &str,
@@ -157,7 +162,7 @@ impl Authorizer {
         self.policy_cache.node_runs_service_account(node, namespace, account)
     }
 
-    /// Fails with a 403 unless the access is allowed.
+    /// Returns the error 403 Forbidden unless the access is allowed.
     pub async fn require(&self, attributes: &Attributes<'_>) -> Result<(), ApiError> {
         match self.authorize(attributes).await {
             Decision::Allow(_) => Ok(()),

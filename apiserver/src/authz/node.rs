@@ -4,7 +4,8 @@
 //! their pods, and [`decide`] authorizes a node's requests. The admission plug-in
 //! NodeRestriction checks the content of a node's writes.
 //!
-//! Unlike a kubelet, a node cannot read ServiceAccounts, or watch a pod by its name alone.
+//! Unlike a kubelet, a node cannot read ServiceAccounts, and cannot watch a pod by specifying only
+//! the pod's name.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,18 +22,20 @@ pub use crate::compat::node::*;
 
 const NODE_USER_PREFIX: &str = "system:node:";
 
-/// The node's name, if the user has both the name and the group of a node.
+/// Returns the node's name if the user is a node. A node has the user name `system:node:NAME` and
+/// is in the group `system:nodes`.
 pub fn node_name(user: &UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix(NODE_USER_PREFIX)?;
     (!name.is_empty() && user.in_group(NODES)).then_some(name)
 }
 
-/// The node that a pod is bound to. Every status update asks, so the pod is not decoded.
+/// Returns the name of the node that a pod is bound to. This runs for every status update, so it
+/// reads the JSON directly instead of decoding the pod.
 pub(crate) fn node_of(pod: &Value) -> Option<&str> {
     pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty())
 }
 
-/// One object by resource, namespace and name.
+/// Identifies an object by its resource, namespace and name.
 type ObjectKey = (&'static str, String, String);
 
 #[derive(Debug, Default)]
@@ -41,30 +44,37 @@ struct PodReferences {
     objects: HashSet<ObjectKey>,
 }
 
-/// References from the pods of each node to other objects.
+/// Records which objects the pods on each node refer to. A node may read these objects.
 #[derive(Debug, Default)]
 pub struct NodeGraph {
     pods: HashMap<(String, String), PodReferences>,
-    /// Number of pods on a node that refer to an object.
+    /// For each pair of a node and an object, the number of pods on the node that refer to the
+    /// object.
     reference_counts: HashMap<(String, ObjectKey), usize>,
-    /// The volume that a claim is bound to.
+    /// Maps the namespace and name of each PersistentVolumeClaim to the volume name in its spec.
     volume_of_claim: HashMap<(String, String), String>,
-    /// The secrets of a volume's driver.
+    /// Maps the name of each PersistentVolume to its claim and to the Secrets that its CSI driver
+    /// needs.
     secrets_of_volume: HashMap<String, VolumeSecrets>,
-    /// The volumes of Skiff's provisioners, with their homes. Agents check requests against them.
+    /// Maps the name of each PersistentVolume from Skiff's built-in provisioners to its home node,
+    /// if it has one. Every agent may read these volumes, because agents check the requests that
+    /// they receive against them.
     built_in_volume_homes: HashMap<String, Option<String>>,
 }
 
-/// The Secrets of a volume and its claim, each by namespace and name.
+/// The claim that a PersistentVolume is bound to, and the Secrets that the volume needs. Each is
+/// identified by namespace and name.
 #[derive(Debug)]
 struct VolumeSecrets {
-    /// From the volume's `claimRef`, because any user's claim can name any volume.
+    /// The claim in the volume's `claimRef`. A claim's own `volumeName` is not trusted, because any
+    /// user can put any volume's name there.
     claim: (String, String),
     secrets: Vec<(String, String)>,
 }
 
 impl NodeGraph {
-    /// Applies a new or changed pod, claim or volume, or with `None` its deletion.
+    /// Updates the graph for a pod, claim or volume that was created or changed. `object` is `None`
+    /// if the object was deleted.
     pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match resource {
@@ -109,7 +119,8 @@ impl NodeGraph {
         let Some(node) = node_of(pod) else {
             return;
         };
-        // Nodes create mirror pods themselves, so their references grant nothing.
+        // Nodes create mirror pods themselves, so the references of a mirror pod must not give the
+        // node any access.
         let is_mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
         let objects =
             if is_mirror { HashSet::new() } else { objects_referenced_by_pod(pod, &key.0) };
@@ -125,6 +136,7 @@ impl NodeGraph {
         pod.is_some_and(|pod| pod.node == node)
     }
 
+    /// Whether a pod on `node` refers to the object with this resource, namespace and name.
     pub(super) fn refers_to_object(
         &self,
         node: &str,
@@ -136,7 +148,8 @@ impl NodeGraph {
         self.reference_counts.contains_key(&slot)
     }
 
-    /// The volume that a claim names, if it names the claim too.
+    /// Returns the name of the volume that a claim is bound to. The claim and the volume must both
+    /// refer to each other.
     fn bound_volume(&self, claim: &(String, String)) -> Option<&str> {
         let volume = self.volume_of_claim.get(claim)?;
         (self.secrets_of_volume.get(volume)?.claim == *claim).then_some(volume.as_str())
@@ -149,7 +162,8 @@ impl NodeGraph {
         })
     }
 
-    /// Whether the node has the claim's files. It checks an expansion against the claim.
+    /// Whether `node` is the home node that stores the files of the claim's volume. The home node
+    /// needs to read the claim to check a request to expand the volume.
     fn is_home_node_of_claim(&self, node: &str, namespace: &str, name: &str) -> bool {
         let volume = self.bound_volume(&(namespace.to_owned(), name.to_owned()));
         volume.and_then(|volume| self.built_in_volume_homes.get(volume)?.as_deref()) == Some(node)
@@ -164,7 +178,7 @@ impl NodeGraph {
     }
 }
 
-/// Decides on an access by `node`.
+/// Decides whether the Node authorizer allows `node` the given access.
 pub fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decision {
     if !access.resource_request {
         return Decision::Deny(String::new());
@@ -222,7 +236,8 @@ pub fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decisio
         }
         ("coordination.k8s.io", "leases", "") => {
             let is_own_lease = namespace == "kube-node-lease" && name == node;
-            // The name of a new object is in the body, which admission checks.
+            // When a Lease is created, its name is in the request body and not in the URL. The
+            // admission plug-in NodeRestriction checks that name.
             let creates_lease = verb == "create" && namespace == "kube-node-lease";
             let is_allowed_verb = matches!(verb, "get" | "update" | "patch" | "delete");
             allow_if(
@@ -274,7 +289,8 @@ pub(crate) fn refers_to_objects(pod: &Value) -> bool {
     !objects_referenced_by_pod(pod, "").is_empty()
 }
 
-/// The objects in its own namespace that a pod refers to.
+/// Returns the Secrets, ConfigMaps, claims and the ServiceAccount that a pod refers to. They are
+/// all in `namespace`, which is the pod's namespace.
 fn objects_referenced_by_pod(pod: &Value, namespace: &str) -> HashSet<ObjectKey> {
     let mut refs = HashSet::new();
     let mut add_reference = |resource: &'static str, name: &Value| {
@@ -317,7 +333,7 @@ fn objects_referenced_by_pod(pod: &Value, namespace: &str) -> HashSet<ObjectKey>
     refs
 }
 
-/// The name of the claim behind a pod's volume.
+/// Returns the name of the PersistentVolumeClaim that a pod's volume uses, if it uses one.
 fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
     if volume["ephemeral"].is_object() {
         return Some(format!("{}-{}", pod["metadata"]["name"].as_str()?, volume["name"].as_str()?));
@@ -325,7 +341,8 @@ fn claim_name(pod: &Value, volume: &Value) -> Option<String> {
     volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
 }
 
-/// The Secrets that a volume's driver needs on the node.
+/// Returns the claim of a PersistentVolume, and the Secrets that the volume's CSI driver needs on
+/// the node.
 fn volume_secrets(volume: &Value) -> VolumeSecrets {
     let namespace_and_name = |reference: &Value| {
         Some((reference["namespace"].as_str()?.to_owned(), reference["name"].as_str()?.to_owned()))

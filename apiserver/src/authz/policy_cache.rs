@@ -1,8 +1,9 @@
-//! In-memory cache of RBAC policy and node references, updated by a watch.
+//! An in-memory cache of the data that authorization needs: RBAC roles and bindings, and the
+//! objects that each node's pods refer to. A watch keeps the cache up to date.
 //!
-//! One watch covers the whole store, not only the relevant ranges. So the last seen
-//! revision is exact, and [`PolicyCache::catch_up`] can wait for a given one. An
-//! irrelevant event only costs a look at its key.
+//! One watch covers the whole store, not only the relevant keys. So the cache knows exactly which
+//! revision it has reached, and [`PolicyCache::catch_up`] can wait for a given revision. For an
+//! irrelevant event, the cache only has to look at the key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +26,7 @@ use crate::stored::object_keys::split;
 
 const CLUSTER_ROLE_KEY_PREFIX: &str = "/rbac.authorization.k8s.io/clusterroles/";
 
-/// Roles, bindings and the references of pods at one revision.
+/// The roles, the bindings and the objects that pods refer to, at one revision of the store.
 #[derive(Debug, Default)]
 struct AuthorizationState {
     policy: Policy,
@@ -41,7 +42,9 @@ impl AuthorizationState {
         state
     }
 
-    /// An object that causes a panic counts as deleted, so it grants nothing.
+    /// Updates the state for a changed store entry. `entry` is `None` for a deletion. If processing
+    /// the object causes a panic, the object is treated as deleted, so that it grants no
+    /// permissions.
     fn apply_catching_panic(&mut self, key: &str, entry: Option<&Arc<Entry>>) {
         let name = || format!("authorization by {key}");
         if catch(Work::Controller, name, || self.apply_change(key, entry)).is_err() {
@@ -66,8 +69,9 @@ impl AuthorizationState {
     }
 }
 
-/// Parses the parts of a pod that refer to other objects. Skips most pods without a node,
-/// which grant nothing.
+/// Parses only those parts of a stored pod that can refer to other objects. Returns `None` without
+/// parsing if the stored JSON does not contain `"nodeName"`, because a pod without a node gives no
+/// node any access.
 fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     memchr::memmem::find(&entry.value, b"\"nodeName\"")?;
     let wanted = |part: &str| match part {
@@ -78,7 +82,8 @@ fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     object::decode_parts(&entry.value, &wanted).ok()
 }
 
-/// The cache, and the revision that it has reached.
+/// Caches the RBAC roles and bindings and the objects that pods refer to, and tracks the store
+/// revision that the cache has reached.
 pub struct PolicyCache {
     store: Store,
     state: RwLock<AuthorizationState>,
@@ -100,7 +105,8 @@ impl PolicyCache {
         }
     }
 
-    /// Follows the store until cancelled or the store has ended.
+    /// Watches the store and keeps the cache up to date, until `cancel` is cancelled or the store
+    /// has stopped.
     pub async fn follow(&self, cancel: CancellationToken) {
         loop {
             tokio::select! {
@@ -148,21 +154,22 @@ impl PolicyCache {
         }
     }
 
-    /// Whether everything committed so far has been seen.
+    /// Whether the cache contains all writes that the store has committed so far.
     pub fn is_current(&self) -> bool {
         *self.seen_revision.borrow() >= self.store.revision()
     }
 
-    /// Waits until everything committed so far has been seen, but no longer
+    /// Waits until the cache contains all writes that the store has committed so far, but no longer
     /// than `limit`.
     pub async fn catch_up(&self, limit: Duration) {
         let wanted = self.store.revision();
         let mut seen = self.seen_revision.subscribe();
-        // After a time-out or at shutdown the caller uses the current state.
+        // Ignore a timeout or a shutdown. The caller then uses the state that the cache has
+        // reached.
         let _ = tokio::time::timeout(limit, seen.wait_for(|seen| *seen >= wanted)).await;
     }
 
-    /// Decides from the cached state.
+    /// Decides whether an access is allowed, using only the cached state.
     pub fn decide(&self, access: &Attributes<'_>) -> Decision {
         if access.user.in_group(MASTERS) {
             return Decision::Allow(String::new());
@@ -194,12 +201,13 @@ impl PolicyCache {
         state.nodes.refers_to_object(node, "serviceaccounts", namespace, account)
     }
 
-    /// Reads the roles and bindings under a lock. Keep `read` short: writers wait.
+    /// Calls `read` with the cached roles and bindings, while a read lock is held. `read` should be
+    /// fast, because updates of the cache wait for the lock.
     pub fn policy<T>(&self, read: impl FnOnce(&Policy) -> T) -> T {
         read(&self.state.read().policy)
     }
 
-    /// Wakes when a ClusterRole has changed.
+    /// Returns a receiver that is notified whenever a ClusterRole has changed.
     pub fn role_changes(&self) -> watch::Receiver<Revision> {
         self.roles_changed.subscribe()
     }

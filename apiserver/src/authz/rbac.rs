@@ -1,7 +1,8 @@
-//! RBAC: evaluates roles and bindings. Pure functions.
+//! Evaluates RBAC roles and bindings. This module does no I/O.
 //!
-//! [`Policy`] has all roles and bindings in memory, indexed by subject. So the cost
-//! of a decision depends on the user's own bindings, not on the cluster's.
+//! [`Policy`] keeps all roles and bindings in memory, and indexes the bindings by subject. So the
+//! cost of a decision depends on the number of the user's bindings, not on the number of bindings
+//! in the cluster.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -15,32 +16,33 @@ use crate::request::user::UserInfo;
 /// API group of roles and bindings.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// One PolicyRule.
+/// One rule of a Role or ClusterRole. Kubernetes calls this type `PolicyRule`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Rule {
-    /// API groups; `*` is all.
+    /// The API groups that the rule applies to. `*` matches all groups.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "list")]
     pub api_groups: Vec<String>,
-    /// Resources, such as `pods`, `pods/log`, `*/scale` or `*`.
+    /// The resources that the rule applies to, such as `pods`, `pods/log`, `*/scale` or `*`.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "list")]
     pub resources: Vec<String>,
-    /// Names; empty is all.
+    /// The object names that the rule applies to. An empty list matches all names.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "list")]
     pub resource_names: Vec<String>,
-    /// Paths of non-resource requests; a trailing `*` matches any rest.
+    /// The URL paths that the rule applies to, for requests that are not for a resource. A path
+    /// that ends with `*` matches every path with that prefix.
     #[serde(
         rename = "nonResourceURLs",
         skip_serializing_if = "Vec::is_empty",
         deserialize_with = "list"
     )]
     pub non_resource_urls: Vec<String>,
-    /// Verbs; `*` is all.
+    /// The verbs that the rule allows. `*` matches all verbs.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "list")]
     pub verbs: Vec<String>,
 }
 
-/// Reads a list; `null` is an empty one.
+/// Deserializes a list of strings, and treats `null` as an empty list.
 fn list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
@@ -91,14 +93,15 @@ fn path_matches(rule: &str, path: &str) -> bool {
 /// The role that a binding grants.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum RoleRef {
-    /// A ClusterRole by name.
+    /// The name of a ClusterRole.
     Cluster(String),
-    /// A Role in the binding's namespace.
+    /// The name of a Role in the binding's namespace.
     Namespaced(String),
 }
 
 impl RoleRef {
-    /// Reads `roleRef`.
+    /// Parses the field `roleRef` of a binding. Returns `None` if the name is missing or the kind
+    /// is unknown.
     pub fn read(reference: &Value) -> Option<Self> {
         let name = reference["name"].as_str()?.to_owned();
         match reference["kind"].as_str()? {
@@ -109,7 +112,8 @@ impl RoleRef {
     }
 }
 
-/// Subject of a binding. A ServiceAccount is represented by its user name.
+/// A user or group to which a binding grants its role. A ServiceAccount is represented by its user
+/// name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Subject {
     User(String),
@@ -141,23 +145,25 @@ struct Binding {
 struct ClusterRole {
     rules: Vec<Rule>,
     labels: BTreeMap<String, String>,
-    /// Label sets of `aggregationRule`; empty for an ordinary role.
+    /// The label selectors of the role's `aggregationRule`. The list is empty if the role is not
+    /// aggregated.
     selectors: Vec<Value>,
 }
 
-/// All roles and bindings, by namespace and name. Cluster-scoped objects have an
-/// empty namespace.
+/// All RBAC roles and bindings, indexed by namespace and name. Cluster-scoped objects have an empty
+/// namespace.
 #[derive(Debug, Default)]
 pub struct Policy {
     cluster_roles: HashMap<String, ClusterRole>,
     roles: HashMap<(String, String), Vec<Rule>>,
     bindings: HashMap<(String, String), Binding>,
+    /// Maps a namespace and a subject to the names of the bindings that list this subject.
     bindings_by_subject: HashMap<(String, Subject), HashSet<String>>,
 }
 
 impl Policy {
-    /// Applies a new or changed object, or with `None` its deletion. Resources other
-    /// than the four of RBAC are ignored.
+    /// Updates the policy for a role or binding that was created or changed. `object` is `None` if
+    /// the object was deleted. Other resources are ignored.
     pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match resource {
@@ -193,7 +199,8 @@ impl Policy {
         }
     }
 
-    /// Describes the binding that allows an access; `None` if there is none.
+    /// Checks whether RBAC allows an access. Returns a text that says which binding allows it, or
+    /// `None` if no binding does.
     pub fn allows(&self, access: &Attributes<'_>) -> Option<String> {
         let mut reason = None;
         self.visit_bindings(access.user, access.namespace, &mut |namespace, binding, rules| {
@@ -210,8 +217,8 @@ impl Policy {
         reason
     }
 
-    /// All rules of a user in a namespace, or in the whole cluster if `namespace` is
-    /// empty.
+    /// Returns all rules that apply to a user in `namespace`. If `namespace` is empty, returns only
+    /// the rules that apply in the whole cluster.
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<Rule> {
         let mut all = Vec::new();
         self.visit_bindings(user, namespace, &mut |_, _, rules| {
@@ -221,7 +228,8 @@ impl Policy {
         all
     }
 
-    /// The rules of the role that a binding in `namespace` refers to.
+    /// Returns the rules of the role that a binding in `namespace` refers to, or `None` if the role
+    /// does not exist.
     pub fn role(&self, role: &RoleRef, namespace: &str) -> Option<&[Rule]> {
         match role {
             RoleRef::Cluster(name) => {
@@ -233,8 +241,8 @@ impl Policy {
         }
     }
 
-    /// The aggregated ClusterRoles that are out of date, with their desired rules: the
-    /// rules of all selected roles without duplicates.
+    /// Returns the name and the desired rules of each aggregated ClusterRole that is out of date.
+    /// The desired rules are the rules of all roles that it selects, without duplicates.
     pub fn plan_aggregation(&self) -> Vec<(String, Vec<Rule>)> {
         let mut names: Vec<&String> = self.cluster_roles.keys().collect();
         names.sort();
@@ -243,8 +251,9 @@ impl Policy {
             if role.selectors.is_empty() {
                 continue;
             }
-            // Selected aggregates count by their parts. Their stored rules would circle for
-            // ever among roles that select each other.
+            // If a selected role is itself aggregated, follow its selectors instead of copying its
+            // stored rules. Otherwise, roles that select each other would pass a removed rule back
+            // and forth forever.
             let mut desired = Vec::new();
             let mut visited = HashSet::new();
             let mut to_visit = vec![name];
@@ -273,8 +282,9 @@ impl Policy {
         plan
     }
 
-    /// Calls `visitor` with namespace, name and rules of each binding of the user, until
-    /// it returns false.
+    /// Calls `visitor` for each binding that applies to the user in `namespace`, until `visitor`
+    /// returns `false`. The arguments are the binding's namespace, the binding's name and the rules
+    /// of its role.
     fn visit_bindings(
         &self,
         user: &UserInfo,
@@ -329,7 +339,7 @@ fn selector_matches(selector: &Value, labels: &BTreeMap<String, String>) -> bool
         })
 }
 
-/// Reads a role's `rules`. Unreadable rules are skipped.
+/// Parses the field `rules` of a role. A rule that cannot be parsed is skipped.
 pub fn read_rules(role: &Value) -> Vec<Rule> {
     items(&role["rules"]).iter().filter_map(|rule| Rule::deserialize(rule).ok()).collect()
 }
@@ -353,7 +363,8 @@ fn read_binding(object: &Value, namespace: &str) -> Option<Binding> {
     Some(Binding { role: RoleRef::read(&object["roleRef"])?, subjects })
 }
 
-/// The rules that allow every request.
+/// Returns the two rules that together allow every request: one for all resources, and one for all
+/// other URL paths.
 pub(crate) fn allow_all_rules() -> [Rule; 2] {
     let all = || vec!["*".to_owned()];
     [

@@ -1,4 +1,4 @@
-//! Table tests of rules, bindings and aggregation.
+//! Table-driven tests of RBAC rules, bindings and ClusterRole aggregation.
 
 use serde_json::json;
 

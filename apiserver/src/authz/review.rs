@@ -1,4 +1,5 @@
-//! Access reviews: SubjectAccessReview, its variants, and SelfSubjectRulesReview.
+//! Handles the reviews with which clients check permissions: SubjectAccessReview,
+//! SelfSubjectAccessReview, LocalSubjectAccessReview and SelfSubjectRulesReview.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
@@ -10,12 +11,14 @@ use crate::request::info::required_field_value;
 use crate::request::user::{MASTERS, UserInfo};
 
 impl Authorizer {
-    /// SelfSubjectAccessReview: checks an access of the requesting user.
+    /// Handles a SelfSubjectAccessReview, which checks whether the requesting user is allowed an
+    /// access.
     pub async fn review_self(&self, user: &UserInfo, review: Value) -> Result<Value, ApiError> {
         self.review_access(user, review).await
     }
 
-    /// SubjectAccessReview: checks an access of any user.
+    /// Handles a SubjectAccessReview, which checks whether the user in the review's spec is allowed
+    /// an access.
     pub async fn review_subject(&self, review: Value) -> Result<Value, ApiError> {
         let spec = &review["spec"];
         let name = text(&spec["user"]);
@@ -28,7 +31,8 @@ impl Authorizer {
         self.review_access(&user, review).await
     }
 
-    /// LocalSubjectAccessReview: checks an access of any user in one namespace.
+    /// Handles a LocalSubjectAccessReview, which checks whether the user in the review's spec is
+    /// allowed an access in `namespace`.
     pub async fn review_local(&self, namespace: &str, review: Value) -> Result<Value, ApiError> {
         if review["spec"]["resourceAttributes"]["namespace"] != namespace {
             return Err(ApiError::bad_request(
@@ -76,7 +80,7 @@ impl Authorizer {
         Ok(review)
     }
 
-    /// SelfSubjectRulesReview: lists the permissions of `user` in a namespace.
+    /// Handles a SelfSubjectRulesReview, which lists the permissions of `user` in a namespace.
     pub async fn review_rules(
         &self,
         user: &UserInfo,
@@ -98,7 +102,8 @@ impl Authorizer {
             json!({
                 "resourceRules": resources,
                 "nonResourceRules": paths,
-                // The Node authorizer's permissions depend on pods and are not listed.
+                // For a node the list is incomplete. It lacks the permissions from the Node
+                // authorizer, which depend on the node's pods.
                 "incomplete": is_node,
             }),
         );

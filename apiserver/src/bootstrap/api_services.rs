@@ -1,5 +1,5 @@
-//! Creates an APIService for every served group version, and deletes those of dropped
-//! versions.
+//! Creates an APIService for every API group version that the server serves, and deletes the
+//! APIServices of versions that it no longer serves.
 
 use std::collections::HashSet;
 
@@ -15,13 +15,16 @@ use crate::request::in_process::{ignore_lost_race, send_json_request};
 
 const API_SERVICES_PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
-/// Number of concurrent writes, so that the store syncs them together.
+/// The maximum number of concurrent writes. The store can sync concurrent writes to disk together,
+/// which is faster.
 const CONCURRENCY: usize = 64;
 
-/// Priorities of the first group and of the first version in a group. Each next one
-/// has a lower priority by one step.
+/// The priority of the first API group. The priority of each following group is lower by
+/// `GROUP_STEP`.
 const GROUP_PRIORITY: usize = 18_000;
 const GROUP_STEP: usize = 100;
+/// The priority of the first version in a group. The priority of each following version is lower by
+/// `VERSION_STEP`.
 const VERSION_PRIORITY: usize = 100;
 const VERSION_STEP: usize = 10;
 
@@ -31,7 +34,8 @@ enum ApiServiceChange {
     Delete(String),
 }
 
-/// Creates missing APIServices and deletes those that are not served.
+/// Creates the missing APIServices, and deletes automatically managed APIServices whose version is
+/// no longer served.
 pub(super) async fn ensure_api_services(client: &Client) -> Result<(), kube::Error> {
     let list = send_json_request(client, Method::GET, API_SERVICES_PATH, None).await?;
     let observed = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -52,13 +56,14 @@ pub(super) async fn ensure_api_services(client: &Client) -> Result<(), kube::Err
                     .await
                 }
             };
-            // Another master may have done it.
+            // It is not an error if another master has already made this change.
             ignore_lost_race(result)
         })
         .await
 }
 
-/// An APIService for each served group version, in order of preference.
+/// Returns an APIService for each group version that the server serves, with the preferred groups
+/// and versions first.
 fn desired_api_services() -> Vec<Value> {
     let catalogue = Catalogue::built_in();
     let groups = std::iter::once("").chain(discovery::group_names(catalogue)).enumerate();
@@ -85,7 +90,8 @@ fn desired_api_services() -> Vec<Value> {
         .collect()
 }
 
-/// The necessary writes. APIServices that users have registered are not changed.
+/// Decides which APIServices must be created or deleted. APIServices that users have registered are
+/// not changed.
 fn plan_api_service_changes(served: &[Value], observed: &[Value]) -> Vec<ApiServiceChange> {
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let names = |objects: &[Value]| objects.iter().map(name).collect::<HashSet<_>>();

@@ -1,21 +1,23 @@
-//! Repeats the writes of a master's start: it waits for a quorum, and for nothing else.
+//! Retries the writes that a master makes when it starts. The start waits if the store has no
+//! quorum. Writes that fail for any other reason are retried in the background.
 
 use std::time::Duration;
 
 use skiff_client::chain;
 use skiff_store::Store;
 
-/// Pause after the first refusal. It doubles with each further one.
+/// The delay after the first rejected write. The delay doubles after each further rejection.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Longest pause after a refusal.
+/// The maximum delay before a rejected write is retried.
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);
 
-/// Whether there is no leader, or it has changed.
+/// Returns whether `error` means that the store has no leader, or that the leader has changed.
 pub(crate) fn lacks_quorum(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if matches!(status.code, 503 | 504))
 }
 
-/// Runs `write` until it meets a quorum, or the store closes.
+/// Runs `write`, and retries it while it fails because the store has no quorum. Gives up if the
+/// store closes.
 pub(crate) async fn retry_until_quorum<W>(
     store: &Store,
     write: impl Fn() -> W,
@@ -37,7 +39,7 @@ where
     }
 }
 
-/// Runs `write` until it succeeds.
+/// Retries `write` with exponential back-off until it succeeds.
 pub(crate) async fn retry_until_accepted<W>(write: impl Fn() -> W)
 where
     W: Future<Output = Result<(), kube::Error>>,

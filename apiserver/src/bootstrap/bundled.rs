@@ -1,11 +1,12 @@
-//! Installs the definitions and classes that come with the program.
+//! Installs the CRDs and class objects that are bundled with the Skiff binary.
 //!
-//! They go straight into the store. Validating their schemas and rules would take longer
-//! than the rest of a start, and an admission webhook that is down could refuse them. The
-//! tests of their crate validate them instead.
+//! These objects are written directly to the store, not through the API. Validating their schemas
+//! and rules would take longer than the rest of the start, and an admission webhook that is down
+//! could reject them. Instead, the tests of the crate that provides the objects validate them.
 //!
-//! Skiff manages no field but its annotation, so a server-side apply of another release
-//! meets no conflict. An upgrade replaces only objects whose spec nobody has changed.
+//! As a field manager, Skiff owns only its own annotation. So a user can install another release of
+//! a CRD with server-side apply, and gets no conflict. An upgrade of Skiff replaces only the
+//! objects whose spec nobody has changed.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ use crate::registry::takeover::{
 use crate::stored::object;
 use crate::stored::object_keys;
 
-/// Installs cluster-scoped objects, given as JSON, in one transaction. Returns the keys of the
-/// definitions among them.
+/// Installs the cluster-scoped objects in the JSON `texts`, all in one transaction. Returns the
+/// store keys of the objects that are CRDs.
 pub(crate) async fn ensure_bundled_objects(
     store: &Store,
     kinds: &KindRegistry,
@@ -40,7 +41,8 @@ pub(crate) async fn ensure_bundled_objects(
             return Ok(keys);
         }
         match store.commit(txn).await {
-            // Another master or an installer has written one of them.
+            // Another master or an installer has written one of the objects in the meantime. Plan
+            // again with the latest data.
             Err(StoreError::Conflict { .. }) => snapshot = store.snapshot_latest().await?,
             Err(error) => return Err(error.into()),
             Ok(_) => return Ok(keys),
@@ -48,6 +50,8 @@ pub(crate) async fn ensure_bundled_objects(
     }
 }
 
+/// Returns the transaction that writes the missing and outdated objects in `texts`, and the store
+/// keys of all CRDs in `texts`.
 fn plan_install_transaction(
     snapshot: &Snapshot,
     kinds: &KindRegistry,
@@ -60,7 +64,8 @@ fn plan_install_transaction(
         let mut desired = object::decode(text.as_bytes())?;
         let kind =
             meta::gvk(&desired).and_then(|gvk| kinds.find_kind(gvk.group, gvk.version, gvk.kind));
-        // The user's own definition may lack this version.
+        // Skip an object whose kind is not served. The user may have installed a different CRD that
+        // lacks this version.
         let Some(kind) = kind else { continue };
         let key: Key =
             Arc::from(object_keys::object(kind.group, kind.plural, "", meta::name(&desired)));
@@ -72,7 +77,8 @@ fn plan_install_transaction(
             continue;
         }
         if let Some(custom) = kind.behaviour.custom() {
-            // A new object would hold up the deletion of its definition.
+            // Create no custom resource while its CRD is terminating, because the new object would
+            // delay the deletion of the CRD.
             let definition = custom.definition();
             if definition.terminating {
                 continue;
@@ -95,7 +101,8 @@ fn plan_install_transaction(
     Ok((txn, keys))
 }
 
-/// Whether another release of Skiff installed the object, and its spec is unchanged since.
+/// Returns whether another release of Skiff installed the object, and nobody has changed its spec
+/// since then.
 fn is_outdated_bundled_object(observed: &Value, hash: &str) -> bool {
     installed_hash(observed).is_some_and(|installed| installed != hash)
 }
@@ -116,7 +123,8 @@ fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &st
             "uid": uid,
             "creationTimestamp": created,
             "labels": {BOOTSTRAPPING_LABEL: "skiff"},
-            // Without any manager, the first apply would attribute all fields to one.
+            // Record a field manager. If the object had none, the first server-side apply would
+            // assign all existing fields to one manager.
             "managedFields": [{
                 "manager": "skiff", "operation": "Update", "time": now,
                 "apiVersion": desired["apiVersion"], "fieldsType": "FieldsV1",
@@ -135,8 +143,9 @@ fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &st
     desired.put(&["metadata"], metadata);
 }
 
-/// Objects may still be stored in the versions of the replaced definition. A valid status
-/// lists only versions of the spec.
+/// Copies the `status.storedVersions` of the old CRD to the new CRD, because custom resources may
+/// still be stored in these versions. Versions that the new spec lacks are not copied, because they
+/// would make the status invalid.
 fn keep_stored_versions(desired: &mut Value, observed: Option<&Value>) {
     let spec_versions =
         items(&desired["spec"]["versions"]).iter().map(|version| version["name"].clone());

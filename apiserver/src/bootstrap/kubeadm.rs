@@ -1,8 +1,12 @@
-//! Bootstrap signer: publishes what `kubeadm join` reads, while a token asks for it.
+//! Lets machines join with `kubeadm join`, by publishing the objects that kubeadm reads. Kubernetes
+//! calls this controller the bootstrap signer.
 //!
-//! A joining machine reads the ConfigMap `kube-public/cluster-info` anonymously, and trusts the
-//! CA in it because its own token has signed it. Only tokens with `usage-bootstrap-signing`
-//! sign; kubeadm's have it, Skiff's do not. The permissions end with the last such token.
+//! A joining machine reads the ConfigMap `kube-public/cluster-info` anonymously. The machine trusts
+//! the CA in this ConfigMap because the content is signed with the machine's bootstrap token.
+//!
+//! Only tokens with `usage-bootstrap-signing` are used for signing. kubeadm's tokens have this
+//! setting, and Skiff's tokens do not. The objects are only created while such a token exists. When
+//! no such token is left, the permissions to read the objects are deleted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,17 +31,19 @@ use crate::stored::Objects;
 use crate::stored::object_keys;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
-/// Name of all roles and bindings.
+/// The name of every role and role binding that this module creates for kubeadm.
 const ROLE: &str = "skiff:kubeadm-join";
-/// Group of kubeadm's tokens.
+/// The user group of the clients that authenticate with one of kubeadm's bootstrap tokens.
 const KUBEADM_TOKEN_GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
 const PUBLIC_CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-public/configmaps";
 const CLUSTER_INFO: &str = "cluster-info";
 const SIGNATURE_KEY_PREFIX: &str = "jws-kubeconfig-";
-/// A `cluster-info` without this label is the administrator's, and only signed.
+/// The label that shows that Skiff created the ConfigMap `cluster-info`. Without this label, the
+/// ConfigMap belongs to the administrator, and Skiff only updates its signatures.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 
-/// Writes the objects now, and after each change of a token or of `cluster-info`.
+/// Writes the objects that `kubeadm join` reads, and updates them after each change of a bootstrap
+/// token or of the ConfigMap `cluster-info`. Never returns.
 pub(crate) async fn maintain_kubeadm_objects(
     masters: &Masters,
     objects: &Objects,
@@ -98,7 +104,8 @@ async fn ensure_kubeadm_objects(
     Ok(())
 }
 
-/// The ConfigMap with a signature by each of `keys`, and no other.
+/// Returns the desired ConfigMap `cluster-info`, with one signature for each token in `keys`. All
+/// other signatures are removed.
 fn plan_cluster_info(observed: &Value, kubeconfig: &str, keys: &BTreeMap<String, String>) -> Value {
     let mut desired = observed.clone();
     if observed["metadata"]["labels"][MANAGED_BY] == "skiff" {
@@ -118,7 +125,8 @@ fn plan_cluster_info(observed: &Value, kubeconfig: &str, keys: &BTreeMap<String,
     desired
 }
 
-/// A JSON Web Signature without its content. kubeadm compares it as text, header included.
+/// Signs `content` with a bootstrap token, and returns a detached JSON Web Signature, which omits
+/// the content. kubeadm compares the signature as text, so the header must also match exactly.
 fn sign_detached_jws(content: &str, id: &str, secret: &str) -> String {
     let header = BASE64_URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"HS256","kid":"{id}"}}"#));
     let signed = format!("{header}.{}", BASE64_URL_SAFE_NO_PAD.encode(content));
@@ -135,7 +143,8 @@ fn cluster_info_kubeconfig(server: SocketAddr, ca_pem: &str) -> String {
     format!("{:#}", json!({"apiVersion": "v1", "kind": "Config", "clusters": clusters}))
 }
 
-/// The settings of kubeadm and of its kubelets. kubeadm adds its own defaults.
+/// Returns the ConfigMaps `kubeadm-config` and `kubelet-config`, which configure kubeadm and its
+/// kubelets. kubeadm fills in the missing settings with its defaults.
 fn kubeadm_config_maps(config: &Config) -> [DesiredObject; 2] {
     let cluster = json!({
         "apiVersion": "kubeadm.k8s.io/v1beta4",
@@ -159,7 +168,8 @@ fn kubeadm_config_maps(config: &Config) -> [DesiredObject; 2] {
         })
 }
 
-/// Creates or deletes the roles and bindings with which kubeadm reads.
+/// Creates the roles and bindings that give `kubeadm join` its read access, or deletes them if
+/// `are_needed` is false.
 async fn ensure_permissions(
     client: &Client,
     objects: &Objects,
@@ -173,7 +183,7 @@ async fn ensure_permissions(
             "configmaps",
             json!(["kubeadm-config", "kubelet-config"]),
         ),
-        // It checks that the node's name is free.
+        // kubeadm reads the Node to check that the node's name is not in use.
         ("", KUBEADM_TOKEN_GROUP, "nodes", json!([])),
     ] {
         let (kind, plurals, scope) = match namespace {

@@ -1,7 +1,8 @@
 //! Restores the Service `default/kubernetes` and its endpoints after changes.
 //!
-//! `kubectl delete all --all`, the usual end of a tutorial, deletes them too. The
-//! leading master watches them and creates them again. The endpoints are the healthy masters.
+//! Many tutorials end with `kubectl delete all --all`, which also deletes these objects. So the
+//! leading master watches the objects and creates them again. The endpoints are the addresses of
+//! the healthy masters.
 
 use std::time::Duration;
 
@@ -11,17 +12,19 @@ use skiff_store::{KeyRange, Revision, Store, StoreError};
 use crate::config::Config;
 use crate::masters::Masters;
 
-/// Store keys of the three objects.
+/// The store keys of the Service `default/kubernetes`, its Endpoints and its EndpointSlice.
 const KEYS: [&str; 3] = [
     "/core/services/default/kubernetes",
     "/core/endpoints/default/kubernetes",
     "/discovery.k8s.io/endpointslices/default/kubernetes",
 ];
 
-/// Pause after a failure.
+/// The delay before a failed write is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Writes the objects now, and after each change of them or of the masters' health.
+/// Writes the Service `default/kubernetes` and its endpoints, and writes them again whenever these
+/// objects or the health of the masters change. Also hands over the leadership if this master's
+/// clock jumps away from the other masters' clocks.
 pub(crate) async fn maintain_kubernetes_service(
     masters: &Masters,
     config: &Config,
@@ -35,7 +38,8 @@ pub(crate) async fn maintain_kubernetes_service(
 
 async fn publish_healthy_masters(masters: &Masters, config: &Config, client: Client) {
     loop {
-        // Changes during the pass must trigger another one.
+        // Read the revision before the pass, so that a change during the pass triggers another
+        // pass.
         let seen = masters.store.revision();
         let healthy = masters.healthy_addresses().await;
         let endpoints = masters.as_endpoints(&healthy);
@@ -51,7 +55,7 @@ async fn publish_healthy_masters(masters: &Masters, config: &Config, client: Cli
     }
 }
 
-/// Waits until one of `keys` may have been written or deleted after `seen`.
+/// Waits until one of `keys` may have been written or deleted after the revision `seen`.
 pub(super) async fn wait_for_key_change(
     store: &Store,
     seen: Revision,
@@ -61,7 +65,7 @@ pub(super) async fn wait_for_key_change(
     wait_for_range_change(store, seen, ranges).await;
 }
 
-/// The same for ranges of keys.
+/// Waits until a key in one of `ranges` may have been written or deleted after the revision `seen`.
 pub(super) async fn wait_for_range_change(
     store: &Store,
     seen: Revision,

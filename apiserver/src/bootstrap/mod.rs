@@ -1,12 +1,16 @@
-//! Creates the objects that every cluster starts with: namespaces, the Services of
-//! the API and of DNS, the ServiceCIDR, the system PriorityClasses, the StorageClasses,
-//! the trust of aggregated API servers, and an APIService for each group version.
+//! Creates the objects that every cluster starts with:
 //!
-//! All writes go through the API. An object is only written if it differs from the
-//! desired one, so a restart writes nothing unless the server's address has changed.
+//! - the system namespaces
+//! - the Services of the API server and of the cluster DNS
+//! - the ServiceCIDR, the system PriorityClasses and the StorageClasses
+//! - the objects that aggregated API servers need to authenticate requests
+//! - an APIService for each group version
 //!
-//! No refusal ends or holds up a master's start (`attempt`): only a master that serves lets
-//! its administrator remove the cause.
+//! These objects are written through the API. An object is only written if it differs from the
+//! desired object, so a restart writes nothing unless the server's address has changed.
+//!
+//! A rejected write neither stops nor delays the start of a master (see `attempt`), because the
+//! administrator can only remove the cause while the master serves requests.
 
 mod api_services;
 pub(crate) mod attempt;
@@ -31,15 +35,17 @@ use crate::pki::Pki;
 use crate::request::in_process::send_json_request;
 use crate::stored::workload::VALIDATED_SINCE;
 
-/// Namespace of the nodes' heartbeats, the only one of the system that users can delete.
+/// The namespace of the Leases that nodes renew as heartbeats. It is the only system namespace that
+/// users can delete.
 const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
-/// One object that must exist.
+/// An API object that must exist in the cluster.
 struct DesiredObject {
-    /// Path of its collection.
+    /// The URL path of the object's collection, such as `/api/v1/namespaces`.
     collection: &'static str,
     object: Value,
-    /// Whether it is only created, and then left to the user.
+    /// If true, the object is created when it is missing, but later changes by users are not
+    /// reverted.
     create_only: bool,
 }
 
@@ -53,7 +59,8 @@ impl DesiredObject {
     }
 }
 
-/// Creates missing objects and repairs changed ones.
+/// Creates the cluster's initial objects if they are missing, and repairs the objects that were
+/// changed.
 pub(crate) async fn ensure_initial_objects(
     client: &Client,
     config: &Config,
@@ -72,7 +79,8 @@ pub(crate) async fn ensure_initial_objects(
         // In a dual-stack cluster, an existing ServiceCIDR may still lack the second range.
         let service_cidr = DesiredObject { create_only: false, ..desired_service_cidr(config) };
         match apply_all_objects(client, vec![service_cidr]).await {
-            // The object has other ranges, which cannot change.
+            // The existing ServiceCIDR has different ranges. They are immutable, so ignore the
+            // error.
             Err(kube::Error::Api(status)) if status.code == 422 => {}
             other => ensured = ensured.and(other),
         }
@@ -81,7 +89,8 @@ pub(crate) async fn ensure_initial_objects(
     api_services::ensure_api_services(client).await.and(ensured)
 }
 
-/// Sets [`VALIDATED_SINCE`] once.
+/// Records the current time in the annotation [`VALIDATED_SINCE`] of the namespace `kube-system`,
+/// unless the annotation already exists.
 async fn ensure_validated_since_annotation(client: &Client) -> Result<(), kube::Error> {
     let path = "/api/v1/namespaces/kube-system";
     let system = get_object_if_exists(client, path).await?;
@@ -102,14 +111,16 @@ fn desired_namespace(name: &str) -> DesiredObject {
         "kube-system" => json!({"name": name, "annotations": {NGINX_DEFAULTS: "true"}}),
         _ => json!({"name": name}),
     };
-    // Only a new cluster gets the annotation.
+    // An existing namespace is not updated, so that only a new cluster gets the annotation
+    // `NGINX_DEFAULTS`.
     DesiredObject {
         create_only: true,
         ..DesiredObject::new("/api/v1/namespaces", json!({"metadata": metadata}))
     }
 }
 
-/// The objects that kube-apiserver creates, each after those that it depends on.
+/// Returns the initial objects that kube-apiserver would also create. Each object comes after the
+/// objects that it depends on.
 fn plan_standard_objects(config: &Config, masters: &[SocketAddr]) -> Vec<DesiredObject> {
     let mut plan = Vec::from(
         ["default", "kube-system", "kube-public", NODE_LEASE_NAMESPACE].map(desired_namespace),
@@ -141,8 +152,9 @@ pub(crate) async fn ensure_kubernetes_service(
     apply_all_objects(client, desired_kubernetes_service_objects(config, masters)).await
 }
 
-/// The Service `default/kubernetes`, through which pods reach the masters, and its
-/// endpoints. These only have the masters with the same port as the first.
+/// Returns the Service `default/kubernetes`, through which pods reach the masters, with its
+/// Endpoints and EndpointSlice. The endpoints include only the masters that have the same port and
+/// IP family as the first master.
 fn desired_kubernetes_service_objects(
     config: &Config,
     masters: &[SocketAddr],
@@ -156,7 +168,7 @@ fn desired_kubernetes_service_objects(
         .map(|master| master.ip().to_string())
         .collect();
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
-    // Without a selector no controller changes these endpoints.
+    // The Service has no selector, so no controller changes its endpoints.
     let service = json!({
         "metadata": {"name": "kubernetes", "labels": labels},
         "spec": {
@@ -193,7 +205,8 @@ fn desired_kubernetes_service_objects(
     ]
 }
 
-/// The range of service addresses. Ranges are immutable; only a second one can be added.
+/// Returns the ServiceCIDR object with the address ranges for Services. An existing range is
+/// immutable, but a second range can be added.
 fn desired_service_cidr(config: &Config) -> DesiredObject {
     let range = json!({
         "metadata": {"name": "kubernetes"},
@@ -205,8 +218,8 @@ fn desired_service_cidr(config: &Config) -> DesiredObject {
     }
 }
 
-/// The Service `kube-system/kube-dns`. It reserves the address at which every node
-/// answers DNS.
+/// Returns the Service `kube-system/kube-dns`. This Service reserves the cluster IP at which every
+/// node answers DNS queries.
 fn desired_dns_service(config: &Config) -> DesiredObject {
     DesiredObject::new(
         "/api/v1/namespaces/kube-system/services",
@@ -235,12 +248,14 @@ fn desired_dns_service(config: &Config) -> DesiredObject {
     )
 }
 
-/// Applies all objects, also those after one that is refused.
+/// Creates or repairs each object, and returns the first error. A rejected object does not stop the
+/// later objects, but a missing quorum does.
 async fn apply_all_objects(
     client: &Client,
     objects: Vec<DesiredObject>,
 ) -> Result<(), kube::Error> {
-    // Each read waits for a quorum, which takes seconds on slow disks. These share one wait.
+    // Each read waits for a quorum, which takes seconds on slow disks. So read all objects
+    // concurrently, and wait only once.
     let paths = Vec::from_iter(objects.iter().map(DesiredObject::path));
     let read_results =
         join_all(Vec::from_iter(paths.iter().map(|path| get_object_if_exists(client, path)))).await;
@@ -269,7 +284,7 @@ async fn create_or_repair_object(
             match send_json_request(client, Method::POST, desired.collection, Some(&desired.object))
                 .await
             {
-                // Another master has created it.
+                // Another master has created the object in the meantime.
                 Err(kube::Error::Api(status)) if status.code == 409 => {}
                 other => {
                     other?;
@@ -286,6 +301,7 @@ async fn create_or_repair_object(
     Ok(())
 }
 
+/// Reads the API object at the URL path `path`. Returns `None` if the object does not exist.
 async fn get_object_if_exists(client: &Client, path: &str) -> Result<Option<Value>, kube::Error> {
     match send_json_request(client, Method::GET, path, None).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
@@ -293,7 +309,8 @@ async fn get_object_if_exists(client: &Client, path: &str) -> Result<Option<Valu
     }
 }
 
-/// Whether `observed` has all fields of `desired`.
+/// Returns whether `observed` has every field of `desired`, with the same value. Additional fields
+/// in `observed` are ignored, but arrays must have the same length.
 fn has_desired_fields(observed: &Value, desired: &Value) -> bool {
     match (observed, desired) {
         (Value::Object(observed), Value::Object(desired)) => desired.iter().all(|(key, value)| {

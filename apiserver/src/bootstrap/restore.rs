@@ -1,6 +1,8 @@
-//! Restores the bundled definitions and the APIService of the metrics when they, or the
-//! originals that took them over, are deleted; likewise the namespace of the nodes' leases.
-//! Runs on the leading master.
+//! Restores built-in objects after they are deleted. This task runs on the leading master.
+//!
+//! It restores the bundled CRDs, the APIService of the built-in metrics, and the namespace of the
+//! nodes' Leases. An add-on can replace a bundled CRD or the APIService with its own object. If the
+//! add-on's object is deleted, the built-in object is restored too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +17,15 @@ use crate::registry::Registry;
 use crate::registry::takeover::{METRICS_API_SERVICE, is_returned_by_helm};
 use crate::stored::object_keys;
 
-/// Time for which a deleted object stays away. `kubectl delete` waits forever if the name is
-/// taken again before its watch begins, and `replace --force` looks only once a second.
+/// The delay before a deleted object is restored.
+///
+/// Clients need this time to notice the deletion. `kubectl delete` waits forever if the name is in
+/// use again before its watch begins, and `kubectl replace --force` checks only once a second.
 const RESTORE_DELAY: Duration = Duration::from_secs(2);
 
-/// Watches the definitions with these `keys`, which `bundle` has, and the other two objects.
+/// Restores the bundled CRDs, the APIService of the metrics and the namespace of the nodes' Leases
+/// whenever they are deleted. `bundle` returns the bundled objects, and `keys` are the store keys
+/// of the CRDs among them.
 pub(crate) async fn restore_deleted_objects(
     registry: Arc<Registry>,
     bundle: fn() -> Vec<Vec<String>>,
@@ -56,7 +62,8 @@ pub(crate) async fn restore_deleted_objects(
     }
 }
 
-/// Waits for a state in which the absent ones of `keys` have been absent for [`ABSENCE`].
+/// Waits until each of `keys` either exists or has been missing for [`RESTORE_DELAY`]. Returns the
+/// snapshot of the store at that moment.
 async fn snapshot_after_restore_delay(store: &Store, keys: &[Key]) -> Snapshot {
     let mut previously_absent = Vec::new();
     loop {

@@ -1,4 +1,5 @@
-//! The StorageClasses `local` and `shared`. Once created, their settings are left to the user.
+//! Creates the StorageClasses `local` and `shared`. Skiff does not revert the changes that users
+//! make to these classes later.
 
 use http::Method;
 use kube::Client;
@@ -16,7 +17,8 @@ use crate::request::in_process::send_json_request;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 
-/// Creates the missing classes, and lets a `local` without that setting expand its volumes.
+/// Creates Skiff's StorageClasses if they are missing. Also enables volume expansion in an existing
+/// class `local` that does not set `allowVolumeExpansion`.
 pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::Error> {
     let mut desired = Vec::new();
     if get_object_if_exists(client, &format!("{CLASSES}/{SHARED_CLASS}")).await?.is_none() {
@@ -35,7 +37,8 @@ pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::
         }
     }
     match get_object_if_exists(client, &format!("{CLASSES}/local")).await? {
-        // The newest default class wins, so this one would displace the user's.
+        // If the user already has a default StorageClass, do not mark `local` as the default.
+        // Kubernetes uses the newest default class, so `local` would override the user's choice.
         None if has_default_storage_class(client).await? => {
             desired.push(desired_storage_class(json!({"name": "local"}), LOCAL_PROVISIONER));
         }
@@ -62,8 +65,10 @@ async fn has_default_storage_class(client: &Client) -> Result<bool, kube::Error>
     Ok(default_class(&classes).is_some())
 }
 
-/// Whether the user pairs this volume with claims by the name `shared`. With a class of that
-/// name, such claims would wait for a pod, and might get a new, empty volume.
+/// Returns whether the volume has the class name `shared`, although Skiff did not provision it.
+///
+/// The user then relies on this name to match the volume with claims. If a StorageClass `shared`
+/// existed, these claims would wait for a pod, and might get a new, empty volume.
 fn is_user_volume_with_shared_class(volume: &Value) -> bool {
     volume["spec"]["storageClassName"] == SHARED_CLASS
         && meta::annotation(volume, PROVISIONED_BY) != Some(SHARED_PROVISIONER)

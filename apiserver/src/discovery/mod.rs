@@ -1,17 +1,17 @@
-//! API discovery, in both formats: one document per group and version, and the
-//! aggregated document.
+//! Serves API discovery, which tells clients which API groups, versions and resources exist. There
+//! are two formats: one document for each group and version, and a single aggregated document.
 //!
-//! Versions that Kubernetes has dropped are served but not advertised. Otherwise
-//! a client that looks up a kind by its name would find it several times, and a
-//! client that processes all objects would process some of them twice.
+//! Skiff serves some versions that Kubernetes has dropped, but does not advertise them. Otherwise a
+//! client that looks up a kind by its name would find the kind several times, and a client that
+//! processes all objects would process some objects twice.
 //!
-//! - In all documents, resources of a dropped version have no verbs. `kubectl
-//!   api-resources`, garbage collectors and backups skip such resources; `kubectl
-//!   apply`, which looks up the type of a manifest, finds them.
-//! - The plain list of groups omits dropped versions, because its readers (Python's
-//!   client, kube-rs) ignore verbs. kubectl before 1.26 reads this list too, and
-//!   cannot apply manifests of a version that is missing there. It is recognised
-//!   by its `Accept` header, see [`Shown`].
+//! - In all documents, the resources of a dropped version have no verbs. `kubectl api-resources`,
+//!   garbage collectors and backup tools skip such resources. `kubectl apply` still finds them when
+//!   it looks up the type of a manifest.
+//! - The plain list of groups omits dropped versions, because the clients that read it (Python's
+//!   client, kube-rs) ignore verbs. kubectl before 1.26 reads this list too, and cannot apply a
+//!   manifest whose version is missing from the list. Such a kubectl is recognised by its `Accept`
+//!   header and gets all versions. See [`ListedVersions`].
 
 pub(crate) mod openapi;
 
@@ -36,27 +36,31 @@ pub const KUBERNETES_VERSION: &str = "v1.35.0";
 
 pub(crate) struct Discovery {
     kinds: Arc<KindRegistry>,
-    /// The aggregated document of all groups but the core group, for one catalogue.
+    /// The cached aggregated document of all groups except the core group, together with the
+    /// catalogue from which the document was built.
     groups_cache: Mutex<Option<(Arc<Catalogue>, Arc<AggregatedDocument>)>>,
+    /// The aggregated document of the core group.
     core_group: AggregatedDocument,
     server_address: String,
 }
 
-/// An aggregated document with its ETag.
+/// An aggregated discovery document with its ETag.
 struct AggregatedDocument {
-    /// JSON without `apiVersion`. As a value it would take many times the memory.
+    /// The document as JSON text, without `apiVersion`. A parsed `Value` would take many times as
+    /// much memory.
     text: String,
     etag: String,
 }
 
 impl Discovery {
-    /// Builds the documents. `/api` contains `server_address`.
+    /// Creates the discovery handler. `server_address` is the address that `/api` reports.
     pub(crate) fn new(server_address: String, kinds: Arc<KindRegistry>) -> Self {
         let legacy = AggregatedDocument::new(Catalogue::built_in(), &[""]);
         Self { kinds, groups_cache: Mutex::default(), core_group: legacy, server_address }
     }
 
-    /// The aggregated document of the kinds that are served now.
+    /// Returns the aggregated discovery document for `catalogue`. The document is rebuilt only if
+    /// the catalogue has changed.
     fn aggregated_document(&self, catalogue: Arc<Catalogue>) -> Arc<AggregatedDocument> {
         let mut groups = self.groups_cache.lock();
         if let Some((cached_catalogue, document)) = &*groups
@@ -70,7 +74,7 @@ impl Discovery {
         document
     }
 
-    /// Answers a discovery path. 404 for any other.
+    /// Returns the discovery document at `path`, or a 404 error if there is no such document.
     pub(crate) fn serve_document(
         &self,
         path: &str,
@@ -123,7 +127,7 @@ impl Discovery {
     }
 }
 
-/// The versions that a client sees in lists of groups.
+/// Selects the API versions that a client sees when it lists API groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListedVersions {
     /// Every version that is served.
@@ -133,9 +137,11 @@ pub(crate) enum ListedVersions {
 }
 
 impl ListedVersions {
-    /// Recognises client-go before 1.26, and so old versions of kubectl and Helm, by
-    /// `Accept: application/json, */*`. They look up the type of a manifest only in
-    /// the list of groups.
+    /// Chooses the versions to list for the client that sent `headers`.
+    ///
+    /// client-go before 1.26, which old versions of kubectl and Helm use, looks up the type of a
+    /// manifest only in the list of groups, so it must see all versions. It is recognised by the
+    /// header `Accept: application/json, */*`.
     fn for_client(headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accepts = |media: &str| {
@@ -146,13 +152,13 @@ impl ListedVersions {
     }
 }
 
-/// The groups without the core group, in order of preference.
+/// Returns the names of all API groups except the core group, in order of preference.
 pub(crate) fn group_names(catalogue: &Catalogue) -> impl Iterator<Item = &'static str> {
     let groups = catalogue.groups().iter().map(|(group, _)| *group);
     groups.filter(|group| !group.is_empty()).chain([resource_metrics::GROUP])
 }
 
-/// The versions of a group, in order of preference.
+/// Returns the versions of an API group, in order of preference.
 pub(crate) fn group_versions(
     catalogue: &Catalogue,
     group: &str,
@@ -183,8 +189,9 @@ fn advertised_verbs(resource: &Resource) -> &'static [&'static str] {
     if resource.is_dropped() { &[] } else { resource.verbs }
 }
 
-/// The resources of `metrics.k8s.io`. They are not stored, so the catalogue has no
-/// entries for them.
+/// Returns the resources of `metrics.k8s.io` as `(plural, kind, namespaced)`, or nothing for any
+/// other group or version. These resources are not stored, so the catalogue has no entries for
+/// them.
 fn metrics_resources(group: &str, version: &str) -> &'static [(&'static str, &'static str, bool)] {
     if (group, version) == (resource_metrics::GROUP, resource_metrics::VERSION) {
         &resource_metrics::RESOURCES
@@ -193,7 +200,7 @@ fn metrics_resources(group: &str, version: &str) -> &'static [(&'static str, &'s
     }
 }
 
-/// `APIResourceList` of one group and version.
+/// Builds the `APIResourceList` document of one group and version.
 fn api_resource_list(catalogue: &Catalogue, group: &str, version: &str) -> Result<Value, ApiError> {
     let mut list = Vec::new();
     for (plural, kind, namespaced) in metrics_resources(group, version) {
@@ -243,8 +250,8 @@ fn api_resource_list(catalogue: &Catalogue, group: &str, version: &str) -> Resul
     )
 }
 
-/// Adds short names and categories. Dropped versions have none, because kubectl
-/// warns of short names that match two kinds.
+/// Adds a resource's short names and categories to its discovery entry. Dropped versions get
+/// neither, because kubectl prints a warning if a short name matches two kinds.
 fn add_short_names(resource: &Resource, entry: &mut Value) {
     if resource.is_dropped() {
         return;
@@ -383,7 +390,7 @@ fn root_paths_document(catalogue: &Catalogue) -> Value {
     json!({"paths": paths})
 }
 
-/// `/version`.
+/// Builds the document that is served at `/version`.
 fn version_document() -> Value {
     json!({
         "major": "1",
@@ -398,7 +405,7 @@ fn version_document() -> Value {
     })
 }
 
-/// Go's name for the architecture, which clients compare.
+/// Returns the name that Go uses for the CPU architecture, because clients expect Go's names.
 fn go_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -430,8 +437,8 @@ mod tests {
 
     const KUBECTL_1_25_ACCEPT: &str = "application/json, */*";
 
-    /// Looks up kinds as Python's dynamic client does: in every version of every
-    /// group of the plain list.
+    /// Looks up kinds in the same way as Python's dynamic client, which searches every version of
+    /// every group in the non-aggregated list of groups.
     #[tokio::test]
     async fn a_name_matches_one_kind() {
         let (_, list) = get_document("/apis", "application/json").await;
@@ -450,7 +457,7 @@ mod tests {
         }
         let several: Vec<_> =
             versions_by_kind.iter().filter(|(_, versions)| versions.len() > 1).collect();
-        // Upstream has both versions of the autoscaler.
+        // Kubernetes also serves both versions of the HorizontalPodAutoscaler.
         let autoscaler = (
             "HorizontalPodAutoscaler".to_owned(),
             vec!["autoscaling/v2".to_owned(), "autoscaling/v1".to_owned()],

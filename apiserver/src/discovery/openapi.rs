@@ -1,10 +1,14 @@
 //! Serves the OpenAPI documents that `skiff_api` generates.
 //!
-//! A document is generated at its first request, one at a time, and then cached in
-//! compressed form: this takes a tenth of the memory, and nearly every client
-//! accepts it. Generating needs some megabytes for a moment, which are then
-//! returned to the system. The paths in the index contain a hash; clients may cache
-//! documents requested by hash for ever.
+//! Each document is generated when it is first requested, and only one document is generated at a
+//! time. Generating needs a few megabytes for a moment, which are then returned to the operating
+//! system.
+//!
+//! The result is cached in compressed form. That takes a tenth of the memory, and nearly every
+//! client accepts gzip.
+//!
+//! The paths in the index contain a hash of the content. A client that requests a document by its
+//! hash may cache the document for ever.
 
 use std::collections::HashMap;
 use std::io::{BufWriter, Read as _, Write as _};
@@ -27,39 +31,41 @@ use crate::request::info::param;
 use crate::request::negotiate::accepts_gzip;
 use crate::request::response::json_response;
 
-/// Size of the pieces in which a document is decompressed for a client that does
-/// not accept gzip.
+/// The size in bytes of the chunks in which a document is decompressed for a client that does not
+/// accept gzip.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Document {
-    /// OpenAPI version 2 of the whole API, as JSON.
+    /// The OpenAPI version 2 document of the whole API, as JSON.
     V2,
-    /// OpenAPI version 2 as protobuf, for kubectl.
+    /// The OpenAPI version 2 document as protobuf, which kubectl requests.
     V2Protobuf,
-    /// Index of the OpenAPI version 3 documents.
+    /// The index that lists the OpenAPI version 3 documents.
     Index,
-    /// OpenAPI version 3 of one API group and version.
+    /// The OpenAPI version 3 document of one API group and version.
     V3(&'static str, &'static str),
 }
 
-/// Cache of generated documents. Cheap to clone.
+/// Generates and caches the OpenAPI documents. Clones are cheap and share the cache.
 #[derive(Clone)]
 pub(crate) struct OpenApiDocuments {
     kinds: Arc<KindRegistry>,
-    /// Compressed documents with their hashes. Only the newest one of each is kept.
+    /// The hash and the compressed bytes of each document. Only the newest version of a document is
+    /// kept.
     cache: Arc<RwLock<HashMap<Document, (String, Bytes)>>>,
-    /// Held while a document is generated.
+    /// This lock is held while a document is generated, so that only one is generated at a time.
     generating: Arc<Mutex<()>>,
 }
 
 impl OpenApiDocuments {
-    /// The documents about these kinds.
+    /// Creates an empty cache for the OpenAPI documents that describe `kinds`.
     pub(crate) fn new(kinds: Arc<KindRegistry>) -> Self {
         Self { kinds, cache: Arc::default(), generating: Arc::default() }
     }
 
-    /// Answers `/openapi/…`, `None` for any other path.
+    /// Serves the OpenAPI document at `path`. Returns `None` if the path does not start with
+    /// `/openapi/`.
     pub(crate) async fn serve_document(
         &self,
         path: &str,
@@ -105,7 +111,7 @@ impl OpenApiDocuments {
         Ok(Some(response))
     }
 
-    /// The compressed document, generated if it is not cached.
+    /// Returns the compressed document from the cache, and generates it first if it is missing.
     async fn get_or_generate(
         &self,
         document: Document,
@@ -122,8 +128,9 @@ impl OpenApiDocuments {
         }
         let documents = self.clone();
         let hash = hash.to_owned();
-        // This takes too long for a thread that serves other requests. It goes on if
-        // the client disconnects, so it owns the lock.
+        // Generating a document takes too long for a thread that serves other requests, so it runs
+        // in a blocking task. The task continues even if the client disconnects, so the task must
+        // own the lock.
         let generated = spawn_blocking(Work::Request, "the OpenAPI document", move || {
             let generated = document.generate(&catalogue);
             skiff_malloc::trim();
@@ -149,7 +156,8 @@ impl OpenApiDocuments {
 impl Document {
     /// Generates the document in compressed form.
     fn generate(self, catalogue: &Catalogue) -> Option<Bytes> {
-        // Serde writes a few bytes at a time, and each write would run the compressor.
+        // The `BufWriter` is needed because serde writes a few bytes at a time, and each unbuffered
+        // write would run the compressor.
         let mut gzip = BufWriter::new(GzEncoder::new(Vec::new(), Compression::default()));
         let write_json = |gzip: &mut BufWriter<GzEncoder<Vec<u8>>>, value: &Value| {
             serde_json::to_writer(gzip, value)
@@ -166,7 +174,7 @@ impl Document {
         Some(Bytes::from(gzip.into_inner().ok()?.finish().ok()?.into_boxed_slice()))
     }
 
-    /// Hash of the document's content.
+    /// Returns the hash of the document's content.
     fn content_hash(self, catalogue: &Catalogue) -> String {
         match self {
             Self::V3(group, version) => openapi::v3_hash(catalogue, group, version),
@@ -175,7 +183,7 @@ impl Document {
     }
 }
 
-/// A body that is decompressed while the client reads it.
+/// Returns a response body that decompresses a gzipped document while the client reads it.
 fn decompressing_body(compressed: Bytes) -> Body {
     let decoder = GzDecoder::new(compressed.reader());
     Body::from_stream(futures::stream::unfold(decoder, |mut decoder| async move {

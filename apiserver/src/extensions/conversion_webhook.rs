@@ -1,8 +1,9 @@
-//! Conversion webhooks: HTTPS servers that convert custom objects between versions.
+//! Calls conversion webhooks, which are HTTPS servers that convert custom resources between
+//! versions.
 //!
-//! The answer is checked like anything else from outside: it must have the same objects in
-//! the same order, in the desired version. Of their metadata only labels and annotations may
-//! have changed; the rest is restored.
+//! A webhook's response is validated like any other input from outside. It must contain the same
+//! objects in the same order, in the desired version. In the metadata, the webhook may change only
+//! the labels and annotations. All other metadata is restored from the original objects.
 
 use std::time::Duration;
 
@@ -14,14 +15,14 @@ use crate::error::ApiError;
 use crate::extensions::service_client::InvalidWebhookResponse::{self, Rule};
 use crate::extensions::service_client::{ServiceClient, parse_client_config};
 
-/// Time-out of a conversion, as upstream.
+/// The time-out of a call to a conversion webhook. Kubernetes uses the same value.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 const GROUP: &str = "apiextensions.k8s.io";
 
-/// Converts objects to `desired`, such as `example.com/v2`, with the webhook of
-/// `spec.conversion` of their CustomResourceDefinition. Objects that have that version
-/// already are not sent.
+/// Converts objects to the API version `desired`, such as `example.com/v2`, by calling the webhook
+/// in `conversion`. That parameter is the `spec.conversion` of the objects' CRD. Objects that
+/// already have the desired version are not sent to the webhook.
 pub(crate) async fn convert_objects(
     services: &ServiceClient,
     conversion: &Value,
@@ -70,7 +71,7 @@ pub(crate) async fn convert_objects(
     Ok(objects)
 }
 
-/// The first known version in `conversionReviewVersions`.
+/// Returns the first version in the webhook's `conversionReviewVersions` that this server supports.
 fn choose_review_version(accepted: &Value) -> Option<&'static str> {
     let known = |version: &Value| ["v1", "v1beta1"].into_iter().find(|known| version == known);
     items(accepted).iter().find_map(known)
@@ -99,8 +100,8 @@ struct Outcome {
     message: Option<String>,
 }
 
-/// The objects in an answer to the review `uid`. Answers in `v1beta1` are checked less
-/// strictly, as upstream.
+/// Extracts the converted objects from the webhook's response to the review with the given `uid`.
+/// As in Kubernetes, a response in version `v1beta1` is checked less strictly.
 pub(crate) fn parse_converted_objects(
     answer: Value,
     version: &str,
@@ -130,7 +131,8 @@ pub(crate) fn parse_converted_objects(
     Ok(response.converted_objects.unwrap_or_default())
 }
 
-/// Checks one converted object, and restores its metadata.
+/// Validates one converted object against its original. Returns the object with its original
+/// metadata, except for the labels and annotations.
 pub(crate) fn validate_converted_object(
     mut new: Value,
     old: &Value,

@@ -1,4 +1,5 @@
-//! APIs beyond the built-in kinds: CRDs, aggregated APIs, and the calls to their servers.
+//! The APIs beyond the built-in kinds, such as CRDs and aggregated APIs, and the client that calls
+//! the servers behind them.
 
 pub(crate) mod aggregation;
 pub(crate) mod conversion_webhook;

@@ -1,9 +1,9 @@
-//! Resource metrics API (`metrics.k8s.io`): CPU and memory usage of nodes and pods,
-//! for `kubectl top` and autoscalers.
+//! Serves the resource metrics API (`metrics.k8s.io`), which reports the CPU and memory usage of
+//! nodes and pods to `kubectl top` and to autoscalers.
 //!
-//! Nothing is stored or measured in advance. A request queries the agents of the
-//! nodes concerned, all at once, and converts their summaries. Nodes that do not
-//! answer are omitted, as in metrics-server.
+//! Nothing is stored or measured in advance. For each request, the API server queries the agents of
+//! the relevant nodes concurrently, and converts their statistics summaries. As in metrics-server,
+//! nodes that do not respond are omitted.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,18 +24,19 @@ use crate::stream::{Streams, node_of_pod};
 
 pub(crate) const GROUP: &str = "metrics.k8s.io";
 pub(crate) const VERSION: &str = "v1beta1";
-/// Plural, kind and whether it is namespaced, of each resource.
+/// The resources of the metrics API. Each entry has the plural name, the kind, and whether the
+/// resource is namespaced.
 pub(crate) const RESOURCES: [(&str, &str, bool); 2] =
     [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)];
 
-/// Number of agents queried at once.
+/// The maximum number of agents that are queried at the same time.
 const MAX_CONCURRENT_AGENTS: usize = 64;
-/// Time-out for one agent, which measures for a second.
+/// The time-out for a request to one agent. The agent needs one second for its measurement.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Greatest length of an agent's summary in bytes.
+/// The maximum size of an agent's statistics summary, in bytes.
 const MAX_SUMMARY_BYTES: usize = 16 << 20;
 
-/// Answers an authorized request for `metrics.k8s.io`.
+/// Handles a request for `metrics.k8s.io`. The caller must have authorized the request.
 pub(crate) async fn handle_request(
     streams: &Streams,
     objects: &Objects,
@@ -71,7 +72,8 @@ pub(crate) async fn handle_request(
     Ok(json_response(StatusCode::OK, Body::from(answer.to_string())))
 }
 
-/// The nodes or pods that a request selects. Only those with matching labels are parsed.
+/// Returns the nodes or pods that a request selects. To save work, an object is parsed only if its
+/// labels match.
 fn select_objects(
     objects: &Objects,
     info: &RequestInfo,
@@ -92,7 +94,8 @@ fn select_objects(
             _ => kind.behaviour.selectable(object, field).map(Into::into),
         })
     };
-    // A list with a field selector for one name is authorized for only that name.
+    // If a list request has a field selector for one name, the request was authorized only for that
+    // name. So no other object may be returned.
     let has_name = |object: &Value| info.name.is_empty() || object["metadata"]["name"] == info.name;
     let range = match info.verb {
         "get" => KeyRange::one(&object_keys::object("", kind.plural, &info.namespace, &info.name)),
@@ -104,7 +107,8 @@ fn select_objects(
     Ok(labelled.filter_map(|entry| decode(entry)).filter(has_name).filter(has_fields).collect())
 }
 
-/// The summaries of all nodes that answer in time, by node.
+/// Fetches the statistics summary of each node, by node name. Nodes that do not respond in time are
+/// left out.
 async fn fetch_summaries(streams: &Streams, nodes: Vec<String>) -> BTreeMap<String, Value> {
     futures::stream::iter(nodes)
         .map(async |node| {
@@ -133,7 +137,7 @@ async fn fetch_summary(streams: &Streams, node: &str) -> Result<Value, ApiError>
     serde_json::from_slice(&body).map_err(internal)
 }
 
-/// The nodes whose agents measure these objects.
+/// Returns the names of the nodes whose agents measure these objects.
 fn nodes_to_query(info: &RequestInfo, objects: &[Value]) -> Vec<String> {
     let name = |object: &Value| match info.resource.as_str() {
         "nodes" => object["metadata"]["name"].as_str().map(str::to_owned),
@@ -143,7 +147,7 @@ fn nodes_to_query(info: &RequestInfo, objects: &[Value]) -> Vec<String> {
     names.into_iter().collect()
 }
 
-/// The common fields of NodeMetrics and PodMetrics.
+/// Builds the fields that NodeMetrics and PodMetrics have in common.
 fn common_metrics_fields(kind: &str, object: &Value, stats: &Value) -> Value {
     let measured_at = &stats["cpu"]["time"];
     let meta = &object["metadata"];
@@ -158,7 +162,7 @@ fn common_metrics_fields(kind: &str, object: &Value, stats: &Value) -> Value {
         "apiVersion": format!("{GROUP}/{VERSION}"),
         "metadata": metadata,
         "timestamp": measured_at,
-        // An agent of an earlier version does not report it.
+        // Agents of earlier versions do not report the window, so use a default.
         "window": stats["window"].as_str().unwrap_or("1s"),
     })
 }
@@ -187,7 +191,8 @@ fn pod_metrics(pod: &Value, summaries: &BTreeMap<String, Value>) -> Option<Value
     Some(metrics)
 }
 
-/// Usage in nanocores and KiB, as in metrics-server.
+/// Returns the CPU usage in nanocores and the memory usage in KiB. metrics-server uses the same
+/// units.
 fn cpu_and_memory_usage(stats: &Value) -> Option<Value> {
     let cpu = stats["cpu"]["usageNanoCores"].as_u64()?;
     let memory = stats["memory"]["workingSetBytes"].as_u64()?;

@@ -1,11 +1,14 @@
-//! Limits of requests in flight, for all users and for each one.
+//! Limits the requests that are in flight (being processed), both in total and for each user.
 //!
-//! A request counts from the start of the work on it, not while its body is
-//! still arriving. Nodes and the control plane have limits of their own: leases
-//! that cannot be renewed would cost a cluster its nodes. One user may take at
-//! most half of each limit. The group `system:masters` has no limits.
+//! A request counts from the moment when the server starts to work on it, not while its body is
+//! still arriving. One user may use at most half of each limit. The group `system:masters` has no
+//! limits.
 //!
-//! Health checks count apart, too: a busy master that failed them would pass its load to others.
+//! Nodes and the control plane have separate limits. Otherwise other users could keep nodes from
+//! renewing their Leases, and the cluster would consider those nodes lost.
+//!
+//! Health checks also have separate limits. If a busy master failed its health checks, its load
+//! would move to the other masters.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,31 +18,34 @@ use parking_lot::Mutex;
 use crate::authz::node;
 use crate::request::user::{MASTERS, UserInfo};
 
-/// Bytes of request bodies that the users of one class may have in memory.
+/// The maximum number of bytes of request bodies that the users of one class may have in memory.
 const MAX_BODY_BYTES_PER_CLASS: usize = 256 << 20;
 
-/// Users of the control plane: scheduler, controllers, DNS.
+/// The prefix of the user names of the control plane: the scheduler, the controllers and DNS.
 const CONTROL_PLANE_USER_PREFIX: &str = "system:kube-";
 
-/// The limits of all users.
+/// The limits on requests in flight, for each class of requests.
 pub(crate) struct InFlightLimits {
-    /// Nodes and the control plane.
+    /// The limits for requests from nodes and from the control plane.
     system: ClassLimits,
     others: ClassLimits,
     health_checks: ClassLimits,
 }
 
-/// The limits of one class of users: the system's own, or all others.
+/// The limits for one class of requests: requests from system components, requests from other
+/// users, or health checks.
 pub(crate) struct ClassLimits {
-    /// Requests that read, without watches and streams.
+    /// Limits the number of concurrent read requests. Watches and streams do not count.
     pub(crate) reading: Arc<CapacityPool>,
-    /// Requests that write.
+    /// Limits the number of concurrent write requests.
     pub(crate) writing: Arc<CapacityPool>,
-    /// Bytes of request bodies, from their arrival to the end of the request.
+    /// Limits the bytes of request bodies in memory. A body counts from its arrival until its
+    /// request has finished.
     pub(crate) bodies: Arc<CapacityPool>,
 }
 
-/// A limited amount that requests take from, with a smaller limit for each user.
+/// A limited capacity, such as a number of requests or bytes, that requests reserve parts of. Each
+/// user has a smaller limit within the total limit.
 pub(crate) struct CapacityPool {
     limit: usize,
     pub(crate) per_user_limit: usize,
@@ -52,7 +58,8 @@ struct PoolUsage {
     by_user: HashMap<String, usize>,
 }
 
-/// The part of a pool that one request has taken. Returned on drop.
+/// The part of a pool's capacity that one request has reserved. Dropping the permit releases that
+/// capacity.
 pub(crate) struct Permit {
     pool: Arc<CapacityPool>,
     user: String,
@@ -60,7 +67,8 @@ pub(crate) struct Permit {
 }
 
 impl InFlightLimits {
-    /// Allows each class of users `reading` and `writing` requests at once.
+    /// Creates limits that allow each class `reading` read requests and `writing` write requests at
+    /// the same time.
     pub(crate) fn new(reading: usize, writing: usize) -> Self {
         let new_class_limits = || ClassLimits {
             reading: CapacityPool::new(reading, reading.div_ceil(2)),
@@ -74,7 +82,8 @@ impl InFlightLimits {
         }
     }
 
-    /// The limits that apply to a user's request; `None` without limits.
+    /// Returns the limits that apply to a user's request for `path`, or `None` if the user is
+    /// exempt from limits.
     pub(crate) fn limits_for_request(&self, user: &UserInfo, path: &str) -> Option<&ClassLimits> {
         if user.in_group(MASTERS) {
             return None;
@@ -86,7 +95,7 @@ impl InFlightLimits {
     }
 }
 
-/// Whether a user is a node or a part of the control plane.
+/// Returns whether a user is a node or a component of the control plane.
 pub(crate) fn is_system_user(user: &UserInfo) -> bool {
     node::node_name(user).is_some()
         || user.name.starts_with(CONTROL_PLANE_USER_PREFIX)
@@ -94,19 +103,21 @@ pub(crate) fn is_system_user(user: &UserInfo) -> bool {
 }
 
 impl CapacityPool {
-    /// A pool of `limit`, of which one user can take `per_user_limit`.
+    /// Creates a pool with a total capacity of `limit`, of which one user may reserve at most
+    /// `per_user_limit`.
     pub(crate) fn new(limit: usize, per_user_limit: usize) -> Arc<Self> {
         Arc::new(Self { limit, per_user_limit, usage: Mutex::default() })
     }
 
-    /// An empty permit for a user.
+    /// Creates a permit for `user` that has not reserved any capacity yet.
     pub(crate) fn empty_permit(self: &Arc<Self>, user: &UserInfo) -> Permit {
         Permit { pool: Arc::clone(self), user: user.name.clone(), count: 0 }
     }
 }
 
 impl Permit {
-    /// Takes `amount`, or returns false if that exceeds a limit.
+    /// Reserves `amount` more of the pool's capacity. Returns false and reserves nothing if that
+    /// would exceed the total limit or the user's limit.
     pub(crate) fn try_reserve(&mut self, amount: usize) -> bool {
         let mut usage = self.pool.usage.lock();
         let user_usage = usage.by_user.get(&self.user).copied().unwrap_or(0);

@@ -1,12 +1,13 @@
-//! Quota for the store's total size: the bytes of live keys and values, which every master
-//! holds in memory.
+//! Enforces a quota on the total size of the store. The size is the number of bytes in live keys
+//! and values, which every master keeps in memory.
 //!
-//! The master that gets a write decides before it proposes it. The log and the state machine
-//! know no quota, so replicas agree whatever their flags and releases. There is no alarm to
-//! clear: writes pass again as soon as there is room. Concurrent writes can exceed the quota
-//! by their size.
+//! The master that receives a write checks the quota before it proposes the write to Raft. The Raft
+//! log and the state machine know nothing about the quota, so all members agree even if their flags
+//! or releases differ. Concurrent writes can exceed the quota by their own size. There is no alarm
+//! to clear: writes succeed again as soon as there is room.
 //!
-//! Deletions never ask. [`Priority`] lists the other writes that a full store takes.
+//! Deletions are never checked against the quota. [`WritePriority`] lists the other writes that a
+//! full store accepts.
 
 use std::sync::Arc;
 
@@ -22,32 +23,38 @@ use crate::limits::in_flight::is_system_user;
 use crate::masters::cluster_id::Stamp;
 use crate::request::user::UserInfo;
 
-/// Quota without a flag, as in etcd.
+/// The quota in bytes if `--store-quota` is not set. etcd has the same default.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
-/// Least default quota of a new cluster, which is otherwise this part of its first master's memory.
-/// Controllers' caches, watch history and lists multiply each stored byte.
+/// The lower bound for the default quota of a new cluster on a machine with little memory.
 const MIN_DEFAULT_QUOTA_BYTES: u64 = 64 << 20;
+/// The default quota of a new cluster is limited to its first master's memory divided by this
+/// number. Each stored byte needs several bytes of memory, because the controllers' caches, the
+/// watch history and lists contain copies.
 const MEMORY_TO_QUOTA_RATIO: u64 = 8;
 
-/// Key that fixes the default quota of a large store or a small machine. No API group begins with `~`.
+/// The store key that records the default quota, if the store is large or the first master has
+/// little memory. The key cannot collide with an object's key, because no API group begins with
+/// `~`.
 const RECORDED_QUOTA_KEY: &str = "/~store/quota";
 
-/// Greatest growth in bytes that may use the reserve, and greatest size of an ordinary Lease.
+/// An update that grows the store by at most this many bytes is small, and may use the reserve
+/// above the quota. This is also the maximum size of an ordinary Lease.
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
 
-/// Least size of the reserve above the quota, which is otherwise a tenth of it.
+/// Small writes may use a reserve above the quota. The reserve is a tenth of the quota, but at
+/// least this many bytes.
 const MIN_RESERVE_BYTES: u64 = 1 << 20;
 
 pub(crate) struct StoreQuota {
     store: Store,
-    /// The flag's value.
+    /// The value of `--store-quota`, if the flag is set.
     configured: Option<u64>,
     default: u64,
     memory_bytes: Option<u64>,
 }
 
-/// A creation or an update.
+/// The creation or update of an object, which must be checked against the store's quota.
 pub(crate) struct ObjectChange<'a> {
     pub(crate) user: &'a UserInfo,
     pub(crate) resource: &'a Resource,
@@ -56,13 +63,15 @@ pub(crate) struct ObjectChange<'a> {
     pub(crate) new: &'a Value,
 }
 
-/// The room that a write may use.
+/// The priority of a write, which decides how far the write may fill the store.
 enum WritePriority {
-    /// Up to the quota.
+    /// The write may fill the store up to its quota.
     Ordinary,
-    /// The reserve, too: small changes, such as scaling down or an operator's status.
+    /// The write may also use the reserve above the quota. This is for small changes, such as
+    /// scaling down or an operator's status update.
     Small,
-    /// Any: the cluster could not stay up or shrink without it.
+    /// The write is always accepted, because the cluster could not keep running or free space
+    /// without it.
     Essential,
 }
 
@@ -72,18 +81,19 @@ impl StoreQuota {
         Self { store, configured, default: DEFAULT_QUOTA_BYTES, memory_bytes }
     }
 
-    /// The quota. A store that grew large without one gets half its size as room.
+    /// Returns the store's quota in bytes. A store that grew large without a quota gets a quota of
+    /// one and a half times its size, so that it has room to grow.
     pub(crate) fn quota_bytes(&self) -> u64 {
         let default_quota = || self.default.max(self.store.bytes() / 2 * 3);
         self.configured.or_else(|| self.recorded_default_quota()).unwrap_or_else(default_quota)
     }
 
-    /// The default quota that the store has recorded.
+    /// Returns the default quota that is recorded in the store, if there is one.
     pub(crate) fn recorded_default_quota(&self) -> Option<u64> {
         serde_json::from_slice(&self.store.snapshot().get(RECORDED_QUOTA_KEY)?.value).ok()
     }
 
-    /// Records a lower default quota if the cluster is new and the machine small.
+    /// Records a lower default quota if the cluster is new and this machine has little memory.
     pub(crate) async fn fit_default_to_memory(&self) -> Result<(), StoreError> {
         let Some(memory_bytes) = self.memory_bytes else { return Ok(()) };
         let fitting = MIN_DEFAULT_QUOTA_BYTES.max(memory_bytes / MEMORY_TO_QUOTA_RATIO);
@@ -97,7 +107,8 @@ impl StoreQuota {
         self.record_default_quota(fitting).await
     }
 
-    /// Fails with a 507 if the store has no room for `txn`, which makes `change`.
+    /// Checks that the store has room for `txn`, the transaction that writes `change`. Fails with
+    /// status 507 if it has not.
     pub(crate) async fn admit(&self, change: ObjectChange<'_>, txn: &Txn) -> Result<(), ApiError> {
         let written = written_bytes(txn);
         let total = self.store.bytes() + written;
@@ -105,7 +116,8 @@ impl StoreQuota {
             return Ok(());
         }
         if total > self.default / 2 {
-            // Boxed, so that the future of every other write stays small.
+            // This rarely needed future is boxed, so that it does not enlarge the future of every
+            // write.
             Box::pin(self.ensure_default_quota_recorded()).await?;
         }
         let quota = self.quota_bytes();
@@ -118,7 +130,8 @@ impl StoreQuota {
                 WritePriority::Essential => true,
             }
         };
-        // Another master may have made room.
+        // If the write does not fit, check the latest state too, because another master may have
+        // just deleted objects.
         if fits(self.store.snapshot()) || fits(self.store.snapshot_latest().await?) {
             return Ok(());
         }
@@ -132,8 +145,9 @@ impl StoreQuota {
         Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", message))
     }
 
-    /// Records the default quota once, so that it does not grow with the store. A store that
-    /// grows under a quota gets here at half the default, and so keeps the default.
+    /// Records the default quota once, so that the quota does not keep growing with the store. For
+    /// a store that grows under a quota, this is first called at half of the default, so the
+    /// recorded value is the default itself.
     async fn ensure_default_quota_recorded(&self) -> Result<(), StoreError> {
         if self.configured.is_some() || self.store.snapshot().get(RECORDED_QUOTA_KEY).is_some() {
             return Ok(());
@@ -142,6 +156,7 @@ impl StoreQuota {
         self.record_default_quota(self.quota_bytes()).await
     }
 
+    /// Records `quota` as the default quota, unless another master has already recorded one.
     async fn record_default_quota(&self, quota: u64) -> Result<(), StoreError> {
         let draft = Draft { bytes: quota.to_string().into(), revision_at: None, encrypted: false };
         let txn = Txn::default().when(Compare::Absent(RECORDED_QUOTA_KEY.into()));
@@ -158,7 +173,8 @@ impl ObjectChange<'_> {
         let is_lease = kind == ("coordination.k8s.io", "leases") && written <= SMALL_WRITE_BYTES;
         let is_node = node::node_name(self.user).is_some();
         let (is_essential, is_small) = match self.old {
-            // Controllers create on behalf of users, so they get no more room than those.
+            // Controllers create objects on behalf of users, so their creations get no higher
+            // priority than a user's.
             None => (
                 self.user.is_loopback() || (is_node && (is_lease || kind == ("", "nodes"))),
                 is_lease
@@ -178,12 +194,13 @@ impl ObjectChange<'_> {
         }
     }
 
-    /// Such a write can grow an object by a condition or a field manager.
+    /// Returns whether this update helps to complete a deletion. Such an update must be accepted
+    /// even though it can grow the object, for example by a condition or a field manager.
     fn advances_deletion(&self, old: &Value) -> bool {
         let finalizers =
             |object: &Value| object["metadata"]["finalizers"].as_array().map_or(0, Vec::len);
         let is_terminating = !old["metadata"]["deletionTimestamp"].is_null();
-        // An eviction notes its pod in the budget's status.
+        // An eviction must record its pod in the status of the PodDisruptionBudget.
         let is_budget =
             (self.resource.group, self.resource.plural) == ("policy", "poddisruptionbudgets");
         self.subresource == "finalize"
@@ -193,7 +210,8 @@ impl ObjectChange<'_> {
     }
 }
 
-/// Bytes that a transaction writes, without the revisions that the store inserts.
+/// Returns the number of bytes that a transaction writes, without the revision numbers that the
+/// store inserts.
 fn written_bytes(txn: &Txn) -> u64 {
     let bytes = |write: &Write| match write {
         Write::Put(key, draft) => (key.len() + draft.bytes.len()) as u64,
@@ -202,7 +220,8 @@ fn written_bytes(txn: &Txn) -> u64 {
     txn.writes.iter().map(bytes).sum()
 }
 
-/// Bytes that a transaction replaces or deletes, counted in the same way.
+/// Returns the number of stored bytes that a transaction replaces or deletes, without the revision
+/// numbers that the store inserted.
 fn replaced_bytes(txn: &Txn, snapshot: &Snapshot) -> u64 {
     let bytes = |old: Arc<Entry>| {
         (old.key.len() + old.value.len()).saturating_sub(old.modified.to_string().len()) as u64
@@ -231,7 +250,7 @@ mod tests {
             [(0, 100_000), (6, 100_000), (9, 135_000), (20, 300_000)]
         {
             let store = Store::memory().await.unwrap();
-            // Each write meets a master that has just started.
+            // Each write uses a new `StoreQuota`, as if the master had just started.
             let quota = || StoreQuota {
                 store: store.clone(),
                 configured: None,

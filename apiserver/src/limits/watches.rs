@@ -1,8 +1,9 @@
 //! Limits the open watches of each user.
 //!
-//! There is no limit for all users together, so nobody can take another's watches away. The
-//! pods of a ServiceAccount count by node, because a DaemonSet grows with the cluster.
-//! A lower limit than the default does not apply to Skiff's own components.
+//! There is no limit for all users together, so one user cannot use up the watches of another. The
+//! watches of a ServiceAccount are counted separately for each node, because a DaemonSet has more
+//! pods when the cluster grows. If the configured limit is lower than the default, Skiff's own
+//! components still get the default.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ impl WatchLimit {
         }
     }
 
-    /// Counts a new watch, or fails with a 429.
+    /// Counts a new watch of `user`. Fails with status 429 if the user has too many open watches.
     pub(crate) fn acquire_permit(&self, user: &UserInfo) -> Result<Permit, ApiError> {
         let is_skiff_component = is_system_user(user) || user.is_built_in_proxy();
         let pool = if is_skiff_component { &self.system } else { &self.users };
@@ -50,7 +51,8 @@ impl WatchLimit {
     }
 }
 
-/// Keeps `permit` until the response has ended or its client has gone.
+/// Attaches `permit` to the response body, so that the watch counts until the response is complete
+/// or the client disconnects.
 pub(crate) fn attach_permit(permit: Permit, response: Response<Body>) -> Response<Body> {
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {

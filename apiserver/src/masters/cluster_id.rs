@@ -1,10 +1,13 @@
-//! The cluster's identity: the UID of the namespace `kube-system`.
+//! Identifies the cluster to which a master belongs. The cluster's id is the UID of the namespace
+//! `kube-system`.
 //!
-//! Keys do not identify a cluster: a master with a prepared CA and an empty disk founds a new
-//! one that all nodes trust. The namespace cannot be deleted, and every store and backup has it.
+//! Keys cannot identify a cluster. For example, a master with a prepared CA and an empty disk
+//! bootstraps a new cluster, which all existing nodes trust. The namespace is suitable because it
+//! cannot be deleted, and every store and backup contains it.
 //!
-//! A request may name its cluster in [`HEADER`]. A master of another cluster then refuses it, so
-//! nothing can change between the check and the work. The response carries the master's [`Stamp`].
+//! A request may specify its cluster in [`HEADER`]. A master of another cluster then refuses the
+//! request. The check is part of the request itself, so the cluster cannot change between the check
+//! and the work. The response contains the master's [`Stamp`].
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use skiff_store::Store;
@@ -12,24 +15,27 @@ use skiff_store::Store;
 use crate::error::ApiError;
 use crate::stored::object_keys;
 
-/// In a request, the id of the sender's cluster or [`ANY`]. In its response, the [`Stamp`].
+/// The HTTP header that identifies a cluster. In a request, it contains the id of the sender's
+/// cluster, or [`ANY`]. In the response, it contains the master's [`Stamp`].
 pub const HEADER: HeaderName = HeaderName::from_static("skiff-cluster");
 
-/// Value of [`HEADER`] that every master accepts.
+/// The value of [`HEADER`] that a master of any cluster accepts.
 pub const ANY: &str = "*";
 
-/// The cluster that a master serves, and the state of its store.
+/// Identifies the data that a master serves: its cluster, its Raft group and the revision of its
+/// store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stamp {
-    /// The cluster's id, which a restore keeps.
+    /// The cluster's id. It stays the same when the cluster is restored from a backup.
     pub cluster: String,
-    /// The Raft group, which a restore replaces. Zero on etcd.
+    /// The id of the Raft group, or zero on etcd. A restore creates a group with a new id.
     group: u64,
     revision: u64,
 }
 
 impl Stamp {
-    /// `None` until the store has created or received its cluster.
+    /// Returns the stamp of a master's store. Returns `None` until the store has bootstrapped a
+    /// cluster or received its data from another master.
     pub fn of(store: &Store) -> Option<Self> {
         let snapshot = store.snapshot();
         let entry = snapshot.get(&object_keys::object("", "namespaces", "", "kube-system"))?;
@@ -41,7 +47,8 @@ impl Stamp {
         })
     }
 
-    /// The stamp of a response. Masters of earlier releases send none.
+    /// Parses the stamp in the headers of a response. Returns `None` if there is no valid stamp.
+    /// Masters of earlier releases send none.
     pub fn read(headers: &HeaderMap) -> Option<Self> {
         let mut words = headers.get(HEADER)?.to_str().ok()?.split(' ');
         Some(Self {
@@ -57,7 +64,7 @@ impl Stamp {
         headers.extend(value.ok().map(|value| (HEADER, value)));
     }
 
-    /// The Raft group; zero on etcd.
+    /// Returns the id of the Raft group, or zero on etcd.
     pub fn group(&self) -> u64 {
         self.group
     }
@@ -67,20 +74,23 @@ impl Stamp {
         self.revision
     }
 
-    /// Whether both masters have the same data.
+    /// Whether both stamps belong to the same cluster and the same Raft group, so that their
+    /// masters have the same data.
     pub fn shares_store_with(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.group == other.group
     }
 
-    /// Whether this store has taken the place of `other`, by a restore or a forced group. Both
-    /// move the revision far ahead.
+    /// Whether the store with this stamp has replaced the store with the stamp `other`. This
+    /// happens after a restore, or when a new Raft group is forced. Both operations move the
+    /// revision far ahead.
     pub fn replaces(&self, other: &Self) -> bool {
         let is_new_group = self.group != other.group && self.group != 0;
         self.cluster == other.cluster && is_new_group && self.revision > other.revision
     }
 }
 
-/// Refuses a request for another cluster. The code makes a node try its other masters.
+/// Refuses a request that is meant for another cluster. The status code 503 makes a node try its
+/// other masters.
 pub(crate) fn check_requested_cluster(headers: &HeaderMap, store: &Store) -> Result<(), ApiError> {
     let Some(wanted) = headers.get(HEADER) else { return Ok(()) };
     let message = match Stamp::of(store) {

@@ -1,4 +1,5 @@
-//! Publishes the cluster's settings for its nodes, with the role that lets them read.
+//! Publishes the cluster's settings in a ConfigMap, together with the Role and the RoleBinding that
+//! let nodes read this ConfigMap.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use crate::stored::object_keys;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Publishes the settings, and again after every change of the masters or of the published
-/// objects. Never returns.
+/// Publishes the settings, and publishes them again whenever the masters or the published objects
+/// change. This function never returns.
 pub(crate) async fn keep_published(masters: &Masters, settings: &ClusterSettings, client: Client) {
     loop {
         let masters_changed = masters.wait_for_change();
@@ -36,13 +37,15 @@ pub(crate) async fn keep_published(masters: &Masters, settings: &ClusterSettings
                 },
             },
         };
-        // A lost quorum may return; otherwise this term is over.
+        // Try again, because a lost quorum may come back. If it does not, this master's term as
+        // leader ends, which stops this task.
         warn!(error, "cannot publish, will try again");
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Reads the settings from `store`; `None` for a new cluster.
+/// Reads the published settings from `store`. Returns `None` if there are no valid settings, as in
+/// a new cluster.
 pub fn stored(store: &Store) -> Option<ClusterSettings> {
     let key = object_keys::object("", "configmaps", NAMESPACE, NAME);
     let entry = store.snapshot().get(&key)?;
@@ -54,7 +57,8 @@ pub fn stored(store: &Store) -> Option<ClusterSettings> {
         .ok()
 }
 
-/// Waits until a published object is changed or deleted after `seen`.
+/// Waits until the published ConfigMap, Role or RoleBinding is changed or deleted after the
+/// revision `seen`.
 pub async fn changed(store: &Store, seen: Revision) -> Result<(), StoreError> {
     const RBAC: &str = "rbac.authorization.k8s.io";
     let mut changes = Vec::new();
@@ -66,7 +70,8 @@ pub async fn changed(store: &Store, seen: Revision) -> Result<(), StoreError> {
     futures::future::select_all(changes).await.0
 }
 
-/// Publishes the settings. Writes only changes.
+/// Publishes the settings, and the RBAC objects that let nodes read them. An object that is already
+/// up to date is not changed.
 pub async fn publish(client: &Client, settings: &ClusterSettings) -> kube::Result<()> {
     let data = json!({KEY: serde_json::to_string(settings).map_err(kube::Error::SerdeError)?});
     ensure_object(&Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE), json!({"data": data}))
@@ -85,7 +90,8 @@ async fn ensure_object<K>(api: &Api<K>, mut desired: Value) -> kube::Result<()>
 where
     K: Serialize + serde::de::DeserializeOwned,
 {
-    // A patch without changes takes no revision, so no read is needed first.
+    // Patch without reading the object first. A patch that changes nothing does not create a new
+    // revision.
     match api.patch(NAME, &PatchParams::default(), &Patch::Merge(&desired)).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => {}
         patched => return patched.map(drop),

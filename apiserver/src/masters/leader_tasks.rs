@@ -1,5 +1,5 @@
-//! Background tasks that run only on the leader's API server, since two copies
-//! would conflict.
+//! Runs the background tasks that only the leading master's API server may run. Two copies of such
+//! a task would conflict.
 
 use std::any::type_name;
 
@@ -10,9 +10,11 @@ use skiff_store::Leadership;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Runs `work` whenever this master leads, until cancelled or done. At the end of a
-/// term its work is dropped. The server refuses pending writes of its client from
-/// then on, because `client_of` binds it to the term. After a panic it starts anew.
+/// Runs `work` whenever this master is the leader, until `cancel` is triggered or the work
+/// finishes. If the work panics, it is started again.
+///
+/// When a leadership term ends, the running work is dropped. `client_of` creates a client that is
+/// bound to one term, so the server also refuses that client's pending writes from then on.
 pub(crate) fn run_while_leading<W: Future<Output = ()> + Send + 'static>(
     client_of: impl Fn(u64) -> Client + Send + Sync + 'static,
     work: impl Fn(Client) -> W + Send + Sync + 'static,
@@ -23,7 +25,8 @@ pub(crate) fn run_while_leading<W: Future<Output = ()> + Send + 'static>(
     run_in_each_term(type_name::<W>(), in_term, leadership, cancel).boxed()
 }
 
-/// The part of [`while_leading`] that is compiled once, not for each caller.
+/// The non-generic part of [`run_while_leading`]. It is a separate function so that it is compiled
+/// only once, and not for each caller.
 async fn run_in_each_term(
     name: &'static str,
     work: Box<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>,
@@ -31,7 +34,7 @@ async fn run_in_each_term(
     cancel: CancellationToken,
 ) {
     let lead = async {
-        // An error means that the store has closed.
+        // `wait_for` fails when the store has closed, which ends the loop.
         while let Ok(term) = leadership.wait_for(|now| now.is_leader).await.map(|now| now.term) {
             tokio::select! {
                 () = skiff_panics::keep_running(name, || work(term)) => return,
@@ -52,7 +55,7 @@ mod tests {
 
     use super::*;
 
-    /// Sends an event when it is dropped.
+    /// Sends its term and the text "left" to a channel when it is dropped.
     struct DropReporter(u64, mpsc::UnboundedSender<(u64, &'static str)>);
 
     impl Drop for DropReporter {
@@ -64,7 +67,8 @@ mod tests {
     #[tokio::test]
     async fn only_the_leader_works_and_only_for_its_term() {
         let (seen_tx, mut seen_rx) = mpsc::unbounded_channel();
-        // An API server that never answers, and reports requests and cancellations.
+        // A fake API server that never responds. It reports each request, and each cancellation of
+        // a request.
         let client_of = move |term| {
             let seen_tx = seen_tx.clone();
             let service = tower::service_fn(move |_: http::Request<Body>| {
@@ -85,7 +89,7 @@ mod tests {
         let cancel = CancellationToken::new();
         let working =
             tokio::spawn(run_while_leading(client_of, work, leadership_rx, cancel.clone()));
-        // If it worked as a follower, term 1 would be seen before term 2.
+        // If the work also ran on a follower, the test would see term 1 before term 2.
         tokio::task::yield_now().await;
         leadership_tx.send_replace(leadership(2, true));
         assert_eq!(seen_rx.recv().await, Some((2, "asked")));
@@ -93,7 +97,7 @@ mod tests {
         assert_eq!(seen_rx.recv().await, Some((2, "left")));
         leadership_tx.send_replace(leadership(4, true));
         assert_eq!(seen_rx.recv().await, Some((4, "asked")));
-        // Leadership lost and regained before the task runs again.
+        // The leadership is lost and regained before the task gets to run again.
         leadership_tx.send_replace(leadership(6, true));
         assert_eq!(seen_rx.recv().await, Some((4, "left")));
         assert_eq!(seen_rx.recv().await, Some((6, "asked")));

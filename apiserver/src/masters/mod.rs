@@ -1,13 +1,15 @@
-//! Addresses and health of the cluster's masters.
+//! Tracks the addresses and the health of the cluster's masters.
 //!
-//! The built-in store lists its members. etcd knows nothing of its clients, so each master
-//! there writes its address to a key of its own, once per start.
+//! The built-in store has a list of its members. etcd has no list of its clients. So on etcd, each
+//! master registers its address under its own store key, once after each start.
 //!
-//! No event tells of a master that hangs or has an unusable certificate. So the leader asks
-//! the others for `/readyz` on a new connection, as a pod would. That writes nothing, and
-//! a single master has nobody to ask. The answer's date reveals a clock that lags: such a
-//! master refuses the new tokens of the others. Its stamp reveals a master that was founded
-//! anew or restored at a member's address.
+//! No event reports that a master hangs or has an unusable certificate. So the leader requests
+//! `/readyz` from the other masters on a new connection, as a pod would. This check writes nothing,
+//! and a cluster with a single master needs no check.
+//!
+//! The response reveals two further problems. Its `Date` header shows whether the master's clock is
+//! behind, in which case the master refuses the new tokens of the other masters. Its `Stamp` shows
+//! whether a master at a member's address was newly bootstrapped or was restored from a backup.
 
 pub mod cluster_id;
 pub mod cluster_settings;
@@ -29,42 +31,47 @@ use tokio::time::{Instant, sleep, timeout};
 use self::cluster_id::Stamp;
 use crate::pki::Pki;
 
-/// Path at which a new master joins.
+/// The URL path to which a new master sends its request to join.
 pub const JOIN_PATH: &str = "/skiff/v1/join";
-/// Path of one master's own report.
+/// The URL path at which a master serves only its own report about its disk and its backups.
 pub(crate) const OWN_REPORT_PATH: &str = "/skiff/v1/masters/self";
 
-/// Prefix of the registrations on etcd: the key ends in the address, the value is the id.
+/// The prefix of the store keys under which masters register on etcd. The rest of a key is the
+/// master's address, and the value is the master's id.
 const REGISTRATION_PREFIX: &str = "/~store/masters/";
 
-/// Pause between health checks, and the time that one may take besides its read.
+/// The pause between two health checks, and before a failed operation is tried again.
 const PAUSE: Duration = Duration::from_secs(2);
+/// The extra time that a health check may take for connecting, in addition to the time-out of its
+/// read.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
-/// Least time-out of that read.
+/// The minimum time-out for the read from the store that a health check performs.
 const MIN_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Difference between clocks that ServiceAccount tokens tolerate.
+/// The greatest difference between two masters' clocks that ServiceAccount tokens tolerate, in
+/// seconds.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
-/// Time of failed checks after which a registration is deleted.
+/// If the health checks of a master fail for this long, its registration on etcd is deleted.
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// Time without a leader after which a master disconnects its clients.
+/// If a master has no leader for this long, it disconnects its clients.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The masters, as one of them sees them.
+/// One master's view of all masters in the cluster.
 #[derive(Clone)]
 pub(crate) struct Masters {
     pub(crate) store: Store,
     pub(crate) pki: Arc<Pki>,
     pub(crate) local_address: SocketAddr,
     pub(crate) own_node: crate::stored::OwnNode,
-    /// A master whose store has replaced that of this group.
+    /// Announces the address of a master whose store has replaced the store of this Raft group, for
+    /// example after a restore.
     pub(crate) successor_tx: watch::Sender<Option<SocketAddr>>,
 }
 
-/// Id, address and right to vote of each master.
+/// Returns the id and the address of each master, and whether the master is a voter.
 pub(crate) fn known_masters(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
     if !store.is_etcd() {
         let masters = store.members().into_iter().filter_map(|member| {
@@ -81,17 +88,19 @@ pub(crate) fn known_masters(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
     registered.collect()
 }
 
-/// Time-out of a health check's read, which waits for the disks of several masters.
+/// Returns the time-out for the read that a health check performs. That read must wait for the
+/// disks of several masters.
 pub(crate) fn read_timeout(store: &Store) -> Duration {
     MIN_READ_TIMEOUT.max(store.election_timeout())
 }
 
-/// Whether a quorum and this master's disk answer in time.
+/// Whether a read from the store succeeds in time. The read needs both a quorum and this master's
+/// disk.
 pub(crate) async fn can_read_from_store(store: &Store) -> bool {
     matches!(timeout(read_timeout(store), store.snapshot_confirmed()).await, Ok(Ok(_)))
 }
 
-/// Address of the leading master.
+/// Returns the address of the leading master, or `None` if no leader is known.
 pub(crate) fn leader_address(store: &Store) -> Option<SocketAddr> {
     let leader = store.leadership().borrow().leader?;
     known_masters(store).into_iter().find_map(|(id, address, _)| (id == leader).then_some(address))
@@ -108,7 +117,8 @@ pub(crate) async fn wait_for_quorum_loss(mut leadership: watch::Receiver<Leaders
 }
 
 impl Masters {
-    /// Sorted addresses of the voters, healthy or not. Never empty.
+    /// Returns the sorted addresses of all voters, whether they are healthy or not. The list is
+    /// never empty.
     pub(crate) fn voter_addresses(&self) -> Vec<SocketAddr> {
         let known = known_masters(&self.store).into_iter();
         let mut addresses =
@@ -121,7 +131,8 @@ impl Masters {
         addresses
     }
 
-    /// Waits until [`Masters::all`] may have changed since this call.
+    /// Returns a future that completes when [`Masters::voter_addresses`] may have changed since
+    /// this call.
     pub(crate) fn wait_for_change(&self) -> impl Future<Output = ()> + Send + use<> {
         let store = self.store.clone();
         let mut members = store.members_changed();
@@ -139,15 +150,17 @@ impl Masters {
         }
     }
 
-    /// Checks the masters, and returns those that are ready.
+    /// Checks the health of all masters, and returns the addresses of the masters that are ready.
     pub(crate) async fn healthy_addresses(&self) -> Vec<SocketAddr> {
         let addresses = self.voter_addresses();
         let clock_offsets = self.check_masters(&addresses).await;
         plan_healthy(addresses, &clock_offsets, !self.store.is_etcd())
     }
 
-    /// The endpoints for these masters. None may be on the loopback, so one that has pods beside
-    /// it there gives the offline address, which its node's proxy leads to it.
+    /// Converts the masters' addresses into the endpoints that pods use to reach the API. An
+    /// endpoint must not be a loopback address. So if the only master listens on loopback and also
+    /// runs pods, its endpoint is the special offline address, which the node's proxy redirects to
+    /// the master.
     pub(crate) fn as_endpoints(&self, masters: &[SocketAddr]) -> Vec<SocketAddr> {
         let ip = self.local_address.ip();
         let port = self.local_address.port();
@@ -163,7 +176,8 @@ impl Masters {
         join_all(Vec::from_iter(addresses.iter().map(|address| self.check_master(*address)))).await
     }
 
-    /// Seconds by which a master's clock is ahead of this one's; `None` if it is not ready.
+    /// Checks the health of one master. Returns the number of seconds by which that master's clock
+    /// is ahead of the local clock, or `None` if the master is not ready.
     async fn check_master(&self, master: SocketAddr) -> Option<i64> {
         if master == self.local_address {
             return Some(0);
@@ -187,14 +201,16 @@ impl Masters {
         response.status().is_success().then(|| date.duration_since(skiff_clock::now()).as_secs())
     }
 
-    /// Hands the leadership over whenever this master's clock jumps away from all others. It
-    /// could neither judge their health, nor sign certificates and keep schedules.
+    /// Hands over the leadership whenever this master's clock jumps and no longer agrees with any
+    /// other master. With a wrong clock, a leader cannot judge the health of the other masters,
+    /// sign certificates or follow schedules.
     pub(crate) async fn resign_if_clock_disagrees(&self) {
         let mut timer = WallTimer::start();
         while !self.store.is_etcd() {
             timer.jumped().await;
             timer = WallTimer::start();
-            // All clocks may have jumped, and the certificates are being renewed.
+            // Wait before checking. The clocks of all masters may have jumped, and then their
+            // certificates are being renewed.
             sleep(PAUSE).await;
             if is_local_clock_outlier(&self.check_masters(&self.voter_addresses()).await) {
                 tracing::warn!("no other master has this machine's time; check its clock");
@@ -203,7 +219,7 @@ impl Masters {
         }
     }
 
-    /// Waits until other masters than `published` are healthy.
+    /// Waits until the set of healthy masters differs from `published`.
     pub(crate) async fn wait_for_health_change(&self, published: &[SocketAddr]) {
         let mut failing = HashMap::new();
         loop {
@@ -233,7 +249,8 @@ impl Masters {
         }
     }
 
-    /// Keeps this master registered on etcd. Two masters with one address write once each.
+    /// Keeps this master registered on etcd. If two masters have the same address, each writes the
+    /// registration only once, so they do not overwrite each other forever.
     pub(crate) async fn stay_registered(&self) {
         let key = format!("{REGISTRATION_PREFIX}{}", self.local_address);
         let mut is_written = false;
@@ -255,9 +272,10 @@ impl Masters {
     }
 }
 
-/// The masters that are ready, and whose clock does not lag behind the median. A Raft leader
-/// that finds no other one still has their votes, so its own clock may be the wrong one, and it
-/// leaves none out.
+/// Returns the masters that are ready, and whose clock is not too far behind the median clock.
+///
+/// If a Raft leader finds no other ready master, it returns all masters. The leader still has their
+/// votes, so the problem may be its own clock.
 fn plan_healthy<T>(
     masters: Vec<T>,
     clock_offsets: &[Option<i64>],
@@ -275,7 +293,8 @@ fn plan_healthy<T>(
     healthy.map(|(master, _)| master).collect()
 }
 
-/// Whether the other masters are a majority, and none of them confirms this one's time.
+/// Whether this master's clock is the outlier. That is the case if the other masters form a
+/// majority, and none of them confirms this master's time.
 fn is_local_clock_outlier(clock_offsets: &[Option<i64>]) -> bool {
     let agreeing =
         clock_offsets.iter().flatten().filter(|ahead| ahead.abs() <= MAX_CLOCK_SKEW_SECONDS);

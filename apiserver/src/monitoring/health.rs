@@ -1,10 +1,11 @@
 //! Health checks: `/healthz` and `/livez` for liveness, `/readyz` for readiness.
 //!
-//! A server without a quorum counts as live: a restart would bring no member back,
-//! and would remove one that can vote. So only `/readyz` checks the store. A store
-//! that has failed permanently ends the process by itself.
+//! A server without a quorum still counts as live. Restarting it would not bring any missing member
+//! back, and would take one more voter away. So only `/readyz` checks the store. If the store fails
+//! permanently, it stops the process itself.
 //!
-//! A member whose disk hangs still names its last leader, so the check is a linearizable read.
+//! A member whose disk hangs still reports its last known leader. So it is not enough to look for a
+//! leader, and the readiness check also makes a linearizable read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,30 +21,32 @@ use tokio::time::Instant;
 use crate::masters;
 use crate::registry::Registry;
 
-/// Time for which a successful read answers further checks.
+/// After a successful read of the store, readiness checks reuse the result for this long.
 const READ_CACHE_DURATION: Duration = Duration::from_secs(1);
 
-/// Time of failed reads at one revision after which the store counts as stalled. A store that
-/// is only slow still advances, and so do its watches.
+/// The store counts as stalled if reads keep failing for this long while its revision does not
+/// change. A store that is only slow still reaches new revisions, and its watches still deliver
+/// events.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 
-/// State of the server that the pages report, beyond the store's.
+/// The state that the API server keeps for its health endpoints, in addition to the state of the
+/// store.
 #[derive(Debug, Default)]
 pub(crate) struct HealthState {
     bootstrapped: AtomicBool,
     reads: Mutex<Option<LastStoreRead>>,
-    /// Notified by each check that finds the store stalled.
+    /// Wakes its waiters whenever a readiness check finds that the store has stalled.
     pub(crate) stalled: Notify,
 }
 
-/// Outcome of the latest reads.
+/// The result of the most recent reads with which the readiness check tested the store.
 #[derive(Debug, Clone, Copy)]
 enum LastStoreRead {
     SucceededAt(Instant),
     FailingSince(Instant, Revision),
 }
 
-/// Inputs of the checks.
+/// The facts about the server from which the results of the readiness checks are computed.
 #[derive(Debug, Clone, Copy)]
 struct ReadinessInputs {
     has_leader: bool,
@@ -52,7 +55,7 @@ struct ReadinessInputs {
     closing: bool,
 }
 
-/// The reason why a check fails.
+/// The reason why a readiness check fails.
 #[derive(Debug, thiserror::Error)]
 enum NotReadyReason {
     #[error("no leader")]
@@ -65,16 +68,17 @@ enum NotReadyReason {
     Closing,
 }
 
-/// One named check with its outcome.
+/// The name of a health check, and its result.
 type NamedCheckResult = (&'static str, Result<(), NotReadyReason>);
 
 impl HealthState {
-    /// Records that the objects every cluster starts with exist.
+    /// Records that the cluster's initial objects have been created.
     pub(crate) fn set_bootstrapped(&self) {
         self.bootstrapped.store(true, Ordering::Release);
     }
 
-    /// Answers a health path, `None` for any other.
+    /// Serves a request for `/healthz`, `/livez` or `/readyz`, or for one check below these paths.
+    /// Returns `None` for any other path.
     pub(crate) async fn serve_health_endpoint(
         &self,
         path: &str,
@@ -90,7 +94,8 @@ impl HealthState {
         };
         let has_leader = registry.store.leadership().borrow().leader.is_some();
         let read = masters::can_read_from_store(&registry.store);
-        // A master that is still starting says so at once, so that clients can try another one.
+        // A master that is still starting skips the read and reports at once that it is not ready,
+        // so that clients can try another master.
         let bootstrapped = self.bootstrapped.load(Ordering::Acquire);
         let needs_read = checks_readiness && has_leader && bootstrapped;
         let can_read = needs_read && self.can_read(registry.store.revision(), read).await;
@@ -116,7 +121,8 @@ impl HealthState {
         }
     }
 
-    /// Whether `read` succeeds, or another has just done so.
+    /// Returns whether the store can be read. Runs `read`, unless another read has just succeeded.
+    /// Also notifies `stalled` if reads have been failing for too long at the same revision.
     async fn can_read(&self, revision: Revision, read: impl Future<Output = bool>) -> bool {
         let reads = || self.reads.lock();
         if matches!(*reads(), Some(LastStoreRead::SucceededAt(read_time)) if read_time.elapsed() < READ_CACHE_DURATION)
@@ -140,7 +146,8 @@ impl HealthState {
     }
 }
 
-/// The checks of a page: liveness, and with `include_readiness` also readiness.
+/// Returns the results of the health checks. The liveness check is always included. The readiness
+/// checks are only included if `include_readiness` is true.
 fn evaluate_health_checks(
     include_readiness: bool,
     state: ReadinessInputs,
@@ -181,7 +188,8 @@ fn health_response(page: &str, checks: &[NamedCheckResult], verbose: bool) -> Re
     }
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
-    // Others compare their clocks with it. hyper's own date stands still after a step back.
+    // Other machines compare their clocks with this `Date` header. Set the header here, because the
+    // date that hyper would add stops advancing after the system clock is set back.
     let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&skiff_clock::now());
     let date = date.ok().and_then(|date| HeaderValue::try_from(date).ok());
     response.headers_mut().extend(date.map(|date| (header::DATE, date)));

@@ -1,5 +1,5 @@
-//! Prometheus metrics. Labels come from the catalogue and fixed lists, so clients
-//! cannot create new series.
+//! The API server's Prometheus metrics. Label values come only from the catalogue of resources and
+//! from fixed lists, so clients cannot create new time series.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ pub(crate) struct Metrics {
     requests: IntCounterVec,
     latencies: HistogramVec,
     running: IntGaugeVec,
-    /// Requests answered with 429 because a limit was reached.
+    /// The number of requests that were rejected with a 429 response because a limit was reached.
     pub(crate) rejected: IntCounter,
 }
 
-/// A request in progress. It is no longer counted once this is dropped, since a
-/// client may disconnect at any time.
+/// Counts a request as in progress until this value is dropped. The count is decreased in `Drop`,
+/// because a client can disconnect at any time.
 pub(crate) struct RunningRequest {
     labels: RequestLabels,
     gauge: IntGauge,
@@ -120,7 +120,7 @@ impl Metrics {
         Ok(Self { registry, requests, latencies, running, rejected })
     }
 
-    /// Counts a request that begins.
+    /// Counts a request as in progress, until the returned value is dropped.
     pub(crate) fn begin_request(&self, info: &RequestInfo) -> RunningRequest {
         let labels = RequestLabels::from_request(info);
         let gauge = self.running.with_label_values(&[labels.verb]);
@@ -143,7 +143,7 @@ impl Metrics {
         }
     }
 
-    /// `/metrics`.
+    /// Builds the response for `/metrics`, in Prometheus' text format.
     pub(crate) fn metrics_response(
         &self,
         source: &Store,
@@ -153,7 +153,8 @@ impl Metrics {
     ) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
         text += &sli_duration_lines(&text);
-        // The scheduler and the controllers run in this process.
+        // The scheduler and the controllers run in the same process, so include their metrics from
+        // the default registry.
         text += &skiff_metrics::registered(prometheus::default_registry());
         let quota = Family::gauge("skiff_store_quota_bytes", "Quota for live keys and values.");
         let computed = [
@@ -189,8 +190,9 @@ impl Metrics {
     }
 }
 
-/// The latencies of `page` under the name that availability rules read. Unlike upstream's,
-/// they include the time of webhooks.
+/// Copies the request durations in the metrics text `page`, and gives the copies the name of the
+/// SLI (service level indicator) metric, which Prometheus' availability rules read. Unlike in
+/// Kubernetes, these durations include the time spent in webhooks.
 fn sli_duration_lines(page: &str) -> String {
     let lines = page.split_inclusive('\n').filter(|line| line.contains(REQUEST_DURATION_METRIC));
     lines
@@ -198,12 +200,13 @@ fn sli_duration_lines(page: &str) -> String {
         .collect()
 }
 
-/// The number of stored objects of each kind.
+/// Returns a metric with the number of stored objects of each resource.
 fn object_count_metric(snapshot: &Snapshot) -> Family {
     let mut family = Family::gauge("apiserver_storage_objects", "Stored objects.");
     let mut counts = std::collections::BTreeMap::<_, u64>::new();
     for entry in snapshot.range(&skiff_store::KeyRange::all()) {
-        // Allocations are no objects.
+        // Skip keys whose group starts with `~`. They contain internal records such as allocations,
+        // not API objects.
         if let Some((group, plural, ..)) = crate::stored::object_keys::split(&entry.key)
             && !group.starts_with('~')
         {
@@ -217,7 +220,7 @@ fn object_count_metric(snapshot: &Snapshot) -> Family {
     family
 }
 
-/// The store's metrics, which the store counts itself.
+/// Converts the store's statistics into Prometheus metrics.
 fn store_metrics(stats: &Stats) -> Vec<Family> {
     let gauges: [(&str, &str, u64); 15] = [
         ("skiff_store_revision", "Newest revision.", stats.revision.0),

@@ -1,13 +1,15 @@
-//! The cluster's certificate authority: is created once, and issues leaf certificates.
+//! The cluster's certificate authority (CA). The CA is created once, and issues the certificates of
+//! servers and clients, which are called leaf certificates.
 //!
-//! Keys are ECDSA P-256. The authority's key and name are never replaced, because nodes and
-//! kubeconfigs trust them. So a damaged or missing file of the pair is an error.
+//! Keys are ECDSA P-256. The CA's key and name are never replaced, because nodes and kubeconfigs
+//! trust them. So it is an error if `ca.crt` or `ca.key` is damaged or missing.
 //!
-//! Its certificate is valid for ten years. A start in the last third adds a second one to
-//! `ca.crt`, for clients that check a root's dates. The first stays, because join tokens pin it.
+//! The CA's certificate is valid for ten years. If Skiff starts in the last third of this time, it
+//! appends a renewed certificate to `ca.crt`, because some clients check the dates of a root
+//! certificate. The first certificate is kept, because join tokens contain its hash.
 //!
-//! Left out: intermediates and revocation lists. Leaf certificates are short-lived, and
-//! access is revoked by authorization.
+//! Left out: intermediate CAs and revocation lists. Leaf certificates are short-lived, and access
+//! is revoked by authorization.
 
 use std::{
     net::IpAddr,
@@ -32,15 +34,15 @@ use super::{
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 3600);
-/// Start of the name of an authority that Skiff has made.
+/// The prefix of the common name of every cluster CA that Skiff generates.
 const NAME_PREFIX: &str = "skiff-ca@";
-/// Time by which leaf certificates are backdated, so that they are valid on machines whose
-/// clock lags, and after a fast clock is corrected.
+/// A leaf certificate becomes valid this long before it is issued. So the certificate also works on
+/// machines whose clock is behind, and after a clock that was ahead is corrected.
 const BACKDATE: Duration = DAY;
-/// The same for short-lived certificates: clients renew them after a fraction of the whole
-/// validity.
+/// A short-lived certificate becomes valid this long before it is issued. The time is short because
+/// clients renew a certificate after a fraction of its whole validity, which includes this time.
 const SHORT_BACKDATE: Duration = Duration::from_secs(5 * 60);
-/// Validity below which a certificate is short-lived.
+/// A certificate counts as short-lived if its validity is shorter than this duration.
 const SHORT_LIVED: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Validity of the certificates that the server issues to itself.
@@ -58,22 +60,22 @@ pub enum Usage {
 /// Contents of a leaf certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leaf {
-    /// Common name: the user, for a client.
+    /// The subject's common name. In a client certificate, this is the user name.
     pub common_name: String,
-    /// Organizations: the groups, for a client.
+    /// The subject's organizations. In a client certificate, these are the user's groups.
     pub organizations: Vec<String>,
     /// DNS names of a server, sorted.
     pub dns_names: Vec<String>,
     /// Addresses of a server, sorted.
     pub addresses: Vec<IpAddr>,
-    /// Server or client.
+    /// Whether the certificate is for a TLS server or for a TLS client.
     pub usage: Usage,
     /// Time from issue to expiry.
     pub validity: Duration,
 }
 
 impl Leaf {
-    /// A client certificate with [`LEAF_VALIDITY`].
+    /// Describes a client certificate for `user` and `groups` that is valid for [`LEAF_VALIDITY`].
     pub fn client(user: &str, groups: &[&str]) -> Self {
         Self {
             common_name: user.to_owned(),
@@ -85,7 +87,8 @@ impl Leaf {
         }
     }
 
-    /// A server certificate with [`LEAF_VALIDITY`].
+    /// Describes a server certificate for the given DNS names and addresses that is valid for
+    /// [`LEAF_VALIDITY`].
     pub fn server(name: &str, mut dns_names: Vec<String>, mut addresses: Vec<IpAddr>) -> Self {
         dns_names.sort();
         dns_names.dedup();
@@ -95,16 +98,16 @@ impl Leaf {
     }
 }
 
-/// A certificate with its key, both PEM.
+/// A certificate and its private key, both in PEM format.
 #[derive(Clone)]
 pub struct Issued {
-    /// The certificate.
+    /// The certificate, in PEM format.
     pub certificate_pem: String,
-    /// Its PKCS #8 key.
+    /// The certificate's private key, as PKCS #8 in PEM format.
     pub key_pem: String,
 }
 
-/// The authority.
+/// A certificate authority (CA), with its certificate and the key that signs other certificates.
 pub struct CertificateAuthority {
     certificate_pem: String,
     certificate: CertificateDer<'static>,
@@ -112,7 +115,8 @@ pub struct CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// Opens the authority in `dir`, renews an old one, or creates a missing one.
+    /// Loads the CA from `dir`, and renews its certificate if necessary. Creates a new CA if `dir`
+    /// has none.
     pub fn open(dir: &Path, now: Timestamp) -> Result<Self, PkiError> {
         let certificate_path = dir.join("ca.crt");
         let key_path = dir.join("ca.key");
@@ -132,8 +136,9 @@ impl CertificateAuthority {
                 let why = "the file is missing (admin.kubeconfig has it in base64)".to_owned();
                 Err(PkiError::Damaged { path: certificate_path, why })
             }
-            // The certificate is written last. A key without it is from an interrupted start,
-            // and has signed nothing.
+            // When a CA is created, its certificate is written after its key. So a key without a
+            // certificate comes from an interrupted start. Such a key has signed nothing, and can
+            // be replaced.
             (None, _) => {
                 let generated = Self::generate(now)?;
                 files::write(&key_path, generated.key_pem.as_bytes(), Access::Private)?;
@@ -150,7 +155,8 @@ impl CertificateAuthority {
         }
     }
 
-    /// Reads an authority from its two PEM texts and checks that they match.
+    /// Loads a CA from its certificate and key in PEM format. Fails if the key does not belong to
+    /// the certificate.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem)?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
@@ -163,7 +169,7 @@ impl CertificateAuthority {
         Ok(Self { certificate_pem: certificate_pem.to_owned(), certificate, issuer })
     }
 
-    /// Generates the two PEM texts of a new authority.
+    /// Generates the self-signed certificate and the key of a new CA.
     pub fn generate(now: Timestamp) -> Result<Issued, PkiError> {
         let key = KeyPair::generate()?;
         let name = format!("{NAME_PREFIX}{}", now.as_second());
@@ -171,7 +177,8 @@ impl CertificateAuthority {
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Whether the certificate needs a renewal. One that Skiff has not made never does.
+    /// Returns whether the CA's certificate needs a renewal. A CA that Skiff did not generate is
+    /// never renewed.
     pub(super) fn is_due_for_renewal(&self, now: Timestamp) -> bool {
         // A clock that shows an implausibly early date is wrong, and must not cause a renewal.
         if now < EARLIEST_PLAUSIBLE {
@@ -185,8 +192,9 @@ impl CertificateAuthority {
         is_generated_by_skiff && !(latest.not_before..renewal_time).contains(&now)
     }
 
-    /// Adds a certificate with the same key and name. It starts long ago, so that it is also
-    /// valid if `now` turns out to be ahead.
+    /// Appends a new CA certificate with the same key and name, and saves the result to `path`. The
+    /// new certificate's validity starts far in the past, so that it is also valid if the clock
+    /// turns out to be ahead.
     fn renew(&mut self, path: &Path, now: Timestamp) -> Result<(), PkiError> {
         let name = subject(&parse(&self.certificate)?)?.common_name;
         let added =
@@ -196,17 +204,17 @@ impl CertificateAuthority {
         files::write(path, self.certificate_pem.as_bytes(), Access::Public)
     }
 
-    /// The authority's private key.
+    /// Returns the CA's private key in DER format.
     pub(super) fn key_der(&self) -> &[u8] {
         self.issuer.key().serialized_der()
     }
 
-    /// The authority's certificate and its renewals as PEM.
+    /// Returns the CA's original certificate, followed by all renewed certificates, in PEM format.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// The authority's certificate.
+    /// Returns the CA's original certificate in DER format.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
@@ -218,8 +226,8 @@ impl CertificateAuthority {
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Issues a certificate for the public key of a request. All other contents come from
-    /// `leaf`, not from the request.
+    /// Issues a certificate for the public key in a certificate signing request, and returns it as
+    /// PEM. All other contents come from `leaf`, not from the request.
     pub fn sign(
         &self,
         request: rcgen::CertificateSigningRequestParams,
@@ -233,9 +241,11 @@ impl CertificateAuthority {
         Ok(request.signed_by(&self.issuer)?.pem())
     }
 
-    /// The reason to replace `certificate_pem` by a new `desired` one; `None` to keep it. It
-    /// must be issued by this authority, have the desired contents, be valid, and have a third
-    /// of its validity left.
+    /// Returns the reason why `certificate_pem` must be replaced, or `None` if the certificate can
+    /// be kept.
+    ///
+    /// A certificate is kept if this CA issued it, it has the `desired` contents, it is already
+    /// valid, and at least a third of its validity is left.
     pub fn renewal_reason(
         &self,
         certificate_pem: &str,
@@ -272,8 +282,9 @@ impl CertificateAuthority {
     }
 }
 
-/// Times of issue and expiry of the first certificate in `pem`. Skiff's certificates are
-/// valid from a day before their issue.
+/// Returns the times at which the first certificate in `pem` was issued and at which it expires.
+/// Skiff backdates its certificates by a day, so the time of issue is computed as one day after the
+/// start of the validity.
 pub fn lifetime(pem: &str) -> Result<(Timestamp, Timestamp), PkiError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| PkiError::Certificate(error.to_string()))?;
@@ -281,7 +292,8 @@ pub fn lifetime(pem: &str) -> Result<(Timestamp, Timestamp), PkiError> {
     Ok((later(observed.not_before, BACKDATE), observed.not_after))
 }
 
-/// The last certificate in `pem`: the latest renewal, for an authority.
+/// Returns the last certificate in `pem`. In a CA's file, this is the most recently renewed
+/// certificate.
 pub fn newest(pem: &str) -> &str {
     &pem[pem.rfind("-----BEGIN CERTIFICATE").unwrap_or(0)..]
 }
@@ -334,12 +346,12 @@ fn read_certificate_contents(
     })
 }
 
-/// The parts of a subject that Kubernetes reads.
+/// The parts of a certificate's subject that Kubernetes uses to identify a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
-    /// The user.
+    /// The common name, which Kubernetes uses as the user name.
     pub common_name: String,
-    /// The groups.
+    /// The organizations, which Kubernetes uses as the user's groups.
     pub organizations: Vec<String>,
 }
 
@@ -353,7 +365,7 @@ pub fn subject(certificate: &X509Certificate<'_>) -> Result<Subject, PkiError> {
     })
 }
 
-/// Reads a certificate.
+/// Parses a certificate in DER format. Fails if other data follows the certificate.
 pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, PkiError> {
     let (trailing_bytes, certificate) =
         X509Certificate::from_der(der).map_err(|error| PkiError::Certificate(error.to_string()))?;
@@ -375,13 +387,15 @@ fn ca_certificate_params(name: &str, valid_from: Timestamp, now: Timestamp) -> C
         KeyUsagePurpose::CrlSign,
     ];
     params.not_before = backdated_start_time(valid_from, BACKDATE).into();
-    // An authority that is made in 1970 must outlast the correction of the clock.
+    // A machine with a wrong clock may create the CA in 1970. The CA must still be valid after the
+    // clock is corrected.
     params.not_after = SystemTime::from(later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY)).into();
     params.serial_number = Some(random_serial_number());
     params
 }
 
-/// The start of a validity. TLS libraries reject dates before 1970.
+/// Returns the time `by` before `now`, as the start of a certificate's validity. The result is
+/// never before 1970, because TLS libraries reject such dates.
 fn backdated_start_time(now: Timestamp, by: Duration) -> SystemTime {
     earlier(now, by).max(Timestamp::UNIX_EPOCH).into()
 }
@@ -392,8 +406,8 @@ pub(super) fn leaf_certificate_params(
 ) -> Result<CertificateParams, PkiError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    // rcgen keeps only one value for each type of attribute, so the other groups would be
-    // missing from the certificate.
+    // Reject a certificate with several groups. rcgen keeps only one value for each type of
+    // attribute, so the other groups would be missing from the certificate.
     match leaf.organizations.as_slice() {
         [] => {}
         [organization] => {
@@ -419,7 +433,8 @@ pub(super) fn leaf_certificate_params(
     Ok(params)
 }
 
-/// A serial number of 127 random bits, unique without a stored counter.
+/// Returns a serial number of 127 random bits. Such a number is unique in practice, so the CA needs
+/// no stored counter.
 fn random_serial_number() -> SerialNumber {
     let mut bytes: [u8; 16] = rand::random();
     bytes[0] &= 0x7f;

@@ -1,4 +1,5 @@
-//! Derives further authorities from the cluster's, the same on every master.
+//! Derives additional certificate authorities (CAs) from the key of the cluster's CA. The
+//! derivation is deterministic, so every master computes the same CAs.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose,
@@ -9,12 +10,14 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 
 use super::{CertificateAuthority, PkiError};
 
-/// An Ed25519 key in PKCS #8 without its last part, the 32 secret bytes (RFC 8410).
+/// The fixed prefix of every Ed25519 private key in PKCS #8 format (RFC 8410). The key's 32 secret
+/// bytes follow this prefix.
 const ED25519_PKCS8_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// The authority `name`, with the validity in `params`. Its key tells nothing about the others.
+/// Derives the CA called `name` from the cluster's CA. `params` sets the validity period. The
+/// derived key reveals nothing about the keys of the other CAs.
 pub(super) fn derive_authority(
     cluster: &CertificateAuthority,
     name: &str,
@@ -31,11 +34,11 @@ pub(super) fn derive_authority(
     params.distinguished_name.push(DnType::CommonName, format!("{name}-ca"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign];
-    // A serial number is positive and has at most 20 bytes.
+    // An X.509 serial number must be positive, and must have at most 20 bytes.
     let mut serial = derive_bytes("serial").as_ref()[..16].to_vec();
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from(serial));
-    // Ed25519 signatures are deterministic.
+    // Ed25519 signatures are deterministic, so every master produces exactly the same certificate.
     let certificate = params.self_signed(&key)?;
     CertificateAuthority::from_pem(&certificate.pem(), &key.serialize_pem())
 }

@@ -1,10 +1,11 @@
 //! The key for encryption at rest: Secrets in the store are encrypted with it.
 //!
-//! It is in `DATA/pki/sealing.key`, apart from [`super::Pki`], because the store opens before
-//! the API server. The encryption itself is part of the store.
+//! The key is in `DATA/pki/sealing.key`. It is not part of [`super::Pki`], because the store is
+//! opened before the API server starts. The store does the encryption itself.
 //!
-//! A rotation adds `sealing.history`: every key that this master has had, one to a line,
-//! oldest first. Older backups need them, and so does the store until the rotation ends.
+//! A key rotation creates the file `sealing.history`. This file lists every key that this master
+//! has had, one on each line, oldest first. Older backups need the old keys, and so does the store
+//! until the rotation is complete.
 
 use std::path::Path;
 
@@ -16,7 +17,8 @@ use super::files::{self, Access};
 pub(crate) const FILE: &str = "sealing.key";
 pub(crate) const HISTORY: &str = "sealing.history";
 
-/// The encryption key of a data directory. The first call creates it.
+/// Returns the key that encrypts Secrets in the store. Generates and saves a new key if the data
+/// directory has none yet.
 pub fn encryption_key(data_dir: &Path) -> Result<[u8; 32], PkiError> {
     let dir = super::dir(data_dir);
     files::ensure_dir(&dir)?;
@@ -28,20 +30,23 @@ pub fn encryption_key(data_dir: &Path) -> Result<[u8; 32], PkiError> {
     Ok(key)
 }
 
-/// Reads the encryption key from a directory of keys; `None` if it is missing.
+/// Reads the current encryption key from the key directory `dir`. Returns `None` if the key file is
+/// missing.
 pub fn read_encryption_key(dir: &Path) -> Result<Option<[u8; 32]>, PkiError> {
     let path = dir.join(FILE);
     files::read(&path)?.map(|text| parse_stored_key(&path, &text)).transpose()
 }
 
-/// Reads the keys of all rotations from a directory of keys, oldest first.
+/// Reads all encryption keys that key rotations have recorded in the key directory `dir`, oldest
+/// first.
 pub fn read_key_history(dir: &Path) -> Result<Vec<[u8; 32]>, PkiError> {
     let path = dir.join(HISTORY);
     let text = files::read(&path)?.unwrap_or_default();
     text.split_whitespace().map(|line| parse_stored_key(&path, line)).collect()
 }
 
-/// Adds a new key to the history, after the current one.
+/// Appends the current key and then the `new` key to the history file, unless they are already
+/// listed. The current key remains in use.
 pub(crate) fn add_key_to_history(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
     let mut keys = read_key_history(dir)?;
     for key in read_encryption_key(dir)?.iter().chain([new]) {
@@ -52,8 +57,8 @@ pub(crate) fn add_key_to_history(dir: &Path, new: &[u8; 32]) -> Result<(), PkiEr
     write_key_file(&dir.join(HISTORY), &keys)
 }
 
-/// Makes the key with the fingerprint `id` the current one, and returns it. `None` if it is
-/// unknown, or older than the current one.
+/// Saves the key with the fingerprint `id` as the current encryption key, and returns the key.
+/// Returns `None` and changes nothing if the key is unknown, or older than the current key.
 pub(crate) fn switch_current_key(dir: &Path, id: &str) -> Result<Option<[u8; 32]>, PkiError> {
     let current = read_encryption_key(dir)?;
     let history = read_key_history(dir)?;
@@ -68,7 +73,8 @@ pub(crate) fn switch_current_key(dir: &Path, id: &str) -> Result<Option<[u8; 32]
     Ok(Some(key))
 }
 
-/// Whether the history shows that the current key has replaced the one with this fingerprint.
+/// Returns whether the key with the fingerprint `id` comes before the current key in the history,
+/// which means that it has been replaced.
 pub(crate) fn is_replaced_key(dir: &Path, id: &str) -> Result<bool, PkiError> {
     let current = read_encryption_key(dir)?;
     let keys_since_id =
@@ -76,7 +82,8 @@ pub(crate) fn is_replaced_key(dir: &Path, id: &str) -> Result<bool, PkiError> {
     Ok(keys_since_id.skip(1).any(|key| Some(key) == current))
 }
 
-/// Reads a key in Base64.
+/// Decodes a key from Base64. Returns `None` if the text is not Base64 or does not contain exactly
+/// 32 bytes.
 pub(crate) fn decode_base64_key(text: &str) -> Option<[u8; 32]> {
     BASE64.decode(text.trim()).ok()?.try_into().ok()
 }

@@ -1,5 +1,5 @@
-//! Reads and writes files of the key store: atomically, and private keys with mode 0600.
-//! See [`skiff_files`].
+//! Reads and writes the files that contain keys and certificates. Each write is atomic, and private
+//! keys get the file mode 0600. See [`skiff_files`].
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::Path};
 
@@ -17,7 +17,7 @@ pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), PkiError
     skiff_files::replace(path, content, access).map_err(file_error_mapper(path))
 }
 
-/// Reads a file; `None` if it is missing.
+/// Reads a text file. Returns `None` if the file does not exist.
 pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(content) => Ok(Some(content)),

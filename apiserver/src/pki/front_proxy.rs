@@ -1,18 +1,21 @@
-//! The front-proxy authority. Aggregated API servers trust the user names in a request only
-//! if its client has a certificate of this authority.
+//! The front-proxy certificate authority (CA). When the API server forwards a request to an
+//! aggregated API server, it passes on the user's name. The aggregated API server trusts this name
+//! only if the sender has a certificate from this CA.
 //!
-//! Its key is derived from the cluster authority's. So all masters have the same authority,
-//! with the same certificate, without another file that they must share.
+//! The key of this CA is derived from the key of the cluster's CA. So all masters have the same
+//! front-proxy CA, with the same certificate, and they need not share another file.
 
 use rcgen::CertificateParams;
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::{CertificateAuthority, Leaf, PkiError, ca};
 
-/// Common name of the API server's certificate. Aggregated API servers accept no other.
+/// The common name in the client certificate that the API server presents to aggregated API
+/// servers. They accept no other name.
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 
-/// The front-proxy authority of a cluster.
+/// Derives the front-proxy CA from the cluster's CA. It has the same validity period as the newest
+/// certificate of the cluster's CA.
 pub(super) fn derive_front_proxy_ca(
     cluster: &CertificateAuthority,
 ) -> Result<CertificateAuthority, PkiError> {
@@ -25,7 +28,8 @@ pub(super) fn derive_front_proxy_ca(
     super::derived::derive_authority(cluster, "front-proxy", params)
 }
 
-/// The certificate by which the API server identifies itself.
+/// Returns the contents of the client certificate that the API server presents to aggregated API
+/// servers.
 pub(super) fn client_certificate_spec() -> Leaf {
     Leaf::client(FRONT_PROXY_CLIENT, &[])
 }

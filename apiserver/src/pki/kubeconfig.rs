@@ -12,17 +12,18 @@ use super::{Issued, PkiError, sec1};
 
 /// Name of the administrator's kubeconfig in the directory of a master or a lab.
 pub const FILE: &str = "admin.kubeconfig";
-/// Name of the cluster in that file.
+/// The name of the cluster entry in `admin.kubeconfig`.
 pub const CLUSTER: &str = "skiff";
-/// Name of the administrator in that file.
+/// The name of the administrator's user entry in `admin.kubeconfig`.
 pub const ADMIN: &str = "kubernetes-admin";
 
-/// A cluster and a user. Parsing finds Skiff's own by name, or else those of the current context.
+/// One cluster and one user from a kubeconfig file. The parser takes the entries `skiff` and
+/// `kubernetes-admin` if both exist. Otherwise, it takes the entries of the current context.
 #[derive(Clone)]
 pub struct Kubeconfig {
     /// URL of the API server.
     pub server: String,
-    /// Certificate of the server's authority.
+    /// The certificate of the CA that signed the server's certificate, in PEM format.
     pub ca_pem: String,
     /// The user's certificate and key.
     pub identity: Issued,
@@ -66,7 +67,8 @@ impl std::str::FromStr for Kubeconfig {
     }
 }
 
-/// Reads a kubeconfig with all its fields. A missing or empty file is null.
+/// Reads a kubeconfig file with all its fields. Returns `Value::Null` if the file is missing or
+/// empty.
 pub fn read(path: &Path) -> io::Result<Value> {
     if !path.try_exists()? {
         return Ok(Value::Null);
@@ -75,7 +77,8 @@ pub fn read(path: &Path) -> io::Result<Value> {
         return Err(io::Error::other("it is not a regular file"));
     }
     let text = skiff_yaml::decode(&fs::read(path)?).map_err(io::Error::other)?;
-    // Two files that `cat` has joined repeat their keys, and a merge would keep only the last.
+    // Reject duplicate keys. They appear if a user has joined two kubeconfigs with `cat`, and
+    // merging into such a file would keep only the last value of each key.
     skiff_yaml::read_settings(&text)
         .map_err(|error| io::Error::other(skiff_yaml::mistakes::in_text(&text).unwrap_or(error)))?;
     let file = skiff_yaml::read(&text).map_err(io::Error::other)?;
@@ -86,8 +89,8 @@ pub fn read(path: &Path) -> io::Result<Value> {
     Err(io::Error::other("it is not a kubeconfig"))
 }
 
-/// Whether a cluster's entry has this authority. Each master appends its own renewals, so only
-/// the first certificate counts.
+/// Returns whether a kubeconfig's `cluster` entry trusts the CA in `ca_pem`. Only the first
+/// certificate is compared, because each master appends its own renewed certificates.
 pub fn trusts(cluster: &Value, ca_pem: &str) -> bool {
     let entry_ca = cluster["certificate-authority-data"].as_str().and_then(skiff_json::base64);
     let entry_ca = entry_ca.and_then(|pem| String::from_utf8(pem).ok()).unwrap_or_default();

@@ -1,8 +1,11 @@
-//! Adds a cluster to a kubeconfig that people edit, or renews it there.
+//! Adds a cluster and its credentials to a kubeconfig that users may also edit, or renews the
+//! credentials in such a file.
 //!
-//! Only the cluster's own entries change. Its CA identifies them, not their names: if others have
-//! the name `skiff`, `skiff-2` is next. A file that cannot be read is never written, nor is one
-//! that needs no change. A change drops comments, as `kubectl config` does.
+//! Only the entries of this cluster are changed. They are recognized by the cluster's CA, not by
+//! their names. If another cluster already uses the name `skiff`, the name `skiff-2` is tried next.
+//!
+//! The file is not written if it cannot be read, or if it needs no change. Writing the file removes
+//! its comments, as `kubectl config` does.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -18,29 +21,32 @@ use super::ca::{self, Issued};
 use super::kubeconfig::{ADMIN, CLUSTER, read, trusts};
 use super::sec1;
 
-/// A cluster, and credentials for it.
+/// The cluster and the credentials that are to be merged into a kubeconfig.
 pub struct Entries<'a> {
     /// URL of the API server.
     pub server: &'a str,
-    /// The name to verify, if the server's certificate lacks the host of `server`.
+    /// The name that clients must expect in the server's certificate (`tls-server-name`). It is
+    /// needed if the certificate does not include the host in `server`.
     pub server_name: Option<&'a str>,
-    /// Certificate of the server's authority.
+    /// The certificate of the CA that signed the server's certificate, in PEM format.
     pub ca_pem: &'a str,
-    /// The user.
+    /// The user's credentials.
     pub login: Login<'a>,
 }
 
-/// The credentials in a kubeconfig, and the occasion for writing them.
+/// The credentials that are written into a kubeconfig. The variant also decides how the entries are
+/// named, and whether the current context changes.
 #[non_exhaustive]
 pub enum Login<'a> {
-    /// The administrator in `admin.kubeconfig`. Nobody has asked for this write, so the user's
-    /// contexts and the file's permissions stay.
+    /// An automatic renewal of the administrator's certificate in `admin.kubeconfig`. The user did
+    /// not request this write, so the user's contexts and the file's permissions are kept.
     Renewal(&'a Issued),
-    /// An administrator, who becomes the current context.
+    /// An administrator's certificate. The administrator's context becomes the current context.
     Admin(&'a Issued),
-    /// The name and the token of an account, which becomes the current context.
+    /// The name and the token of an account. The account's context becomes the current context.
     Account(&'a str, &'a str),
-    /// Like `Admin`, with one name for cluster, user and context.
+    /// An administrator's certificate, as in `Admin`. The given name is used for the cluster, the
+    /// user and the context.
     Named(&'a str, &'a Issued),
 }
 
@@ -51,7 +57,8 @@ struct EntryNames {
 }
 
 impl Entries<'_> {
-    /// Merges into the file at `path`, or the one that it links to. Returns the new content.
+    /// Merges the entries into the kubeconfig at `path`, and returns the file's new content. If
+    /// `path` is a symbolic link, the link's target is updated.
     pub fn merge_into(&self, path: &Path) -> io::Result<Value> {
         let path = if path.is_symlink() { path.canonicalize()? } else { path.to_owned() };
         let observed = read(&path)?;
@@ -62,7 +69,8 @@ impl Entries<'_> {
         let text = skiff_yaml::write_config(&desired).map_err(io::Error::other)?;
         if self.is_renewal() && path.exists() {
             if USERS.get(&observed, &self.choose_entry_names(&observed).user).is_none() {
-                // The file's readers must not gain the administrator's key.
+                // The administrator's key is new in this file. Make the file private, so that users
+                // who could read the file before do not get the key.
                 fs::set_permissions(&path, PermissionsExt::from_mode(0o600))?;
             }
             skiff_files::rewrite(&path, text.as_bytes())?;
@@ -72,7 +80,8 @@ impl Entries<'_> {
         Ok(desired)
     }
 
-    /// The kubeconfig `observed`, which may be null, with these entries.
+    /// Returns a copy of the kubeconfig `observed` in which these entries are added or updated.
+    /// `observed` is null if there is no kubeconfig yet.
     pub fn merge(&self, observed: &Value) -> io::Result<Value> {
         let EntryNames { cluster, user, context } = self.choose_entry_names(observed);
         let mut file = observed.as_object().cloned().unwrap_or_default();
@@ -106,7 +115,8 @@ impl Entries<'_> {
         }
 
         let sets_current_context = !self.is_renewal() || self.lacks_working_context(observed);
-        // A context that the user has renamed or deleted does not come back at each renewal.
+        // Do not create the context at every renewal, because the user may have renamed or deleted
+        // it.
         if sets_current_context || USERS.get(observed, &user).is_none() {
             let fields = ensure_entry(&mut file, CONTEXTS, &context)?;
             fields.entry("cluster").or_insert(cluster.into());
@@ -125,8 +135,9 @@ impl Entries<'_> {
         matches!(self.login, Login::Renewal(_))
     }
 
-    /// Whether the user has put another address of the master in place of the loopback, or a
-    /// name in place of any address.
+    /// Returns whether a renewal must keep the `server` URL in the kubeconfig, because the user has
+    /// edited it. This is the case if the user replaced the loopback address with another address
+    /// of the master, or replaced any address with a host name.
     fn must_keep_server_url(&self, cluster: &Map<String, Value>) -> bool {
         let is_loopback = |url: &str| url.starts_with("https://127.0.0.1:");
         let existing_url = cluster.get("server").and_then(Value::as_str);
@@ -137,7 +148,8 @@ impl Entries<'_> {
         self.is_renewal() && existing_url.is_some_and(is_edited_by_user)
     }
 
-    /// Whether the file has no context, or its current one is for a former cluster at this URL.
+    /// Returns whether the kubeconfig has no context at all, or its current context refers to an
+    /// earlier cluster that had the same URL but a different CA.
     fn lacks_working_context(&self, file: &Value) -> bool {
         if CONTEXTS.entries(file).is_empty() {
             return true;
@@ -149,7 +161,8 @@ impl Entries<'_> {
         })
     }
 
-    /// The first names that no other entries have.
+    /// Chooses the names of the cluster, user and context entries. If unrelated entries already use
+    /// the default names, tries the suffixes `-2`, `-3` and so on.
     fn choose_entry_names(&self, file: &Value) -> EntryNames {
         let mut suffix = String::new();
         let mut number = 1;
@@ -170,7 +183,8 @@ impl Entries<'_> {
         }
     }
 
-    /// Whether the entries of these names are missing, or are from an earlier merge.
+    /// Returns whether each of the `names` is either unused in the kubeconfig, or belongs to an
+    /// entry from an earlier merge for this cluster.
     fn are_names_available(&self, file: &Value, names: &EntryNames) -> bool {
         let is_our_user = |user: &Value| match self.login {
             Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => {
@@ -193,13 +207,16 @@ impl Entries<'_> {
     }
 }
 
-/// Subject and issuer of a certificate, which a renewal keeps.
+/// Returns the subject and the issuer of a certificate, or `None` if it cannot be parsed. Both
+/// remain the same when the certificate is renewed.
 fn subject_and_issuer(pem: &[u8]) -> Option<[String; 2]> {
     let der = CertificateDer::from_pem_slice(pem).ok()?;
     let certificate = ca::parse(&der).ok()?;
     Some([certificate.subject().to_string(), certificate.issuer().to_string()])
 }
 
+/// Returns the fields of the entry called `name` in one of the kubeconfig's lists, such as
+/// `clusters`. Adds the entry if it is missing.
 fn ensure_entry<'a>(
     file: &'a mut Value,
     list: List,

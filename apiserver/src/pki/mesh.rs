@@ -1,7 +1,8 @@
-//! The mesh's authority, which signs SPIFFE certificates (X.509-SVIDs).
+//! The service mesh's certificate authority (CA), which signs SPIFFE certificates (X.509-SVIDs).
 //!
-//! Its key is derived from the cluster authority's. So all masters have it, and no API object
-//! does. The API server and the agents do not trust it: a mesh certificate names no user.
+//! The key of this CA is derived from the key of the cluster's CA. So every master has the key,
+//! although no API object contains it. The API server and the agents do not trust this CA, so a
+//! mesh certificate cannot authenticate a user.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,14 +18,16 @@ use x509_parser::extensions::GeneralName;
 use super::tls::CurrentCertificate;
 use super::{CertificateAuthority, Issued, Leaf, Pki, PkiError, ca};
 
-/// The mesh's authority of a cluster. Like the cluster's key, it has no practical expiry.
+/// Derives the mesh's CA from the cluster's CA. Like the key of the cluster's CA, the mesh's CA
+/// never expires in practice.
 pub(crate) fn derive_mesh_ca(
     cluster: &CertificateAuthority,
 ) -> Result<CertificateAuthority, PkiError> {
     super::derived::derive_authority(cluster, "mesh", CertificateParams::default())
 }
 
-/// Issues a certificate for both ends of a connection.
+/// Issues a certificate for `spiffe_id` that is valid for both TLS clients and TLS servers. Returns
+/// the certificate as PEM.
 pub(crate) fn issue_spiffe_certificate(
     authority: &CertificateAuthority,
     key: &impl PublicKeyData,
@@ -32,7 +35,8 @@ pub(crate) fn issue_spiffe_certificate(
     lifetime: Duration,
     now: Timestamp,
 ) -> Result<String, PkiError> {
-    // Backdated by a day like a long-lived certificate, for nodes whose clocks lag.
+    // Start from the parameters of a long-lived certificate, which is backdated by a day. So the
+    // certificate is also valid on nodes whose clocks are behind.
     let mut params = ca::leaf_certificate_params(&Leaf::client("", &[]), now)?;
     params.not_after = SystemTime::from(skiff_clock::later(now, lifetime)).into();
     params.distinguished_name = DistinguishedName::new();
@@ -43,7 +47,8 @@ pub(crate) fn issue_spiffe_certificate(
 }
 
 impl Pki {
-    /// TLS configuration for the admin ports of the mesh's processes. It is valid for a day.
+    /// Returns a TLS client configuration for connections to the admin ports of the mesh proxies.
+    /// Its client certificate is valid for one day.
     pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
         let authority = derive_mesh_ca(self.ca())?;
         let key = KeyPair::generate()?;
@@ -67,6 +72,7 @@ impl Pki {
     }
 }
 
+/// Returns whether the certificate's only alternative name is the SPIFFE ID of the mesh proxy.
 fn is_mesh_proxy_certificate(der: &[u8]) -> bool {
     let id = mesh::spiffe_id(mesh::NAMESPACE, mesh::NAME);
     x509_parser::parse_x509_certificate(der).is_ok_and(|(_, leaf)| {

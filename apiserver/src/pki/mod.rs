@@ -1,21 +1,22 @@
-//! Keys and certificates of the cluster, in `DATA/pki`.
+//! Manages the keys and certificates of the cluster. They are stored in `DATA/pki`, where `DATA` is
+//! the data directory.
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `ca.crt`, `ca.key` | the certificate authority; created once |
+//! | `ca.crt`, `ca.key` | the certificate authority (CA), which is created only once |
 //! | `apiserver.crt`, `.key` | server certificate of the API server |
 //! | `apiserver-agent.crt`, `.key` | client certificate for connections to agents |
 //! | `front-proxy-client.crt`, `.key` | client certificate for aggregated API servers, see [`front_proxy`] |
 //! | `peer.crt`, `.key` | client certificate for connections to other masters' stores |
-//! | `admin.crt`, `.key` | group `system:masters`, for Skiff's commands and `DATA/admin.kubeconfig` |
-//! | `sa.key` | signs ServiceAccount tokens |
-//! | `sealing.key` | encrypts Secrets in the store, see [`encryption_key()`] |
-//! | `sealing.history` | all such keys, after a rotation |
+//! | `admin.crt`, `.key` | client certificate in the group `system:masters`, for Skiff's commands and `DATA/admin.kubeconfig` |
+//! | `sa.key` | key that signs ServiceAccount tokens |
+//! | `sealing.key` | key that encrypts Secrets in the store, see [`encryption_key()`] |
+//! | `sealing.history` | all encryption keys so far; exists only after a key rotation |
 //!
-//! Leaf certificates are checked at start, twice a day and when the clock jumps. They are
-//! renewed when their names have changed, when less than a third of their validity is left,
-//! or when they are not valid yet. TLS reads the current certificate at every handshake, so
-//! a renewal needs no restart.
+//! Leaf certificates are the certificates that a CA issues to servers and clients. They are checked
+//! when the server starts, twice a day, and when the clock jumps. A leaf certificate is renewed if
+//! its names have changed, if less than a third of its validity is left, or if it is not valid yet.
+//! TLS reads the current certificate at every handshake, so a renewal needs no restart.
 
 pub mod ca;
 mod derived;
@@ -50,11 +51,12 @@ use files::Access;
 pub use service_account::ServiceAccountKey;
 use tls::CurrentCertificate;
 
-/// Interval between checks of the leaf certificates, which are due for renewal months
-/// before they expire.
+/// The interval between checks whether the leaf certificates need a renewal. It can be long,
+/// because certificates are renewed months before they expire.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(12 * 3600);
 
-/// File in the data directory with the URL at which commands on this machine reach the master.
+/// The name of a file in the data directory. The file contains the URL at which commands on this
+/// machine reach the master's API.
 pub const URL_FILE: &str = "api-url";
 
 /// An error with keys or certificates.
@@ -63,26 +65,28 @@ pub enum PkiError {
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     File {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The system's error.
+        /// The error that the operating system reported.
         source: io::Error,
     },
-    /// A damaged file that must not be replaced.
+    /// A key or certificate file is damaged or missing, and Skiff must not replace it with a new
+    /// one.
     #[error(
         "{}: {why}; restore it from a backup, or start a new cluster in another data directory",
         path.display()
     )]
     Damaged {
-        /// The file.
+        /// The path of the damaged file.
         path: PathBuf,
-        /// The problem.
+        /// A description of what is wrong with the file.
         why: String,
     },
     /// An invalid certificate.
     #[error("certificate: {0}")]
     Certificate(String),
-    /// A request for a certificate that cannot be issued.
+    /// The requested certificate cannot be issued, because it needs a feature that is not
+    /// supported.
     #[error("a certificate with {0} is not supported")]
     Unsupported(&'static str),
     /// Generating a key or signing failed.
@@ -96,14 +100,14 @@ pub enum PkiError {
     Kubeconfig(#[from] serde_yaml::Error),
 }
 
-/// Names and addresses of the API server.
+/// The directory for the keys, and the names and addresses for the API server's certificate.
 #[derive(Debug, Clone)]
 pub struct PkiConfig {
-    /// The data directory; files go to `pki` inside it.
+    /// The data directory. Keys and certificates are stored in its subdirectory `pki`.
     pub data_dir: PathBuf,
-    /// The address that nodes and pods use.
+    /// The address at which nodes and pods reach the API server.
     pub advertise: IpAddr,
-    /// The address of service default/kubernetes.
+    /// The cluster IP of the Service `default/kubernetes`.
     pub service_ip: IpAddr,
     /// The cluster's DNS domain.
     pub cluster_domain: String,
@@ -114,7 +118,8 @@ pub struct PkiConfig {
 /// The keys and certificates of a running API server.
 pub struct Pki {
     config: PkiConfig,
-    /// The machine's addresses. The lock also keeps two renewals from mixing their files.
+    /// The machine's IP addresses, for the server certificate. The lock also prevents two renewals
+    /// from writing the same files at the same time.
     addresses: Mutex<Vec<IpAddr>>,
     ca: CertificateAuthority,
     service_account: ServiceAccountKey,
@@ -127,12 +132,14 @@ pub struct Pki {
 }
 
 impl Pki {
-    /// Opens the key store, creates missing certificates and renews expiring ones.
+    /// Loads the keys and certificates from the data directory. Creates the missing ones, and
+    /// renews certificates that expire soon.
     pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
         Self::open_with_addresses(config, Vec::new())
     }
 
-    /// Like [`Self::open`], with the machine's addresses for the server's certificate.
+    /// Works like [`Self::open`], but also includes the machine's `addresses` in the server
+    /// certificate.
     pub(crate) fn open_with_addresses(
         config: PkiConfig,
         addresses: Vec<IpAddr>,
@@ -173,17 +180,18 @@ impl Pki {
         })
     }
 
-    /// The authority.
+    /// Returns the cluster's certificate authority.
     pub fn ca(&self) -> &CertificateAuthority {
         &self.ca
     }
 
-    /// The key of ServiceAccount tokens.
+    /// Returns the key that signs and verifies ServiceAccount tokens.
     pub fn service_account(&self) -> &ServiceAccountKey {
         &self.service_account
     }
 
-    /// The authority's certificate as PEM, by which agents trust this cluster.
+    /// Returns the certificate of the cluster's CA as PEM. Agents use this certificate to verify
+    /// that they are talking to this cluster.
     pub fn ca_pem(&self) -> &str {
         self.ca.certificate_pem()
     }
@@ -198,13 +206,14 @@ impl Pki {
         &self.front_proxy
     }
 
-    /// Verifies client certificates. See [`tls`].
+    /// Returns the verifier that checks client certificates after the TLS handshake. See [`tls`].
     pub fn verifier(&self) -> &tls::ClientVerifier {
         &self.verifier
     }
 
-    /// TLS configuration of the API server. Client certificates are optional. An invalid one
-    /// does not fail the handshake; its requests get a 401, as upstream.
+    /// Returns the TLS configuration of the API server. Client certificates are optional. As in
+    /// Kubernetes, an invalid client certificate does not fail the handshake, but the client's
+    /// requests get a 401 response.
     pub fn server_config(&self) -> Result<Arc<rustls::ServerConfig>, PkiError> {
         tls::server_config(Arc::clone(&self.serving), Arc::clone(&self.verifier))
     }
@@ -214,13 +223,15 @@ impl Pki {
         tls::client_config(&self.ca, Arc::clone(&self.agent_client), b"http/1.1")
     }
 
-    /// TLS configuration for connections to other masters' stores. They use the API server's
-    /// port, where ALPN selects the protocol.
+    /// Returns the TLS configuration for connections to the stores of other masters. These
+    /// connections use the API server's port, and select the store's protocol with ALPN (TLS
+    /// protocol negotiation).
     pub fn peer_client_config(&self) -> Result<Arc<rustls::ClientConfig>, PkiError> {
         tls::client_config(&self.ca, Arc::clone(&self.peer), tls::PEER_PROTOCOL)
     }
 
-    /// A client of another master's API at `address`, as the user [`PEER_USER`].
+    /// Creates a client for the API of another master at `address`. The client authenticates as the
+    /// user [`PEER_USER`].
     pub fn master_client(&self, address: SocketAddr) -> Result<kube::Client, RemoteError> {
         let server = http::Uri::builder().scheme("https").authority(address.to_string());
         let server = server.path_and_query("/").build().unwrap_or_default();
@@ -228,8 +239,11 @@ impl Pki {
         skiff_client::connect(server, self.ca.certificate().clone(), certificate, "skiff")
     }
 
-    /// Records the URL of a server that listens on `server`, and merges the administrator into
-    /// `DATA/admin.kubeconfig`. A file that users have damaged stays, with a warning.
+    /// Writes the URL for the listening address `server` to [`URL_FILE`], and merges the
+    /// administrator's credentials into `DATA/admin.kubeconfig`. Returns the path of the
+    /// kubeconfig.
+    ///
+    /// If a user has damaged the kubeconfig, the file is left unchanged and a warning is logged.
     pub fn ensure_admin_kubeconfig(&self, server: SocketAddr) -> Result<PathBuf, PkiError> {
         let dir = dir(&self.config.data_dir);
         let admin =
@@ -242,7 +256,7 @@ impl Pki {
         let url = format!("https://{}", SocketAddr::new(host, server.port()));
         let url_file = self.config.data_dir.join(URL_FILE);
         if let Err(error) = skiff_files::ensure(&url_file, url.as_bytes(), Access::Public) {
-            // A master must start on a full disk.
+            // Only log the error, because a master must be able to start when its disk is full.
             tracing::warn!(%error, "cannot write {}", url_file.display());
         }
         let path = self.config.data_dir.join(kubeconfig::FILE);
@@ -264,7 +278,8 @@ impl Pki {
         self.ensure_leaves(skiff_clock::now())
     }
 
-    /// Renews leaf certificates that need it.
+    /// Renews each of the server's leaf certificates that needs a renewal, and uses the new
+    /// certificates for later TLS handshakes.
     pub fn ensure_leaves(&self, now: Timestamp) -> Result<(), PkiError> {
         let dir = dir(&self.config.data_dir);
         let addresses = self.addresses.lock();
@@ -292,8 +307,8 @@ impl Pki {
         self.peer.replace(&peer)
     }
 
-    /// Renews certificates until cancelled. `server` is the API server's address for the
-    /// kubeconfig.
+    /// Regularly renews the certificates and the admin kubeconfig, until `cancel` is cancelled.
+    /// `server` is the API server's address, which is written into the kubeconfig.
     pub async fn keep_fresh(&self, server: SocketAddr, cancel: CancellationToken) {
         loop {
             let timer = skiff_clock::WallTimer::start();
@@ -315,12 +330,13 @@ impl Pki {
     }
 }
 
-/// The directory of keys in a data directory.
+/// Returns the subdirectory of `data_dir` that contains the keys and certificates.
 pub fn dir(data_dir: &Path) -> PathBuf {
     data_dir.join("pki")
 }
 
-/// The pin of an authority: the SHA-256 of its certificate, in hex. Join tokens contain it.
+/// Returns the pin (fingerprint) of a CA, which is the SHA-256 hash of its certificate in
+/// hexadecimal. Join tokens contain the pin, so that a joining machine can verify the CA.
 pub fn pin(certificate: &[u8]) -> String {
     use std::fmt::Write;
     Sha256::digest(certificate).iter().fold(String::new(), |mut hex, byte| {
@@ -330,8 +346,9 @@ pub fn pin(certificate: &[u8]) -> String {
     })
 }
 
-/// The server's certificate, followed by the authority's. A joining machine only has the
-/// authority's pin, and gets the certificate itself in the handshake.
+/// Loads or issues the API server's certificate, and appends the CA's certificate to it. A joining
+/// machine knows only the hash of the CA's certificate, so it must receive the certificate itself
+/// in the TLS handshake.
 fn ensure_serving_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
@@ -357,6 +374,8 @@ fn ensure_front_proxy_certificate(
     )
 }
 
+/// Returns the desired contents of the API server's certificate, with all DNS names and addresses
+/// at which clients can reach the server.
 fn serving_certificate_spec(config: &PkiConfig, machine_addresses: &[IpAddr]) -> Leaf {
     let mut dns_names: Vec<String> =
         ["localhost", "kubernetes", "kubernetes.default"].into_iter().map(str::to_owned).collect();
@@ -385,8 +404,8 @@ pub fn admin_leaf() -> Leaf {
     Leaf::client("kubernetes-admin", &["system:masters"])
 }
 
-/// The administrator's certificate in the key directory `dir`, or an unsaved new one if that is
-/// missing or due.
+/// Returns the administrator's certificate from the key directory `dir`. If that certificate is
+/// missing or needs a renewal, issues a new certificate without saving it.
 pub fn admin(ca: &CertificateAuthority, dir: &Path) -> Result<Issued, PkiError> {
     let leaf = admin_leaf();
     let now = skiff_clock::now();
@@ -404,21 +423,24 @@ fn peer_certificate_spec() -> Leaf {
     Leaf::client(PEER_USER, &[])
 }
 
-/// User of masters on connections to other masters' stores. Only masters issue
-/// certificates for it. In the API it may only read why pods have their nodes.
+/// The user name with which a master connects to the stores of other masters. Only masters issue
+/// certificates for this user. In the API, the user may only read the scheduler's explanations for
+/// pods, and a master's report about itself.
 pub const PEER_USER: &str = "system:skiff:peer";
 
-/// User of the API server on connections to agents, which accept no other user.
+/// The user name with which the API server connects to agents. Agents accept no other user.
 pub const AGENT_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 
-/// The machine's name, if it is valid in a certificate.
+/// Returns the machine's host name in lower case, or `None` if it cannot be read or is not allowed
+/// as a DNS name in a certificate.
 fn host_name() -> Option<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_lowercase();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
     (!name.is_empty() && name.len() <= 253 && name.chars().all(is_allowed)).then_some(name)
 }
 
-/// The stored leaf certificate `name`, or a new one if that does not match `desired`.
+/// Returns the certificate in the files `{name}.crt` and `{name}.key`. If the certificate is
+/// missing, differs from `desired` or needs a renewal, issues and saves a new certificate instead.
 fn ensure_leaf_certificate(
     ca: &CertificateAuthority,
     dir: &Path,
@@ -437,13 +459,16 @@ fn ensure_leaf_certificate(
             files::write(&certificate_path, issued.certificate_pem.as_bytes(), Access::Public)
         });
     if let Err(error) = saved {
-        // A full disk must not let it expire. The next check issues and saves another.
+        // Use the new certificate although it is not saved, because a full disk must not cause the
+        // server's certificate to expire. The next check issues another certificate and tries to
+        // save it.
         tracing::warn!(%error, "using a certificate that is not saved");
     }
     Ok(issued)
 }
 
-/// The stored leaf certificate `name`, unless it needs a renewal.
+/// Reads the certificate and key in the files `{name}.crt` and `{name}.key`. Returns `None` if a
+/// file is missing, or if the certificate needs a renewal.
 fn read_reusable_certificate(
     ca: &CertificateAuthority,
     dir: &Path,

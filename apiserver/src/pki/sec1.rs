@@ -1,17 +1,18 @@
 //! Converts a kubeconfig's key to SEC1 (`EC PRIVATE KEY`, RFC 5915), as k3s writes it.
 //!
-//! fabric8, the client of Spark and Jenkins, takes every PKCS#8 key for RSA. The files in
-//! `pki/` stay PKCS#8, because rcgen reads no other form.
+//! fabric8, the Kubernetes client that Spark and Jenkins use, assumes that every PKCS#8 key is an
+//! RSA key. The files in `pki/` remain in PKCS#8, because rcgen cannot read any other format.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls_pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use yasna::Tag;
 
 const EC_PUBLIC_KEY_OID: [u64; 6] = [1, 2, 840, 10045, 2, 1];
-/// Bytes in a line of 64 characters.
+/// The number of bytes that fit into one PEM line of 64 Base64 characters.
 const LINE_BYTES: usize = 48;
 
-/// Converts an elliptic-curve key from PKCS#8. Returns any other text unchanged.
+/// Converts an elliptic-curve key in PEM from PKCS#8 to SEC1. If `pem` is not such a key, returns
+/// the text unchanged.
 pub(super) fn pkcs8_to_sec1_pem(pem: &str) -> String {
     let Some(der) = pkcs8_to_sec1_der(pem) else { return pem.to_owned() };
     let lines: String = der.chunks(LINE_BYTES).map(|line| STANDARD.encode(line) + "\n").collect();
@@ -40,6 +41,8 @@ fn pkcs8_to_sec1_der(pem: &str) -> Option<Vec<u8>> {
     }))
 }
 
+/// Splits a DER sequence into its encoded fields. Returns `None` unless the input is a sequence of
+/// exactly `N` fields.
 fn split_der_sequence<const N: usize>(sequence: &[u8]) -> Option<[Vec<u8>; N]> {
     let fields =
         yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|field| field.read_der()));

@@ -1,8 +1,9 @@
-//! Signs and verifies ServiceAccount tokens: compact JWS with ES256 and one key.
+//! Signs and verifies ServiceAccount tokens. A token is a JSON Web Signature (JWS) in compact form,
+//! which is signed with the algorithm ES256 and a single key.
 //!
-//! A JWS with a fixed algorithm is only two base64 texts and a signature. A JWT library
-//! would support many algorithms, from which a token can choose. With a fixed one, attacks
-//! such as `alg: none` are impossible.
+//! With a fixed algorithm, a JWS consists only of two base64 texts and a signature, so this module
+//! needs no JWT library. A library would support many algorithms, and let the token choose among
+//! them. The fixed algorithm makes attacks such as `alg: none` impossible.
 
 use std::path::Path;
 
@@ -31,7 +32,8 @@ pub struct ServiceAccountKey {
 }
 
 impl ServiceAccountKey {
-    /// Opens the key at `path`, or creates a missing one.
+    /// Loads the key from the file at `path`. If the file is missing, generates and saves a new
+    /// key.
     pub fn open(path: &Path) -> Result<Self, PkiError> {
         if let Some(pem) = files::read(path)? {
             return Self::from_pem(&pem)
@@ -56,7 +58,7 @@ impl ServiceAccountKey {
         Ok(Self { key, key_id, random })
     }
 
-    /// Signs `claims`.
+    /// Returns a signed token that contains `claims`.
     pub fn sign(&self, claims: &Value) -> Result<String, PkiError> {
         let header = json!({ "alg": "ES256", "kid": self.key_id });
         let mut token = BASE64URL.encode(header.to_string());
@@ -71,8 +73,8 @@ impl ServiceAccountKey {
         Ok(token)
     }
 
-    /// The claims of a token with a valid signature. Does not check time, audience or the
-    /// ServiceAccount.
+    /// Returns the token's claims, or `None` if the token is malformed or its signature is invalid.
+    /// Does not check the token's validity period, its audience or its ServiceAccount.
     pub fn verify(&self, token: &str) -> Option<Value> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
@@ -87,9 +89,11 @@ impl ServiceAccountKey {
         serde_json::from_slice(&BASE64URL.decode(claims).ok()?).ok()
     }
 
-    /// The key set at `/openid/v1/jwks`.
+    /// Returns the public key as a JSON Web Key Set, which the server publishes at
+    /// `/openid/v1/jwks`.
     pub fn jwks(&self) -> Value {
-        // An uncompressed point: 0x04, then x and y with 32 bytes each.
+        // The public key is an uncompressed curve point: the byte 0x04, followed by the coordinates
+        // x and y with 32 bytes each.
         let (x, y) = self.key.public_key().as_ref()[1..].split_at(32);
         json!({ "keys": [{
             "use": "sig",

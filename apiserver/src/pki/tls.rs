@@ -1,11 +1,12 @@
-//! TLS of the API server, as server and as client.
+//! Builds the API server's TLS configurations, for incoming and for outgoing connections.
 //!
-//! The server requests a certificate from every client and accepts any. A failed handshake
-//! has no error message, so certificates are verified after it, and invalid ones get a 401.
-//! The handshake still checks that the client has the certificate's key.
+//! The server requests a certificate from every client, and accepts any certificate during the
+//! handshake, because a failed handshake cannot carry an error message. The certificate is verified
+//! after the handshake, and a client with an invalid certificate gets a 401 response. The handshake
+//! still checks that the client has the certificate's private key.
 //!
-//! Sessions are never resumed: a resumed session keeps the client certificate of its first
-//! handshake, even after a renewal.
+//! TLS sessions are never resumed, because a resumed session keeps the client certificate of its
+//! first handshake, even after the certificate is renewed.
 
 use std::sync::Arc;
 
@@ -26,12 +27,13 @@ use super::{CertificateAuthority, Issued, PkiError};
 #[derive(Debug)]
 pub struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
-// The released type is unwind safe, which `parking_lot` does not pass on.
+// Released versions of this type are unwind safe, but the lock from `parking_lot` is not. So
+// implement the traits explicitly, to keep the public API compatible.
 impl std::panic::UnwindSafe for CurrentCertificate {}
 impl std::panic::RefUnwindSafe for CurrentCertificate {}
 
 impl CurrentCertificate {
-    /// Starts with `issued`.
+    /// Creates a replaceable certificate whose initial value is `issued`.
     pub fn new(issued: &Issued) -> Result<Self, PkiError> {
         Ok(Self(RwLock::new(Arc::new(parse_certified_key(issued)?))))
     }
@@ -69,7 +71,7 @@ impl ResolvesClientCert for CurrentCertificate {
 pub struct ClientVerifier(KnownClient);
 
 impl ClientVerifier {
-    /// Trusts only certificates of `ca`.
+    /// Creates a verifier that trusts only the certificates that `ca` has issued.
     pub fn new(ca: &CertificateAuthority) -> Result<Self, PkiError> {
         KnownClient::new(Arc::new(root_cert_store(ca)?))
             .map(Self)
@@ -92,7 +94,8 @@ impl ClientVerifier {
     }
 }
 
-/// See [`super::Pki::server_config`].
+/// Builds the TLS configuration for the API server's incoming connections. See
+/// [`super::Pki::server_config`].
 pub fn server_config(
     certificate: Arc<CurrentCertificate>,
     verifier: Arc<ClientVerifier>,
@@ -103,7 +106,7 @@ pub fn server_config(
         .with_cert_resolver(certificate);
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    // Only other masters request the last protocol.
+    // Ordinary clients negotiate HTTP/2 or HTTP/1.1. Only other masters request `PEER_PROTOCOL`.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), PEER_PROTOCOL.to_vec()];
     Ok(Arc::new(config))
 }
@@ -111,8 +114,8 @@ pub fn server_config(
 /// ALPN name (RFC 7301) of the protocol between masters' stores.
 pub(crate) const PEER_PROTOCOL: &[u8] = b"skiff-peer";
 
-/// See [`super::Pki::agent_client_config`] and
-/// [`super::Pki::peer_client_config`].
+/// Builds a TLS client configuration that trusts `ca`, presents `certificate` and requests the ALPN
+/// `protocol`. See [`super::Pki::agent_client_config`] and [`super::Pki::peer_client_config`].
 pub(super) fn client_config(
     ca: &CertificateAuthority,
     certificate: Arc<CurrentCertificate>,

@@ -1,4 +1,5 @@
-//! Reads request bodies: one object in JSON, YAML or protobuf, of limited size.
+//! Reads and parses request bodies. A body contains one object in JSON, YAML or protobuf, and its
+//! size is limited.
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
@@ -11,24 +12,25 @@ use skiff_yaml::Document;
 use crate::error::ApiError;
 use crate::request::protobuf;
 
-/// Greatest length of a body in bytes, as upstream.
+/// The maximum length of a request body in bytes. Kubernetes has the same limit.
 pub(crate) const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
 
-/// Supported media types.
+/// The media types that a request body may have.
 const ACCEPTED_MEDIA_TYPES: &[&str] =
     &["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 
-/// Bytes that are read and discarded of a body over the limit. A client whose
-/// connection closes while it sends would not see the error.
+/// If a body is too large, the server still reads and discards up to this many bytes before it
+/// responds. Otherwise the connection would close while the client is sending, and the client would
+/// not see the error.
 const MAX_DISCARDED_BYTES: usize = 4 * MAX_BODY_BYTES;
 
-/// Reads a whole body up to the limit.
+/// Reads a whole request body. Fails if the body is larger than `MAX_BODY_BYTES`.
 pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
     read_with_reservation(body, |_| Ok(())).await
 }
 
-/// Reads a whole body up to the limit. Calls `reserve` with the size of each piece,
-/// which may refuse it.
+/// Reads a whole request body, like `read`, and calls `reserve` with the size of each chunk. If
+/// `reserve` returns an error, reading stops with that error.
 pub(crate) async fn read_with_reservation(
     mut body: Body,
     mut reserve: impl FnMut(usize) -> Result<(), ApiError>,
@@ -51,7 +53,7 @@ pub(crate) async fn read_with_reservation(
         }
         reserve(data.len())?;
         if size == data.len() {
-            // Most bodies have one piece, which is not copied.
+            // Most bodies arrive in a single chunk, which is kept without copying it.
             first_chunk = data;
         } else {
             if joined_chunks.is_empty() {
@@ -67,25 +69,27 @@ pub(crate) async fn read_with_reservation(
     }
 }
 
-/// The media type of a body without parameters, in lower case.
+/// Returns the media type in the `Content-Type` header, in lower case and without parameters such
+/// as `charset`.
 pub(crate) fn media_type(headers: &HeaderMap) -> String {
     let value = headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
     value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-/// Duplicate and unknown fields of a body, with upstream's wording and order.
+/// Messages about the duplicate and unknown fields in a body. They have the same wording and order
+/// as in Kubernetes.
 pub(crate) struct FieldProblems {
     pub(super) duplicate_yaml_keys: Vec<String>,
     pub(super) field_messages: Vec<String>,
 }
 
-/// The problems for which strict validation refuses a body.
+/// The field problems because of which strict validation rejects a body.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join(", "))]
 pub(super) struct StrictValidationError(Vec<String>);
 
-/// Applies `fieldValidation` to problems of a body: ignores them, adds warnings, or
-/// returns them as an error.
+/// Handles the duplicate and unknown fields of a body as the request's `fieldValidation` option
+/// specifies: ignores them, adds them to `warnings`, or returns them as an error.
 pub(super) fn apply_field_validation(
     validation: FieldValidation,
     find_problems: impl FnOnce() -> FieldProblems,
@@ -105,24 +109,28 @@ pub(super) fn apply_field_validation(
     if all.is_empty() { Ok(()) } else { Err(StrictValidationError(all)) }
 }
 
-/// A parsed body, and its source for problems with its fields.
+/// A parsed request body, together with the information that is needed to report its duplicate and
+/// unknown fields.
 pub(crate) struct ParsedBody<'a> {
     pub(crate) value: Value,
     pub(crate) source: BodySource<'a>,
 }
 
-/// Source of a body's field problems.
+/// The information about a body's original encoding that is needed to report duplicate and unknown
+/// fields.
 pub(crate) enum BodySource<'a> {
-    /// The text of the body.
+    /// A JSON body with its original text. If `may_repeat_keys` is false, the text certainly has no
+    /// duplicate keys.
     Json { text: &'a [u8], may_repeat_keys: bool },
-    /// Messages about duplicate keys.
+    /// A YAML body, with the parser's messages about duplicate keys.
     Yaml(Vec<String>),
-    /// Has no problems, because fields are numbered.
+    /// A protobuf body. It has no duplicate keys to report, because protobuf identifies fields by
+    /// number.
     Protobuf,
 }
 
 impl BodySource<'_> {
-    /// The duplicate fields, and the `unknown` ones.
+    /// Returns messages about the body's duplicate fields and about the field paths in `unknown`.
     pub(crate) fn find_field_problems(&self, unknown: &[String]) -> FieldProblems {
         let unknown_fields = unknown.iter().map(|path| unknown_field(path));
         let (of_yaml, of_fields) = match self {
@@ -135,15 +143,16 @@ impl BodySource<'_> {
     }
 }
 
-/// One of the readers of [`skiff_json`].
+/// A function from [`skiff_json`] that parses JSON bytes into a value.
 pub(super) type JsonReader = fn(&[u8]) -> serde_json::Result<Value>;
 
-/// Parses a body of a built-in type.
+/// Parses a request body that contains an object of a built-in kind.
 pub(crate) fn parse<'a>(headers: &HeaderMap, bytes: &'a [u8]) -> Result<ParsedBody<'a>, ApiError> {
     parse_with_reader(headers, bytes, skiff_json::read_typed)
 }
 
-/// Parses a body by its content type. The default is JSON.
+/// Parses a request body in the format that its `Content-Type` header specifies. Without that
+/// header, the body is parsed as JSON.
 pub(super) fn parse_with_reader<'a>(
     headers: &HeaderMap,
     bytes: &'a [u8],
@@ -167,8 +176,9 @@ pub(super) fn parse_with_reader<'a>(
     }
 }
 
-/// An upper bound for the keys in a JSON text: each ends in a quote before a colon. If the parsed
-/// value has as many, none is repeated, and the text needs no second reading.
+/// Returns an upper bound for the number of keys in a JSON text, by counting the colons that follow
+/// a quote. If the parsed value has that many keys, no key is repeated, and the text need not be
+/// searched for duplicates.
 fn key_count_upper_bound(json: &[u8]) -> usize {
     let follows_quote = |colon: &usize| json[..*colon].trim_ascii_end().last() == Some(&b'"');
     memchr::memchr_iter(b':', json).filter(follows_quote).count()
@@ -182,7 +192,8 @@ fn count_keys(value: &Value) -> usize {
     }
 }
 
-/// The object in a body of any type; `None` if it is empty or invalid.
+/// Parses a body of any media type, including patches. Returns `None` if the body is empty or
+/// invalid.
 pub(crate) fn try_parse_any_format(headers: &HeaderMap, bytes: &[u8]) -> Option<Value> {
     match media_type(headers) {
         _ if bytes.is_empty() => None,
@@ -192,7 +203,8 @@ pub(crate) fn try_parse_any_format(headers: &HeaderMap, bytes: &[u8]) -> Option<
     }
 }
 
-/// Parses JSON without a type. The parser limits the depth of nesting.
+/// Parses JSON that need not be an object of a built-in kind. The parser limits the depth of
+/// nesting.
 pub(crate) fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
     parse_json_with(bytes, skiff_json::read)
 }
@@ -208,7 +220,7 @@ pub(super) fn parse_json_with(bytes: &[u8], reader: JsonReader) -> Result<Value,
     })
 }
 
-/// Parses YAML of limited size and depth.
+/// Parses a YAML body. The parser limits the document's size and depth of nesting.
 pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Document, ApiError> {
     skiff_yaml::read_untrusted(bytes)
         .map_err(|why| ApiError::bad_request(format!("error converting YAML to JSON: yaml: {why}")))

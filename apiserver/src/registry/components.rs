@@ -1,7 +1,8 @@
-//! Serves `componentstatuses`, by which older clients check a cluster's health.
+//! Serves `componentstatuses`, which older clients read to check a cluster's health.
 //!
-//! Store, controllers and scheduler are parts of one process, and the last two run
-//! whenever the store has a leader. So all three statuses depend only on that.
+//! In Skiff, the store, the controllers and the scheduler are parts of one process. The controllers
+//! and the scheduler run whenever the store has a leader. So all three components are reported as
+//! healthy exactly when the store has a leader.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -10,10 +11,10 @@ use skiff_api::catalogue::Resource;
 use crate::error::ApiError;
 use crate::stored::object;
 
-/// Upstream's warning about the kind.
+/// The deprecation warning that Kubernetes sends for ComponentStatus.
 pub(super) const DEPRECATION_WARNING: &str = "v1 ComponentStatus is deprecated in v1.19+";
 
-/// All components, with upstream's names.
+/// Returns the encoded ComponentStatus of every component, under the names that Kubernetes uses.
 pub(super) fn list_statuses(resource: &Resource, has_leader: bool) -> Result<Vec<Bytes>, ApiError> {
     let names = ["controller-manager", "etcd-0", "scheduler"];
     names
@@ -22,7 +23,8 @@ pub(super) fn list_statuses(resource: &Resource, has_leader: bool) -> Result<Vec
         .collect()
 }
 
-/// One component by name.
+/// Returns the encoded ComponentStatus with the given name, or `None` if there is no such
+/// component.
 pub(super) fn get_status(resource: &Resource, has_leader: bool, name: &str) -> Option<Bytes> {
     let statuses = list_statuses(resource, has_leader).ok()?;
     statuses.into_iter().find(|bytes| {

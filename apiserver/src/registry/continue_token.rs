@@ -1,12 +1,13 @@
-//! Continue tokens: the revision of a list and the start of its next page.
+//! Continue tokens, with which a client requests the next page of a paginated list. A token
+//! contains the revision of the list and the first key of the next page.
 //!
-//! Tokens are opaque to clients, and not trusted. The key in a token is relative to
-//! the prefix of the requested list, so a forged token can only skip objects that the
+//! Clients must treat tokens as opaque, and the server does not trust them. The key in a token is
+//! relative to the prefix of the requested list, so a forged token can only skip objects that the
 //! client may read anyway.
 //!
-//! A list stays consistent for [`LIFETIME`]. Its tokens contain the time of the first
-//! page, so that all members expire them at the same time, however much history they
-//! have.
+//! A list can be continued at the same revision for [`TOKEN_LIFETIME`]. Each token contains the
+//! time of the list's first page, so that the token expires at the same time on all masters,
+//! regardless of how much history each master has.
 
 use std::time::Duration;
 
@@ -20,25 +21,28 @@ use crate::error::ApiError;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ContinueToken {
     v: String,
-    /// The revision of the first page; -1 continues with the newest state.
+    /// The revision at which the first page was read. The value -1 means that the list continues
+    /// with the newest state.
     pub(crate) rv: i64,
     /// The lowest possible key of the next page, relative to the list's prefix.
     pub(crate) start: String,
-    /// Time of the first page, in Unix seconds.
+    /// The time at which the list's first page was served, in Unix seconds.
     #[serde(default)]
     pub(crate) since: i64,
 }
 
-/// Time for which a list can be continued, as upstream. Clients rely on the expiry
-/// too: the conformance test "should continue listing from the last key if the
-/// original version has been compacted away" waits for it for twice this time.
+/// The time for which a paginated list can be continued. Kubernetes uses the same time.
+///
+/// Clients also rely on tokens expiring. The conformance test "should continue listing from the
+/// last key if the original version has been compacted away" waits at most twice this time for the
+/// expiry.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
 const TOKEN_VERSION: &str = "meta.k8s.io/v1";
 
 impl ContinueToken {
-    /// The token for a page that starts at `start`, relative to the prefix, of a list
-    /// that began at `since`.
+    /// Creates the token for the page whose first key is `start`, relative to the list's prefix.
+    /// `since` is the time of the list's first page, in Unix seconds.
     pub(crate) fn for_page(start: &str, revision: i64, since: i64) -> Self {
         Self { v: TOKEN_VERSION.to_owned(), rv: revision, start: start.to_owned(), since }
     }

@@ -1,8 +1,9 @@
-//! Conversion of custom resources between the versions of their kind.
+//! Converts custom resources between the API versions of their kind.
 //!
-//! Everything between the store and a client passes here: stored objects before they are
-//! shown or changed, and objects before they are stored. All of these may wait for a
-//! webhook. Built-in kinds are stored in the version of their entry, and pass at once.
+//! Every object passes through a converter on its way between the store and a client: after it is
+//! read from the store, and before it is written to the store. A conversion may have to wait for a
+//! conversion webhook. Objects of built-in kinds are returned at once, because they are stored in
+//! the version of their catalogue entry.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::extensions::crds;
 use crate::extensions::service_client::ServiceClient;
 use crate::stored::object;
 
-/// Converts the objects of one kind. Cheap to clone.
+/// Converts the objects of one kind between the stored version and the version of a request.
+/// Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Converter {
     resource: &'static Resource,
@@ -26,17 +28,18 @@ pub(crate) struct Converter {
 }
 
 impl Converter {
-    /// For the catalogue's entry of the stored version.
+    /// Creates a converter for one kind. `resource` is the catalogue entry of the kind's stored
+    /// version.
     pub(crate) fn new(resource: &'static Resource, services: &Arc<ServiceClient>) -> Self {
         Self { resource, services: Arc::clone(services) }
     }
 
-    /// The converter of another kind.
+    /// Returns a converter for another kind, which uses the same client for webhooks.
     pub(super) fn for_resource(&self, resource: &'static Resource) -> Self {
         Self::new(resource, &self.services)
     }
 
-    /// Stored bytes in the version of the request.
+    /// Converts the bytes of a stored object to the API version of the request.
     pub(super) async fn convert_bytes(&self, bytes: Bytes) -> Result<Bytes, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else { return Ok(bytes) };
         if kind.serves_as_stored(&bytes) {
@@ -46,9 +49,9 @@ impl Converter {
         self.encode(converted.first().unwrap_or(&Value::Null))
     }
 
-    /// As [`Converter::read`], for a list. One request to a webhook converts all objects.
-    /// Objects that cannot be read are left out, so that they do not block access to all
-    /// others.
+    /// Converts a list of stored objects to the API version of the request. If a webhook is needed,
+    /// a single call converts all objects. Objects that cannot be decoded are left out, so that
+    /// they do not make the whole list fail.
     pub(super) async fn convert_list(&self, mut list: Vec<Bytes>) -> Result<Vec<Bytes>, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else { return Ok(list) };
         let mut indexes = Vec::new();
@@ -78,7 +81,8 @@ impl Converter {
         Ok(list)
     }
 
-    /// As [`Converter::read`], for an entry of the store. A damaged one stays as it is.
+    /// Converts the object in a store entry to the API version of the request. An entry that cannot
+    /// be decoded is returned unchanged.
     pub(super) async fn convert_entry(&self, entry: &Arc<Entry>) -> Result<Arc<Entry>, ApiError> {
         let is_damaged = || object::decode(&entry.value).is_err();
         let value = match self.convert_bytes(entry.value.clone()).await {
@@ -91,14 +95,15 @@ impl Converter {
         Ok(Arc::new(Entry { value, ..(**entry).clone() }))
     }
 
-    /// A parsed stored object in the version of the request.
+    /// Converts a parsed stored object to the API version of the request.
     pub(super) async fn convert_value(&self, object: Value) -> Result<Value, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else { return Ok(object) };
         let converted = self.to_request_version(&kind, vec![object]).await?;
         Ok(converted.into_iter().next().unwrap_or_default())
     }
 
-    /// The object as it is stored.
+    /// Converts an object to the storage version of its kind, and encodes it as a draft for the
+    /// store.
     pub(super) async fn to_storage_draft(&self, object: &Value) -> Result<Draft, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else {
             return object::encode_draft(self.resource, object);
@@ -112,7 +117,8 @@ impl Converter {
             converted = self.call_conversion_webhook(&kind, &version, vec![object.clone()]).await?;
         }
         let mut stored = kind.to_storage(converted.first().unwrap_or(object)).into_owned();
-        // Readers of the storage version get these bytes as they are.
+        // Apply the defaults now, because clients that read the storage version get the stored
+        // bytes unchanged.
         kind.default_stored(&mut stored);
         object::encode_draft_in_version(self.resource, &version, &stored)
     }
@@ -150,7 +156,8 @@ impl Converter {
     }
 }
 
-/// The condition that a definition has not changed since an object was checked by it.
+/// Returns the transaction condition that the CRD of `kind` has not changed since an object was
+/// validated against that CRD.
 pub(super) fn crd_unchanged_condition(kind: &Kind) -> Compare {
     let definition = kind.definition();
     Compare::Unchanged(crds::crd_store_key(&definition.name), Revision(definition.revision))

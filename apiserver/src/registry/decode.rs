@@ -1,5 +1,5 @@
-//! Decodes the object of a request. Bodies and patched objects, of kinds and of subresources,
-//! pass the same checks of type, fields, name and namespace.
+//! Decodes the object that a request carries. Request bodies and patched objects go through the
+//! same checks of type, fields, name and namespace, for resources as well as for subresources.
 
 use k8s_openapi::api::{authentication::v1::TokenRequest, autoscaling::v1::Scale};
 use k8s_openapi::api::{core::v1::Binding, policy::v1::Eviction};
@@ -13,12 +13,13 @@ use super::{Call, Registry, body, managed};
 use crate::error::ApiError;
 use crate::stored::object;
 
-/// The type that a request exchanges.
+/// The type of object that the body of a request must contain.
 #[derive(Clone, Copy)]
 pub(crate) enum BodyType {
-    /// The kind of the path.
+    /// The body has the kind of the resource in the request's path.
     Resource(&'static Resource),
-    /// A subresource's own type. Its older versions have the same fields.
+    /// The body has a type that belongs to a subresource, such as `Scale`. The API versions in
+    /// `older` are accepted too, because they have the same fields.
     Subresource {
         kind: &'static str,
         api_version: &'static str,
@@ -56,7 +57,7 @@ pub(super) const TOKEN_REQUEST: BodyType = BodyType::Subresource {
 };
 
 impl Registry {
-    /// Decodes a body of the path's kind.
+    /// Decodes a request body that must have the kind of the resource in the request's path.
     pub(super) fn decode_body(
         &self,
         call: &Call,
@@ -68,7 +69,8 @@ impl Registry {
 }
 
 impl BodyType {
-    /// Decodes the body of a subresource.
+    /// Decodes a request body as this type, adds the resulting warnings to the call, and sets the
+    /// object's namespace from the request's path.
     pub(super) fn parse_request_body(self, call: &Call, bytes: &[u8]) -> Result<Value, ApiError> {
         let mut warnings = Vec::new();
         let mut object = self.decode_body(call, bytes, &mut warnings)?;
@@ -77,7 +79,8 @@ impl BodyType {
         Ok(object)
     }
 
-    /// Unknown and repeated fields are treated according to `fieldValidation`.
+    /// Decodes a request body as this type. Unknown and duplicate fields are handled as the
+    /// request's `fieldValidation` option specifies.
     fn decode_body(
         self,
         call: &Call,
@@ -99,7 +102,8 @@ impl BodyType {
         Ok(object)
     }
 
-    /// Reads an object as this type, in the stored version. Returns its unknown fields.
+    /// Normalizes `object` as this type and converts it to the stored version. Returns the paths of
+    /// the object's unknown fields.
     pub(super) fn decode(self, object: &mut Value) -> Result<Vec<String>, String> {
         let managed_fields = managed::take_managed_fields(object);
         let unknown = match self {
@@ -126,7 +130,8 @@ impl BodyType {
         matches!(self, Self::Resource(resource) if resource.behaviour.custom().is_some())
     }
 
-    /// Checks that an object has this type. Only built-in types may be left out.
+    /// Checks that an object's `apiVersion` and `kind` match this type, and then sets both fields.
+    /// Only objects of built-in types may omit these fields.
     pub(super) fn check_and_set_type(self, object: &mut Value) -> Result<(), ApiError> {
         if !object.is_object() && !object.is_null() {
             return Err(ApiError::bad_request(
@@ -154,7 +159,7 @@ impl BodyType {
         Ok(())
     }
 
-    /// Writes `apiVersion` and `kind`.
+    /// Sets the object's `apiVersion` and `kind` to those of this type.
     pub(super) fn set_api_version_and_kind(self, object: &mut Value) {
         let (api_version, kind) = self.api_version_and_kind();
         object.put(&["apiVersion"], api_version);
@@ -181,7 +186,8 @@ impl BodyType {
     }
 }
 
-/// Names the key of a Secret or ConfigMap that holds plain text in the place of base64.
+/// If a Secret or ConfigMap contains plain text where base64 is required, returns an error message
+/// that specifies the key of that value.
 fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String> {
     let (field, plain_text_field) = match (resource.group, resource.kind) {
         ("", "Secret") => ("data", "stringData"),
@@ -195,7 +201,7 @@ fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String>
     ))
 }
 
-/// Checks that an object has the name of the path.
+/// Checks that the object's name equals the name in the request's path.
 pub(super) fn check_name_matches_path(call: &Call, object: &Value) -> Result<(), ApiError> {
     let name = &call.info.name;
     let message = match object::meta(object, "name") {

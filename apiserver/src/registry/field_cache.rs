@@ -1,7 +1,9 @@
-//! Cache of field-selector values for recently written objects.
+//! Caches the field values that field selectors need, for recently written objects.
 //!
-//! The scheduler and a pod's node both select it by fields, and each version is the new one of
-//! one event and the old one of the next. Only the first of these reads parses the object.
+//! Several watches need the same values. The scheduler and a pod's node both select the pod by its
+//! fields. Also, each version of an object is read twice: as the new object of one event, and as
+//! the old object of the next event. With this cache, only the first of these reads parses the
+//! object.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -11,26 +13,27 @@ use skiff_store::{Entry, Key, Revision};
 
 use crate::error::ApiError;
 
-/// Number of cached objects. Watches normally lag each other by at most a burst of
-/// changes; one that lags more parses objects itself.
+/// The maximum number of cached object versions. Watches are normally at most one burst of changes
+/// apart. A watch that is further behind misses the cache and parses the objects itself.
 const MAX_CACHED_OBJECTS: usize = 512;
 
-/// Fields of an object that selectors use, with their values.
+/// The names and values of an object's fields that field selectors use.
 type FieldValues = Vec<(String, Option<String>)>;
 
-/// The cache, shared by all watches.
+/// A cache of the field values that field selectors use. All watches share it.
 #[derive(Clone, Default)]
 pub(crate) struct FieldCache(Arc<Mutex<RecentObjects>>);
 
 #[derive(Default)]
 struct RecentObjects {
     fields_by_version: HashMap<(Key, Revision), FieldValues>,
-    /// Oldest first.
+    /// The cached object versions in the order in which they were added, oldest first.
     order: VecDeque<(Key, Revision)>,
 }
 
 impl FieldCache {
-    /// The values of `fields` in an object. Calls `read` if they are not cached.
+    /// Returns the values of `fields` in the entry's object. If they are not all cached, calls
+    /// `read` and caches its result.
     pub(super) fn get_or_read(
         &self,
         entry: &Entry,

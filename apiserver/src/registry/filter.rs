@@ -1,7 +1,8 @@
 //! Filters the objects of a collection by label and field selectors.
 //!
-//! Most requests have no selector, and many only select a name. Neither requires
-//! parsing the objects. Nor does a node, which selects its pods, parse those of other nodes.
+//! The filter avoids parsing objects where it can. Most requests have no selector, and many select
+//! only a name, which is part of the key. When a node selects its own pods, the pods of other nodes
+//! are not parsed either.
 
 use std::borrow::Cow;
 
@@ -17,26 +18,29 @@ use crate::stored::{labels, object};
 
 const NODE_NAME_FIELD: &str = "spec.nodeName";
 
-/// The fields by which nodes and the scheduler watch pods. The first watch reads both.
+/// The fields by which nodes and the scheduler select the pods that they watch. The first watch
+/// that parses a pod caches both fields for the other watches.
 const WATCHED_POD_FIELDS: &[&str] = &[NODE_NAME_FIELD, "status.phase"];
 
-/// The selectors of one request.
+/// The label selector and field selector of one list or watch request.
 pub(crate) struct SelectorFilter {
     stored: &'static Resource,
     labels: LabelSelector,
     fields: FieldSelector,
-    /// A text without which no stored object matches.
+    /// A piece of JSON text that every matching object must contain. Objects without this text are
+    /// skipped without being parsed.
     pub(super) tag: Option<Tag>,
-    /// The old version whose own field names the selector uses.
+    /// The old API version of the request, if the field selector uses a field that exists only in
+    /// that version.
     legacy_version: Option<&'static Resource>,
-    /// Cached field values, for watches.
+    /// The cache of field values. Only watches use it.
     cache: Option<FieldCache>,
     hides_stand_ins: bool,
 }
 
 impl SelectorFilter {
-    /// Reads the selectors of a call. Fails with a 400 for invalid syntax and unsupported
-    /// fields.
+    /// Parses the selectors of a call. Fails with status 400 if a selector has invalid syntax or
+    /// uses an unsupported field.
     pub(crate) fn from_call(call: &Call) -> Result<Self, ApiError> {
         let options = &call.options;
         let labels = LabelSelector::parse(&options.label_selector)
@@ -63,8 +67,8 @@ impl SelectorFilter {
                 return Err(ApiError::bad_request(format!("field label not supported: {field}")));
             }
         }
-        // `/watch/…/pods/NAME` is a watch on one name. Only this name was authorized,
-        // whatever the selector contains.
+        // A request for `/watch/…/pods/NAME` watches a single object. Only this name was
+        // authorized, so the name is always added to the field selector.
         if !call.info.name.is_empty() {
             fields.requirements.push(skiff_api::selector::FieldRequirement {
                 field: "metadata.name".to_owned(),
@@ -93,29 +97,32 @@ impl SelectorFilter {
         })
     }
 
-    /// Uses a cache of field values, for a watch.
+    /// Makes the filter use the shared cache of field values, if that is possible. This is meant
+    /// for watches.
     pub(super) fn with_cache(self, cache: &FieldCache) -> Self {
-        // The cache holds the fields of one version.
+        // The cache contains only the fields of the stored version, so a selector that depends on
+        // the request's version cannot use the cache.
         let cache =
             (self.legacy_version.is_none() && !self.reads_custom_fields()).then(|| cache.clone());
         Self { cache, ..self }
     }
 
-    /// Whether objects must be converted before they are matched: the selectable fields of
-    /// a custom kind belong to the version of the request.
+    /// Returns whether the field selector uses fields of a custom resource outside `metadata`. Such
+    /// fields belong to the API version of the request, so objects must be converted before they
+    /// are matched.
     pub(super) fn reads_custom_fields(&self) -> bool {
         let mut fields = self.fields.requirements.iter();
         fields.any(|requirement| !requirement.field.starts_with("metadata."))
             && self.stored.behaviour.custom().is_some()
     }
 
-    /// Whether all objects match.
+    /// Returns whether the filter lets every object through.
     pub(crate) fn matches_everything(&self) -> bool {
         self.labels.is_empty() && self.fields.is_empty() && !self.hides_stand_ins
     }
 
-    /// Whether an object matches. An unreadable object does not, so that it cannot block
-    /// access to all others.
+    /// Returns whether the entry's object matches the selectors. An object that cannot be decoded
+    /// does not match, so that it cannot make the whole request fail.
     pub(crate) fn matches(&self, entry: &Entry) -> bool {
         if self.matches_everything() {
             return true;
@@ -165,13 +172,15 @@ impl SelectorFilter {
         self.fields.matches(|field| value(field).map(Cow::Borrowed))
     }
 
-    /// The object's values of these fields.
+    /// Parses the entry's object, and returns the values of `fields` in it.
     fn read_field_values(
         &self,
         entry: &Entry,
         fields: &[&str],
     ) -> Result<Vec<(String, Option<String>)>, ApiError> {
-        // A field with a dot is a path. Others, and those of old versions, may stand anywhere.
+        // Parse only the top-level parts of the object that can contain the fields. A field name
+        // with a dot is a path, so its part is known. Other fields, and the fields of old API
+        // versions, may be in any part.
         let may_be_in_part =
             |part: &str, field: &str| field.split_once('.').is_none_or(|(first, _)| first == part);
         let wanted = |part: &str| match self.legacy_version {
@@ -202,7 +211,7 @@ impl SelectorFilter {
     }
 }
 
-/// Namespace and name from a key.
+/// Extracts an object's namespace and name from its store key.
 fn namespace_and_name<'a>(stored: &Resource, key: &'a str) -> (&'a str, &'a str) {
     let mut parts = key.rsplitn(3, '/');
     let name = parts.next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Store keys by the catalogue's entry of a kind.
+//! Builds the store keys of objects from the catalogue entry of their kind.
 
 use skiff_api::catalogue::Resource;
 use skiff_store::KeyRange;
@@ -12,7 +12,8 @@ pub(crate) fn collection_prefix(resource: &Resource, namespace: &str) -> String 
     object_keys::prefix(resource.group, resource.plural, namespace)
 }
 
-/// The keys that a list or watch reads. `name` is empty unless it selects one.
+/// Returns the range of keys that a list or watch reads. `name` is empty unless the request selects
+/// a single object by name.
 pub(crate) fn selected_range(resource: &Resource, namespace: &str, name: &str) -> KeyRange {
     let spans_namespaces = resource.namespaced && namespace.is_empty();
     if name.is_empty() || spans_namespaces {

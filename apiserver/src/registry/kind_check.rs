@@ -1,9 +1,11 @@
-//! Keeps every stored object of the kind that its key names.
+//! Ensures that every stored object has the kind that its key specifies.
 //!
-//! Reads return stored bytes unchecked, so an object of another kind would reach every
-//! client and controller. [`check`] refuses to commit one, and [`repair`] converts those
-//! that a store has: release `6608394` stores a disruption budget as a Pod after an
-//! eviction, and a pod as a Binding after a POST to `bindings`.
+//! Reads return the stored bytes without checking them, so an object of the wrong kind would reach
+//! every client and controller. [`check_written_kinds`] refuses to commit such an object.
+//!
+//! [`repair_stored_kinds`] converts such objects if a store already contains them. They come from
+//! release `6608394`, which stores a PodDisruptionBudget as a Pod after an eviction, and a pod as a
+//! Binding after a POST to `bindings`.
 
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::meta::split_api_version;
@@ -14,7 +16,8 @@ use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object_keys;
 
-/// Checks all objects that a transaction writes. They are built in, or of the kind `request_resource`.
+/// Checks that each object that a transaction writes has the kind that its key specifies. That kind
+/// must be either built in or `request_resource`.
 pub(crate) fn check_written_kinds(
     txn: &Txn,
     request_resource: &'static Resource,
@@ -22,7 +25,8 @@ pub(crate) fn check_written_kinds(
     for write in &txn.writes {
         let Write::Put(key, draft) = write else { continue };
         let (group, plural, ..) = object_keys::split(key).unwrap_or_default();
-        // Allocated addresses and ports are no objects.
+        // Keys that start with `~`, such as those of allocated addresses and ports, do not contain
+        // objects.
         if group.starts_with('~') {
             continue;
         }
@@ -38,7 +42,8 @@ pub(crate) fn check_written_kinds(
     Ok(())
 }
 
-/// Stores built-in objects that have another kind than their key as the key's kind.
+/// Finds the stored built-in objects whose kind does not match their key, and rewrites each with
+/// the kind of its key.
 pub(crate) async fn repair_stored_kinds(store: &Store) -> Result<(), StoreError> {
     let snapshot = store.snapshot_latest().await?;
     for kind in catalogue::all().filter(|kind| kind.legacy.is_none()) {
@@ -54,7 +59,7 @@ pub(crate) async fn repair_stored_kinds(store: &Store) -> Result<(), StoreError>
             tracing::info!(%key, "repairing an object that is stored as another kind");
             let txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
             match store.commit(txn.write(Write::Put(key.clone(), draft))).await {
-                // After a conflict, another master has repaired it.
+                // A conflict means that another master has already repaired the object.
                 Ok(_) | Err(StoreError::Conflict { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -69,7 +74,7 @@ fn is_stored_as_kind(kind: &Resource, bytes: &[u8]) -> bool {
     })
 }
 
-/// The object as `kind`, without the fields that only the other kind has.
+/// Re-encodes the entry's object as `kind`, and drops the fields that `kind` does not have.
 fn reencode_as_kind(kind: &'static Resource, entry: &Entry) -> Result<Draft, ApiError> {
     let mut object = object::decode_entry(entry)?;
     object.put(&["kind"], kind.kind);

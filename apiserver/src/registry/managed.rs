@@ -1,9 +1,11 @@
-//! Field management: updates `metadata.managedFields` at each write.
+//! Updates `metadata.managedFields` on each write. This list records which client (field manager)
+//! has set each field of an object.
 //!
-//! The list is separated from the object during a write: it can be as long as the
-//! object itself, and no validation rule needs it. Changes are detected after defaults
-//! and before admission, as upstream, so that clients do not become managers of fields
-//! that the server or a plug-in has filled in.
+//! The list is detached from the object during a write, because it can be as large as the object
+//! itself and no validation rule needs it.
+//!
+//! As in Kubernetes, changes are detected after defaults are applied and before admission. This
+//! keeps clients from becoming the managers of fields that the server or a plug-in has filled in.
 
 use http::header;
 use jiff::Timestamp;
@@ -19,7 +21,8 @@ use crate::stored::object;
 
 const MANAGED_FIELDS: &str = "managedFields";
 
-/// The owned form of a [`Writer`].
+/// Describes who makes a write, and when, for `managedFields`. Unlike [`Writer`], this type owns
+/// its strings.
 pub(super) struct FieldWriter {
     manager: String,
     subresource: String,
@@ -47,14 +50,16 @@ impl FieldWriter {
     }
 }
 
-/// The call's `fieldManager`, or else the client's program name.
+/// Returns the name of the call's field manager: the `fieldManager` option, or else the client's
+/// name from the `User-Agent` header.
 fn field_manager_name(call: &Call) -> String {
     if !call.options.field_manager.is_empty() {
         return call.options.field_manager.clone();
     }
     let agent = call.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
     let client_name = agent.unwrap_or_default().split('/').next().unwrap_or_default();
-    // Header values are ASCII, so bytes are characters.
+    // The header contains only ASCII, so limiting the number of characters also limits the number
+    // of bytes.
     client_name.chars().take(MAX_FIELD_MANAGER_LENGTH).collect()
 }
 
@@ -63,8 +68,8 @@ pub(super) fn is_server_side_apply(call: &Call) -> bool {
     call.info.verb == "patch" && super::body::media_type(&call.headers) == patch::APPLY_PATCH
 }
 
-/// Removes the list from an object and returns it. A value of another type stays, and
-/// the decoder refuses it.
+/// Removes `metadata.managedFields` from an object and returns it. If the field is not a list of
+/// objects, it is left in place, so that the decoder rejects it later.
 pub(super) fn take_managed_fields(object: &mut Value) -> Option<Value> {
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
     if !metadata
@@ -78,7 +83,7 @@ pub(super) fn take_managed_fields(object: &mut Value) -> Option<Value> {
     metadata.remove(MANAGED_FIELDS)
 }
 
-/// Puts the list back into an object.
+/// Puts a detached list back into the object's `metadata.managedFields`.
 pub(super) fn put_managed_fields(object: &mut Value, list: Option<Value>) {
     if let Some(list) = list
         && let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut)
@@ -87,7 +92,8 @@ pub(super) fn put_managed_fields(object: &mut Value, list: Option<Value>) {
     }
 }
 
-/// The managers of a new object. `given` is the list in the request.
+/// Computes the field managers of a new object. `given` is the `managedFields` list that the
+/// request contained.
 pub(super) fn managers_of_new_object(
     call: &Call,
     object: &Value,
@@ -113,15 +119,15 @@ pub(super) fn managers_of_new_object(
 
 /// The managed fields of an object after an update.
 pub(super) enum ManagedFields {
-    /// The list stays as it is.
+    /// The update does not change the stored `managedFields` list.
     Unchanged(Option<Value>),
-    /// New managers replace the list `before`.
+    /// The update replaces the stored `managedFields` list, which is `before`, with `managers`.
     Replaced { managers: Managers, before: Option<Value> },
 }
 
 impl ManagedFields {
-    /// Updates the managers. `before` is the stored object's list, and `given` the one in
-    /// the request.
+    /// Computes the managed fields after an update. `before` is the `managedFields` list of the
+    /// stored object, and `given` is the list that the request contained.
     pub(super) fn after_update(
         call: &Call,
         part: Part,
@@ -134,7 +140,8 @@ impl ManagedFields {
             return Self::Unchanged(before);
         };
         if is_server_side_apply(call) {
-            // The merge has computed the managers already.
+            // For a server-side apply, merging the applied object has already computed the
+            // managers.
             return match given.as_ref().and_then(Managers::parse) {
                 Some(managers) => Self::Replaced { managers, before },
                 None => Self::Unchanged(before),
@@ -142,9 +149,9 @@ impl ManagedFields {
         }
         let given = match part {
             Part::Main => given,
-            // A pod's node has no manager.
+            // Binding a pod to a node does not record a field manager.
             Part::Other("binding") => return Self::Unchanged(before),
-            // Subresources cannot change the list itself.
+            // A request to a subresource cannot set `managedFields` directly.
             _ => None,
         };
         let changes = compare(old, new, types.object());
@@ -156,7 +163,7 @@ impl ManagedFields {
         Self::Replaced { managers, before }
     }
 
-    /// Whether the managers are the same apart from their timestamps.
+    /// Returns whether the update leaves the field managers unchanged, apart from their timestamps.
     pub(super) fn is_unchanged(&self) -> bool {
         match self {
             Self::Unchanged(_) => true,
@@ -167,7 +174,7 @@ impl ManagedFields {
         }
     }
 
-    /// Puts the list into the object to store.
+    /// Writes the `managedFields` list into the object that will be stored.
     pub(super) fn attach_to(self, object: &mut Value) -> Result<(), ApiError> {
         match self {
             Self::Unchanged(list) => put_managed_fields(object, list),
@@ -177,7 +184,7 @@ impl ManagedFields {
     }
 }
 
-/// Writes managers into an object.
+/// Writes `managers` into the object's `metadata.managedFields`, unless there are no managers.
 pub(super) fn attach_managers(object: &mut Value, managers: Managers) -> Result<(), ApiError> {
     if !managers.is_empty() {
         let list = serde_json::to_value(managers)
@@ -187,10 +194,11 @@ pub(super) fn attach_managers(object: &mut Value, managers: Managers) -> Result<
     Ok(())
 }
 
-/// Greatest length of a message about conflicting fields.
+/// The maximum total length in bytes of the field paths that a conflict error lists.
 const MAX_CONFLICT_PATH_BYTES: usize = 256 * 1024;
 
-/// A 409 error: other managers own fields that would change.
+/// Builds the 409 error for a server-side apply that would change fields that other field managers
+/// own.
 pub(super) fn apply_conflict_error(conflicts: &[Conflict]) -> ApiError {
     let count: usize = conflicts.iter().map(|conflict| conflict.fields.len()).sum();
     let mut bytes_left = MAX_CONFLICT_PATH_BYTES;

@@ -1,7 +1,8 @@
-//! Times and requests of recent revisions: all that is recorded for traces.
+//! Records when recent revisions of the store were written, and by which request. `skiffctl trace`
+//! needs this information, and nothing else is recorded for it.
 //!
-//! Timestamps in objects have whole seconds and come from many clocks. Here each
-//! master notes on its own clock when it learned of a revision.
+//! The timestamps in objects are not precise enough, because they have whole seconds and come from
+//! many clocks. So each master records, on its own clock, when it learned of a revision.
 
 use std::collections::VecDeque;
 
@@ -15,27 +16,31 @@ use super::Call;
 use crate::request::id;
 use crate::stored::object_keys;
 
-/// Number of times that are kept, 24 bytes each.
+/// The maximum number of stored timestamps. Each takes 24 bytes.
 const MAX_TIMESTAMPS: usize = 8192;
-/// Number of requests that are kept, at most 200 bytes each.
+/// The maximum number of recorded requests. Each takes at most 200 bytes.
 const MAX_REQUESTS: usize = 256;
-/// Greatest number of characters in a program's name.
+/// The maximum number of characters that are recorded of a client's name.
 const MAX_CLIENT_NAME_CHARS: usize = 40;
 
+/// Records the times of recent revisions and the requests that wrote them, for traces.
 #[derive(Default)]
 pub(crate) struct RevisionRecorder(Mutex<RecentRevisions>);
 
 #[derive(Default)]
 struct RecentRevisions {
-    /// Each time holds for the revisions after the entry before it, up to its own. So
-    /// the first entry is only a lower bound.
+    /// The times at which revisions were first seen. An entry's time applies to all revisions after
+    /// the previous entry's revision, up to and including the entry's own revision. The first entry
+    /// therefore only tells where the recorded range starts.
     times: VecDeque<(Revision, Timestamp)>,
-    /// Program and id.
+    /// For each recorded revision, the client's name and the id of the request that wrote the
+    /// revision.
     requests: VecDeque<(Revision, (String, String))>,
 }
 
 impl RevisionRecorder {
-    /// Notes the times of changes until the store closes.
+    /// Watches the store and records the time of each change to a traced kind, until the store
+    /// closes.
     pub(crate) async fn record_change_times(&self, store: &Store) {
         while let Err(StoreError::Compacted { .. }) = self.record_change_times_from_now(store).await
         {
@@ -56,7 +61,7 @@ impl RevisionRecorder {
         }
     }
 
-    /// Notes the request of a write, if a trace can start with it.
+    /// Records which request wrote `revision`, if a trace can start with that request.
     pub(crate) fn record_request(&self, call: &Call, revision: Revision) {
         let starts_trace = match call.info.subresource.as_str() {
             "" => call.user.leader_term().is_none() && call.info.verb != "delete",
@@ -84,9 +89,11 @@ impl RevisionRecorder {
         requests.push_back((revision, (client_name, id)));
     }
 
+    /// Returns the recorded time and request of a revision.
     pub(crate) fn look_up_revision(&self, revision: Revision) -> Mark {
         let mut recent = self.0.lock();
-        // A reader may be faster than `follow`.
+        // The caller may have seen this revision before the `record_change_times` task has, so
+        // record the revision here too.
         recent.record_time_if_newer(revision);
         let index = recent.times.partition_point(|(last, _)| *last < revision);
         let time = recent.times.get(index).filter(|_| index > 0).map(|(_, time)| *time);

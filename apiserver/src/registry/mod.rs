@@ -1,9 +1,13 @@
-//! The registry: reads and writes objects of all kinds.
+//! The registry, which reads and writes objects of all kinds.
 //!
-//! The registry is generic over the catalogue of kinds. A request on a resource
-//! becomes a [`Call`], and its verb selects the file in `verbs/` that serves it. Every write has
-//! the same steps: decode, default, mutate, validate, commit with conditions, and retry
-//! after a conflict. Reads return the stored bytes.
+//! Kubernetes has many kinds of objects, and users can add more kinds with CRDs. Clients expect
+//! verbs such as `get`, `create` and `watch` to work in the same way for every kind. So the
+//! registry implements each verb only once. Everything that differs between kinds, such as defaults
+//! and validation rules, comes from the catalogue of kinds.
+//!
+//! A request on a resource becomes a [`Call`]. The call's verb selects the file in `verbs/` that
+//! serves the call. Every write has the same steps: decode, default, mutate, validate, commit with
+//! conditions, and retry after a conflict. Reads return the bytes that are saved in the store.
 
 mod body;
 mod components;
@@ -54,12 +58,12 @@ pub(crate) use body::{
 };
 pub(crate) use convert::Converter;
 
-/// Functions for `crate::fuzzing`.
+/// Gives the fuzz tests in `crate::fuzzing` access to the registry's private parsers.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing {
     pub(crate) use super::continue_token::ContinueToken;
 
-    /// Applies a patch to a pod.
+    /// Parses `bytes` as a patch, and applies the patch to the pod `target`.
     pub(crate) fn apply_patch_to_pod(
         headers: &http::HeaderMap,
         bytes: &[u8],
@@ -70,7 +74,7 @@ pub(crate) mod fuzzing {
         super::verbs::patch::Patch::parse(headers, bytes, skiff_json::read)?.apply(target, shape)
     }
 
-    /// The value of a body.
+    /// Parses a request body into a JSON value, and also runs the search for problems in the body.
     pub(crate) fn parse_request_body(
         headers: &http::HeaderMap,
         bytes: &[u8],
@@ -81,59 +85,79 @@ pub(crate) mod fuzzing {
     }
 }
 
-/// The registry and everything that it uses.
+/// Reads and writes objects of all kinds. All requests share one registry.
 pub(crate) struct Registry {
+    /// The database that contains all objects.
     pub(crate) store: Store,
+    /// Rejects writes when the store is too full.
     pub(crate) store_quota: StoreQuota,
+    /// Limits the number of open watches of each user.
     pub(crate) watch_limit: WatchLimit,
+    /// Finds out which user a token or a certificate belongs to.
     pub(crate) authenticator: Arc<Authenticator>,
+    /// Decides whether a user may make a request.
     pub(crate) authorizer: Arc<Authorizer>,
+    /// The plug-ins, policies and webhooks that can change or reject an object.
     pub(crate) admission: Chain,
+    /// Serves the streaming subresources, such as `exec`, `log` and `proxy`.
     pub(crate) streams: Streams,
-    /// The way to webhooks.
+    /// The HTTP client with which the API server calls webhooks.
     pub(crate) service_client: Arc<ServiceClient>,
-    /// Built-in and custom kinds.
+    /// All kinds that the API server currently serves, both built-in and custom.
     pub(crate) kinds: Arc<KindRegistry>,
+    /// Assigns cluster IPs and node ports to Services.
     pub(crate) allocator: Allocator,
-    /// Cached field values, for the selectors of watches.
+    /// Caches the values of object fields, so that watches can evaluate field selectors quickly.
     pub(crate) field_cache: field_cache::FieldCache,
-    /// Times and requests of recent revisions, for traces.
+    /// Records when each recent revision was written, and by which request. `skiffctl trace` shows
+    /// this information.
     pub(crate) marks: marks::RevisionRecorder,
-    /// Parsed references of routes, for the gateway's reads.
+    /// Caches which objects each route refers to. The gateway may read only those Secrets and
+    /// ConfigMaps.
     pub(crate) gateway_routes: gateway::RouteReferences,
-    /// Ends watches at shutdown.
+    /// This token is cancelled when the server begins to shut down, which closes all watches.
     pub(crate) closing: CancellationToken,
 }
 
-/// One request on one resource.
+/// An authorized request on a resource, with everything that the registry needs to serve it.
 #[derive(Clone)]
 pub(crate) struct Call {
+    /// The request's verb, resource, namespace and object name.
     pub(crate) info: RequestInfo,
+    /// The user as whom the request acts.
     pub(crate) user: UserInfo,
-    /// The catalogue's entry for the path.
+    /// The catalogue entry of the resource, in the API version that the request's path specifies.
     pub(crate) resource: &'static Resource,
-    /// The catalogue's entry for the stored version of the kind.
+    /// The catalogue entry of the same kind, in the API version in which objects are stored.
     pub(crate) stored: &'static Resource,
+    /// Converts custom resources between the stored version and the requested version.
     pub(crate) converter: Converter,
+    /// The options from the URL's query, such as `dryRun` and `labelSelector`.
     pub(crate) options: QueryOptions,
+    /// The format in which the client wants the response.
     pub(crate) output: Output,
+    /// The HTTP headers of the request.
     pub(crate) headers: HeaderMap,
-    /// Whether this is a step of a request that webhooks have already reviewed.
+    /// Whether admission webhooks have already reviewed the request that this call is a part of.
     pub(crate) reviewed: bool,
-    /// Takes warnings for the client and annotations for the audit log.
+    /// Collects warnings for the client and annotations for the audit log.
     pub(crate) recorder: Arc<Recorder>,
 }
 
-/// Result of a write, before its conversion for the client.
+/// The result of a write, before it is converted into the format that the client requested.
 pub(crate) struct WriteReply {
+    /// The HTTP status code of the response.
     pub(crate) code: StatusCode,
-    /// The stored bytes of the object.
+    /// The object, encoded as it is saved in the store.
     pub(crate) bytes: Bytes,
-    /// Texts of `Warning` headers.
+    /// The warnings that the client receives in `Warning` headers.
     pub(crate) warnings: Vec<String>,
 }
 
-/// Checks that a path fits the kind that it names, or fails with a 404.
+/// Checks that the request's path is valid for `resource`, and returns `resource` if it is.
+///
+/// Fails with a 400 if the name or the namespace contains a slash, and with a 404 if the path has
+/// the wrong form.
 fn check_path_fits_resource(
     info: &RequestInfo,
     resource: &'static Resource,
@@ -166,7 +190,8 @@ fn check_path_fits_resource(
 }
 
 impl Registry {
-    /// The catalogue's entry for a path, or a 404.
+    /// Finds the catalogue entry of the resource in the request's path. Fails with a 404 if the API
+    /// server does not serve such a resource.
     pub(crate) async fn resolve_resource(
         &self,
         info: &RequestInfo,
@@ -187,8 +212,7 @@ impl Registry {
         check_path_fits_resource(info, resource)
     }
 
-    /// Commits a write, unless an object is not of its key's kind. Writes that are bound
-    /// to a leader's term get that as a condition.
+    /// Commits the transaction of a write request to the store.
     pub(super) async fn commit(
         &self,
         call: &Call,
@@ -218,7 +242,10 @@ impl Registry {
         Ok(committed)
     }
 
-    /// Serves a request on a resource. Verbs are boxed, so that none pays for the size of another.
+    /// Serves a request on a resource, by calling the function that implements the request's verb.
+    ///
+    /// A future is as large as its largest branch. The futures of most verbs are therefore boxed,
+    /// so that a simple `get` does not need as much memory as an `update`.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         call: Call,
@@ -270,12 +297,13 @@ impl Registry {
         }
     }
 
-    /// The newest state, with all writes that any member has acknowledged.
+    /// Returns a snapshot of the store that contains every write that any master has acknowledged.
     async fn latest_snapshot(&self) -> Result<Snapshot, ApiError> {
         Ok(self.store.snapshot_latest().await?)
     }
 
-    /// The request info for admission, with the stored version and the final name.
+    /// Returns the request as admission sees it: with the API version in which the kind is stored,
+    /// and with `name` as the object's name.
     fn request_info_for_admission(call: &Call, name: &str) -> RequestInfo {
         let mut info = call.info.clone();
         call.stored.group.clone_into(&mut info.api_group);
@@ -285,6 +313,8 @@ impl Registry {
         info
     }
 
+    /// Collects everything that admission needs to know about a write. `old` is the stored object,
+    /// if there is one.
     fn admission_attributes<'a>(
         &'a self,
         call: &'a Call,
@@ -312,14 +342,14 @@ impl Registry {
 }
 
 impl Call {
-    /// The same call for one object.
+    /// Returns a copy of this call that refers to the object `name`.
     fn with_name(&self, name: &str) -> Self {
         let mut call = self.clone();
         name.clone_into(&mut call.info.name);
         call
     }
 
-    /// The same call for an object of another built-in kind.
+    /// Returns a copy of this call that refers to the object `name` of another built-in kind.
     fn with_resource_and_name(&self, resource: &'static Resource, name: &str) -> Self {
         let stored = resource.stored();
         Self {
@@ -330,13 +360,14 @@ impl Call {
         }
     }
 
+    /// Adds warnings to the response of this call.
     fn record_warnings(&self, warnings: Vec<String>) {
         for warning in warnings {
             self.recorder.warn(warning);
         }
     }
 
-    /// The write of this call, for the store's quota.
+    /// Describes this call's write, so that the store's size quota can allow or reject the write.
     fn change_for_store_quota<'a>(
         &'a self,
         old: Option<&'a Value>,
@@ -351,11 +382,12 @@ impl Call {
         }
     }
 
+    /// Returns the store key of the object `name`, which has this call's kind and namespace.
     fn store_key(&self, name: &str) -> String {
         key::object_key(self.stored, &self.info.namespace, name)
     }
 
-    /// Fails with a 422 if validation has found `errors` in `object`.
+    /// Fails with a 422 that lists the validation `errors` of `object`, unless there are none.
     fn reject_if_invalid(&self, object: &Value, errors: Vec<FieldError>) -> Result<(), ApiError> {
         if errors.is_empty() {
             return Ok(());
@@ -364,20 +396,23 @@ impl Call {
         Err(ApiError::invalid(self.resource.group, self.resource.kind, name, errors))
     }
 
+    /// Returns the 404 error which says that the object `name` does not exist.
     fn not_found(&self, name: &str) -> ApiError {
         ApiError::not_found(self.resource.group, self.resource.plural, name)
     }
 
+    /// Returns the 409 error which says that someone else has modified the object `name`.
     fn object_modified_error(&self, name: &str) -> ApiError {
         ApiError::modified(self.resource.group, self.resource.plural, name)
     }
 
+    /// Returns a 409 error for the object `name`, with `why` as its explanation.
     fn conflict(&self, name: &str, why: &str) -> ApiError {
         ApiError::conflict(self.resource.group, self.resource.plural, name, why)
     }
 }
 
-/// The stored bytes of a transaction's first write.
+/// Returns the bytes that the first write of a committed transaction has saved in the store.
 fn first_written_value(committed: &skiff_store::Committed) -> Result<Bytes, ApiError> {
     let entry = committed.entries.first();
     Ok(entry.ok_or_else(|| ApiError::internal("the write left no entry"))?.value.clone())

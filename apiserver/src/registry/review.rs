@@ -12,14 +12,16 @@ use crate::error::ApiError;
 use crate::request::negotiate::{Form, OFFERED};
 
 impl Registry {
-    /// Answers a request on a kind that is not stored.
+    /// Handles a request for a kind that is not stored, such as a review, a Binding or a
+    /// ComponentStatus.
     pub(super) async fn serve_unstored_kind(
         &self,
         call: &Call,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         match (call.info.resource.as_str(), call.info.verb) {
-            // Kinds that are not stored have no columns. Partial metadata is served.
+            // Kinds that are not stored have no table columns, so a request for a Table is
+            // rejected. A request for partial metadata is still served.
             (_, "create") if matches!(call.output.form, Form::Table(_)) => {
                 return Err(ApiError::not_acceptable(OFFERED));
             }

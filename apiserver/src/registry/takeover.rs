@@ -1,9 +1,11 @@
-//! Lets originals take over from their built-in stand-ins.
+//! Lets a CRD or APIService that a user installs replace the built-in object of the same name.
 //!
-//! A stand-in is a bundled definition that nobody has changed, or the APIService of the
-//! built-in metrics. Kubernetes has neither, so installers expect their names to be free.
-//! A takeover is always an update, so the objects of a definition stay.
-//! `bootstrap::restore` brings a stand-in back when its original is deleted.
+//! Skiff bundles some CRDs and an APIService for its built-in metrics. Such an object is called a
+//! stand-in for as long as nobody has changed it. Kubernetes has none of these objects, so
+//! installers expect their names to be free.
+//!
+//! A takeover is always an update, so that the custom resources of a CRD are kept.
+//! `bootstrap::restore` brings a stand-in back when the object that replaced it is deleted.
 
 use std::borrow::Cow;
 
@@ -22,23 +24,26 @@ use crate::extensions::crds::is_crd_resource;
 use crate::stored::decode;
 use crate::stored::object_keys;
 
-/// Annotation `GENERATION/HASH` of a bundled object as it was installed.
+/// The annotation that records how a bundled object was installed. Its value is `GENERATION/HASH`.
 pub(crate) const INSTALLED_ANNOTATION: &str = "skiff.dev/bundled";
-/// The hash in [`INSTALLED`] of a definition that Helm has returned, until it is restored.
+/// When Helm deletes a CRD with inherited custom resources, the CRD becomes a stand-in again. This
+/// value replaces the hash in its [`INSTALLED_ANNOTATION`] until the bundled CRD is restored.
 pub(crate) const RETURNED_BY_HELM: &str = "returned-by-helm";
-/// Annotation of a definition that took over objects from its stand-in.
+/// The annotation on a CRD that replaced a bundled CRD and inherited its custom resources.
 const INHERITED_ANNOTATION: &str = "skiff.dev/inherited-objects";
-/// Annotation of the objects of a Helm release.
+/// The annotation that Helm puts on the objects of a release.
 const HELM_RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
-/// Label of bundled objects.
+/// The label on objects that Skiff bundles.
 pub(crate) const BOOTSTRAPPING_LABEL: &str = "kubernetes.io/bootstrapping";
-/// Label of the APIServices that the server manages.
+/// The label on APIServices that the API server manages itself.
 pub(crate) const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// Name of the APIService that metrics-server brings.
+/// The name of the APIService that metrics-server installs.
 pub(crate) const METRICS_API_SERVICE: &str = "v1beta1.metrics.k8s.io";
 
 impl Registry {
-    /// Answers a creation that was `refused`. If a stand-in has the name, replaces that.
+    /// Handles a creation that failed with the error `refused`. If it failed because a stand-in (an
+    /// unchanged bundled object) has the same name, the new object replaces the stand-in. Otherwise
+    /// the error is returned.
     pub(super) async fn create_over_stand_in(
         &self,
         call: &Call,
@@ -65,7 +70,8 @@ impl Registry {
             self.replace(&call, &call.info.name, Part::Main, make_replacement).await
         };
         match replaced.await {
-            // Helm 3 then skips a file in `crds/`, and goes on with the built-in definition.
+            // Return the `AlreadyExists` error. Helm 3 then skips the file in the chart's `crds/`
+            // directory, and continues with the built-in CRD.
             Err(why) if why.code.is_client_error() => {
                 refused.message =
                     format!("{}, and cannot be replaced: {}", refused.message, why.message);
@@ -76,7 +82,8 @@ impl Registry {
         }
     }
 
-    /// Fails with a 404 if Helm reads or deletes a stand-in.
+    /// Fails with status 404 if Helm tries to read or delete a stand-in (an unchanged bundled
+    /// object).
     pub(super) async fn hide_stand_in_from_helm(&self, call: &Call) -> Result<(), ApiError> {
         if matches!(call.info.verb, "get" | "delete")
             && must_hide_stand_ins(call)
@@ -93,8 +100,12 @@ impl Registry {
     }
 }
 
-/// Whether the client is Helm. It installs nothing over an object that lacks the name of its
-/// release, and no request tells that name beforehand. Only an absent object passes.
+/// Returns whether stand-ins (unchanged bundled objects) must be hidden from this call. They are
+/// hidden if the client is Helm.
+///
+/// Helm refuses to install over an existing object unless the object has the name of Helm's
+/// release. No request reveals that name in advance, so the installation succeeds only if the
+/// object seems to be absent.
 pub(super) fn must_hide_stand_ins(call: &Call) -> bool {
     let user_agent_prefix = || call.headers.get(USER_AGENT)?.as_bytes().get(..5);
     resource_has_stand_ins(call)
@@ -108,14 +119,16 @@ pub(super) fn entry_is_stand_in(entry: &Entry) -> bool {
     may_be_stand_in && decode(entry).is_some_and(|object| is_stand_in(&object))
 }
 
-/// The hash of a bundled object whose spec is unchanged since its installation.
+/// Returns the hash with which a bundled object was installed. Returns `None` if the object is not
+/// bundled, is terminating, or has had its spec changed since then.
 pub(crate) fn installed_hash(object: &Value) -> Option<&str> {
     let (generation, hash) = meta::annotation(object, INSTALLED_ANNOTATION)?.split_once('/')?;
     let is_unchanged = object["metadata"]["generation"] == generation.parse::<i64>().ok()?;
     (is_unchanged && !meta::is_deleting(object)).then_some(hash)
 }
 
-/// Gives up the server's claim to the spec of a stand-in, so that an apply meets no conflict.
+/// Removes the API server as the field manager of a bundled stand-in's spec, so that a server-side
+/// apply can change the spec without a conflict.
 pub(super) fn release_stand_in_fields(call: &Call, old: &mut Value) {
     if resource_has_stand_ins(call)
         && is_stand_in(old)
@@ -128,8 +141,11 @@ pub(super) fn release_stand_in_fields(call: &Call, old: &mut Value) {
     }
 }
 
-/// The object into which `applied` is merged. An original does not inherit the approval of
-/// its stand-in: Kubernetes would refuse it without one of its own.
+/// Returns the object into which a server-side apply merges `applied`.
+///
+/// This is `old`, with one exception. A CRD that replaces a bundled stand-in does not inherit the
+/// annotation `api-approved.kubernetes.io`, because Kubernetes would reject a CRD that does not
+/// bring its own approval.
 pub(super) fn merge_base_for_apply<'a>(
     call: &Call,
     old: &'a Value,
@@ -142,7 +158,8 @@ pub(super) fn merge_base_for_apply<'a>(
     base
 }
 
-/// Completes an update that turns a stand-in into the user's own object.
+/// Completes an update that turns a stand-in (an unchanged bundled object) into the user's own
+/// object.
 pub(super) fn complete_takeover(
     call: &Call,
     state: &Snapshot,
@@ -164,13 +181,17 @@ pub(super) fn complete_takeover(
     if is_crd_resource(call.stored) {
         return hand_over_custom_resources(call, state, new, old);
     }
-    // The new server is not available before its first check.
+    // Remove the APIService's conditions, because the new extension server is not available until
+    // it has been checked.
     remove_map_key(new, "/status", "conditions");
     Ok(())
 }
 
-/// The stand-in to store if Helm deletes a definition with inherited objects. Helm believes
-/// that it created the definition, so it cannot know that they are older than its release.
+/// If Helm deletes a CRD that inherited custom resources from a bundled CRD, returns the stand-in
+/// to store instead of deleting the CRD.
+///
+/// The custom resources must be kept. Helm believes that it created the CRD, so it cannot know that
+/// they are older than its release.
 pub(super) fn stand_in_after_helm_delete(call: &Call, old: &Value) -> Option<Value> {
     if !is_crd_resource(call.stored) || !must_hide_stand_ins(call) || meta::is_deleting(old) {
         return None;
@@ -186,13 +207,16 @@ pub(super) fn stand_in_after_helm_delete(call: &Call, old: &Value) -> Option<Val
     Some(new)
 }
 
-/// Whether the entry is a result of [`hand_back`].
+/// Returns whether the entry is a CRD that Helm deleted and that [`stand_in_after_helm_delete`]
+/// kept as a stand-in.
 pub(crate) fn is_returned_by_helm(entry: &Entry) -> bool {
     memchr::memmem::find(&entry.value, RETURNED_BY_HELM.as_bytes()).is_some()
         && decode(entry).is_some_and(|crd| installed_hash(&crd) == Some(RETURNED_BY_HELM))
 }
 
-/// Checks that a new definition keeps all objects whole, and forgets needless stored versions.
+/// Prepares a new CRD to inherit the custom resources of the bundled CRD that it replaces. Fails if
+/// the new schema would prune a field of an existing object. Also removes the entries of
+/// `status.storedVersions` that are no longer needed.
 fn hand_over_custom_resources(
     call: &Call,
     state: &Snapshot,
@@ -223,11 +247,13 @@ fn hand_over_custom_resources(
             return Err(ApiError::forbidden(call.stored.group, call.stored.plural, name, &why));
         }
     }
-    // Bundled objects count: a Gateway stops while its class is gone.
+    // Bundled custom resources also count as inherited. For example, a Gateway would stop working
+    // if its bundled GatewayClass were deleted together with the CRD.
     if state.range(&range).next().is_some() {
         new.put(&["metadata", "annotations", INHERITED_ANNOTATION], "true");
     }
-    // Without a webhook an object can be read whatever version it is stored in.
+    // Without a conversion webhook, an object can be read in whichever version it is stored, so
+    // versions can safely be removed from `storedVersions`.
     if new["spec"]["conversion"]["strategy"] != "Webhook" {
         let versions = items(&new["spec"]["versions"]).iter();
         let kept = versions.filter(|version| has_user_objects || version["storage"] == true);
@@ -239,7 +265,8 @@ fn hand_over_custom_resources(
     Ok(())
 }
 
-/// The path of a field that the schema `new_schema` prunes, unless it has the default of `old_schema`.
+/// Returns the path of the first field in `value` that `new_schema` would prune. A field that only
+/// has its default from `old_schema` is ignored.
 fn first_pruned_field(value: &Value, old_schema: &Value, new_schema: &Value) -> Option<String> {
     let Value::Object(fields) = value else {
         return items(value).iter().enumerate().find_map(|(index, item)| {

@@ -1,7 +1,7 @@
 //! Converts stored objects to the version and format that the client requests.
 //!
-//! In the common case the stored bytes are the response. Objects are only parsed for an
-//! old version of the kind, a Table, YAML or `pretty`.
+//! In the common case, the stored bytes are sent unchanged. Objects are parsed only if the client
+//! requests an old version of the kind, a Table, YAML or `pretty` output.
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
@@ -21,7 +21,7 @@ use crate::request::pod_identity;
 use crate::request::response::{add_warning_headers, json_response};
 use crate::stored::object;
 
-/// Version and format of the objects in one response.
+/// The API version and the format in which one response shows its objects.
 #[derive(Clone, Copy)]
 pub(crate) struct ResponseView {
     pub(crate) resource: &'static Resource,
@@ -73,12 +73,14 @@ impl ResponseView {
         self.encoding == Encoding::Json && !self.pretty
     }
 
-    /// One object in this view, as JSON bytes.
+    /// Converts one stored object to the version and form of this view, and returns it as JSON
+    /// bytes.
     pub(crate) fn object_json(&self, bytes: &Bytes) -> Result<Bytes, ApiError> {
         if self.can_send_stored_bytes() {
             return Ok(bytes.clone());
         }
-        // The garbage collector watches the metadata of all objects, so every write comes here.
+        // Copy the metadata without parsing the object. This must be fast, because the garbage
+        // collector watches the metadata of all objects, so this code runs for every write.
         if let Form::Partial(version) = self.form
             && let Some(metadata) = object::metadata_text(bytes)
         {
@@ -91,8 +93,8 @@ impl ResponseView {
         Ok(Bytes::from(value.to_string()))
     }
 
-    /// One object in this view, as a value. With `with_columns` a Table includes its column
-    /// definitions.
+    /// Converts one stored object to the version and form of this view. If the form is a Table, it
+    /// includes the column definitions only if `with_columns` is true.
     pub(crate) fn object_value(&self, stored: Value, with_columns: bool) -> Value {
         match self.form {
             Form::Object | Form::Discovery(_) => object::convert_to_version(self.resource, stored),
@@ -124,7 +126,8 @@ impl ResponseView {
         }
     }
 
-    /// A Table with these rows.
+    /// Builds a Table from `rows`. The Table includes the column definitions only if `with_columns`
+    /// is true.
     pub(crate) fn table_of_rows(
         &self,
         version: &str,
@@ -136,7 +139,7 @@ impl ResponseView {
         build_table(&columns, version, metadata, rows)
     }
 
-    /// A list of stored objects as a response.
+    /// Builds the response to a list request from the stored objects in `items`.
     pub(crate) fn list_response(
         &self,
         items: Vec<Bytes>,
@@ -147,7 +150,7 @@ impl ResponseView {
             let api_version = self.resource.api_version();
             return Ok(join_into_list_response(&kind, &api_version, items, meta));
         }
-        // An unreadable object is omitted, so that it cannot block access to all others.
+        // An object that cannot be decoded is omitted, so that it cannot make the whole list fail.
         if let Form::Partial(version) = self.form
             && self.is_compact_json()
         {
@@ -190,7 +193,7 @@ impl ResponseView {
         encode_response(StatusCode::OK, &value, self.encoding, self.pretty)
     }
 
-    /// One stored object as a response.
+    /// Builds a response that contains one stored object.
     pub(crate) fn object_response(
         &self,
         code: StatusCode,
@@ -226,7 +229,7 @@ fn build_table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Val
     })
 }
 
-/// A Scale as a response.
+/// Builds a response that contains a Scale object, in the form that the client requested.
 pub(crate) fn scale_response(call: &Call, scale: Value) -> Result<Response<Body>, ApiError> {
     let shown = match call.output.form {
         Form::Object | Form::PodIdentity | Form::Discovery(_) => scale,
@@ -246,7 +249,8 @@ pub(crate) fn scale_response(call: &Call, scale: Value) -> Result<Response<Body>
     value_response(call, StatusCode::OK, &shown)
 }
 
-/// The response to a write.
+/// Builds the HTTP response to a write, with the written object in the version and format that the
+/// client requested.
 pub(crate) async fn response_to_write(
     call: &Call,
     reply: WriteReply,
@@ -257,7 +261,7 @@ pub(crate) async fn response_to_write(
     Ok(response)
 }
 
-/// Any value as a response.
+/// Builds a response that contains `value`, in the encoding that the client requested.
 pub(crate) fn value_response(
     call: &Call,
     code: StatusCode,
@@ -266,7 +270,7 @@ pub(crate) fn value_response(
     encode_response(code, value, call.output.encoding, call.options.pretty)
 }
 
-/// `PartialObjectMetadata` of an object.
+/// Reduces an object to a `PartialObjectMetadata`, which contains only the object's metadata.
 fn partial_object_metadata(stored: &Value, version: &str) -> Value {
     let metadata = stored.get("metadata").cloned().unwrap_or_else(|| Value::Object(Map::new()));
     json!({
@@ -276,7 +280,7 @@ fn partial_object_metadata(stored: &Value, version: &str) -> Value {
     })
 }
 
-/// Encodes a value.
+/// Encodes a value as JSON or YAML, and returns it as a response with status `code`.
 pub(crate) fn encode_response(
     code: StatusCode,
     value: &Value,
@@ -305,11 +309,11 @@ pub(crate) fn encode_response(
     }
 }
 
-/// Approximate size of the chunks of a list's body.
+/// The approximate size in bytes of the chunks in which a long list is sent.
 const LIST_CHUNK_BYTES: usize = 64 * 1024;
 
-/// A list of encoded objects. It is sent in chunks, so that a long list is not in memory
-/// twice.
+/// Builds a list response by joining objects that are already encoded as JSON. A long list is sent
+/// in chunks, so that it is not in memory twice.
 fn join_into_list_response(
     kind: &str,
     api_version: &str,

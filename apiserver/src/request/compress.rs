@@ -1,4 +1,4 @@
-//! Gzip compression of large responses while they are sent.
+//! Compresses large responses with gzip while they are sent.
 
 use std::io::Write as _;
 
@@ -9,11 +9,11 @@ use futures::StreamExt as _;
 use http::{HeaderValue, Response, header};
 use http_body::Body as _;
 
-/// Least size in bytes of a response that is compressed, as upstream.
+/// The minimum size in bytes of a response that is compressed. Kubernetes uses the same threshold.
 const MIN_COMPRESSED_BYTES: u64 = 128 * 1024;
 
-/// Compresses a response whose size is known and large. Watches and streams have
-/// no known size and stay as they are.
+/// Compresses a response if its size is known and large. Watches and streams have no known size, so
+/// they are never compressed.
 pub(crate) fn gzip_if_large(response: Response<Body>) -> Response<Body> {
     let length = response.headers().get(header::CONTENT_LENGTH);
     let declared_length = length.and_then(|v| v.to_str().ok()).and_then(|v| v.parse::<u64>().ok());

@@ -11,12 +11,13 @@ use tower::{Service, ServiceExt as _, service_fn};
 
 use crate::request::user::UserInfo;
 
-/// Extension of a request about which webhooks and admission policies are not asked. It is
-/// for the objects that the cluster itself needs: a webhook's pod may not start without them.
+/// A request extension that makes admission skip webhooks and admission policies. It is used for
+/// the objects that the cluster itself needs, because a webhook's pod may be unable to start until
+/// those objects exist.
 #[derive(Clone, Copy)]
 pub(crate) struct SkipWebhooks;
 
-/// A client of `service` that acts as `user`.
+/// Creates a client that calls `service` directly, with the identity of `user`.
 pub(crate) fn new<S>(service: S, user: UserInfo, skip_webhooks: Option<SkipWebhooks>) -> Client
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>,
@@ -36,7 +37,8 @@ where
     Client::new(service, "default")
 }
 
-/// Sends a request with an object, and returns the answer.
+/// Sends a request with an optional JSON body, and returns the JSON response. A PATCH is sent as a
+/// merge patch.
 pub(crate) async fn send_json_request(
     client: &Client,
     method: Method,
@@ -54,8 +56,9 @@ pub(crate) async fn send_json_request(
     client.request(request).await
 }
 
-/// The program name of a user in managed fields. These are upstream's names, by
-/// which tools tell controllers from people.
+/// Returns the `User-Agent` for an in-process user, which becomes the manager's name in
+/// `managedFields`. The names are the same as in Kubernetes, because tools use them to distinguish
+/// controllers from people.
 fn user_agent_for(user: &UserInfo) -> HeaderValue {
     let name = match user.name.strip_prefix("system:") {
         Some("apiserver") => "kube-apiserver",
@@ -66,7 +69,8 @@ fn user_agent_for(user: &UserInfo) -> HeaderValue {
     HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static("skiff"))
 }
 
-/// Counts a write as done if another writer has deleted, created or changed the object.
+/// Treats a write as successful if it failed only because another writer has deleted, created or
+/// changed the object (status 404 or 409).
 pub(crate) fn ignore_lost_race(written: Result<Value, kube::Error>) -> Result<(), kube::Error> {
     match written {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),

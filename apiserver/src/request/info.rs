@@ -1,7 +1,5 @@
-//! Parses a request's method and URI into verb, resource, namespace and name.
-//!
-//! Authorization, admission, metrics and dispatch all use this one value, so they
-//! cannot disagree on the object that a path names.
+//! Authorization, admission, metrics and dispatch all use the same `RequestInfo`, so they cannot
+//! disagree about which object a path refers to.
 
 use std::iter::Peekable;
 
@@ -9,38 +7,40 @@ use http::{Method, Uri};
 use skiff_api::selector::FieldSelector;
 use skiff_api::untyped::truthy;
 
-/// Verb and object of a request, as Kubernetes' `RequestInfo`.
+/// The verb of a request and the object that the request refers to. Kubernetes has a type with the
+/// same name and purpose.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestInfo {
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or
-    /// `deletecollection`; for other paths the method in lower case.
+    /// The API verb: `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or
+    /// `deletecollection`. For a non-resource request, it is the HTTP method in lower case.
     pub verb: &'static str,
-    /// API group; empty for the core group.
+    /// The API group, which is empty for the core group.
     pub api_group: String,
     /// API version, such as `v1`.
     pub api_version: String,
     /// Plural resource name, such as `pods`.
     pub resource: String,
-    /// Subresource, such as `log`; empty for the object itself.
+    /// The subresource, such as `log`. It is empty if the request is for the object itself.
     pub subresource: String,
-    /// Namespace; empty for cluster-scoped requests.
+    /// The namespace, which is empty for cluster-scoped requests.
     pub namespace: String,
-    /// Object name; empty for collections.
+    /// The name of the object, which is empty if the request is for a collection.
     pub name: String,
-    /// Value of `spec.nodeName` in the field selector; empty without one.
+    /// The node name that the field selector requires for `spec.nodeName`. It is empty if the
+    /// request has no such selector.
     pub node: String,
-    /// The path after the subresource, without the leading slash
-    /// (`/api/v1/…/proxy/REST`).
+    /// The part of the path after the subresource, without the leading slash. For
+    /// `/api/v1/…/proxy/a/b`, it is `a/b`.
     pub rest: String,
-    /// The whole path.
+    /// The complete URL path of the request.
     pub path: String,
-    /// Whether the path names a resource rather than `/healthz` and the like.
+    /// Whether the path refers to an API resource. It is false for paths such as `/healthz`.
     pub is_resource_request: bool,
 }
 
 impl RequestInfo {
-    /// Reads method and URI. Never fails: a path that names no resource is a
-    /// non-resource request.
+    /// Parses a request's method and URI. This never fails, because a path that refers to no
+    /// resource is treated as a non-resource request.
     pub fn parse(method: &Method, uri: &Uri) -> Self {
         let mut info =
             Self { verb: lowercase_method(method), path: uri.path().to_owned(), ..Self::default() };
@@ -55,7 +55,7 @@ impl RequestInfo {
         };
         let Some(version) = parts.next() else { return info };
         let Some(mut first) = parts.next() else { return info };
-        // The old spelling `/api/v1/watch/pods` of `?watch=true`.
+        // A path such as `/api/v1/watch/pods` is the old way to write `/api/v1/pods?watch=true`.
         let mut is_watch_path = false;
         if first == "watch"
             && matches!(*method, Method::GET | Method::HEAD)
@@ -89,7 +89,8 @@ impl RequestInfo {
         info
     }
 
-    /// Reads the path from the resource, or its namespace, to the subresource.
+    /// Parses the namespace, resource, name and subresource from the path segments that follow the
+    /// API version. `first` is the first of those segments.
     fn parse_object_path<'a>(
         &mut self,
         first: &str,
@@ -99,8 +100,8 @@ impl RequestInfo {
         if self.resource == "namespaces"
             && let Some(namespace) = parts.next().map(decode_path_segment)
         {
-            // Namespaces are not namespaced. In `/namespaces/a/namespaces/b` the object is a,
-            // and the rest of the path leads nowhere.
+            // A Namespace cannot be inside another namespace. So `/namespaces/a/namespaces/b`
+            // refers to the Namespace `a`, and the rest of that path has no meaning.
             let is_core = self.api_group.is_empty();
             match parts
                 .next_if(|part| !is_core || decode_path_segment(part) != "namespaces")
@@ -110,9 +111,10 @@ impl RequestInfo {
                     self.resource = resource;
                     self.namespace = namespace;
                 }
-                // `/namespaces/x` and its subresources are about the object x.
+                // The path `/namespaces/x` and its subresources refer to the object named `x`.
                 subresource => {
-                    // A custom kind with the same plural is no Namespace.
+                    // Outside the core group, `namespaces` is the plural of a custom kind, so the
+                    // request has no namespace.
                     if is_core {
                         self.namespace.clone_from(&namespace);
                     }
@@ -126,10 +128,11 @@ impl RequestInfo {
         self.subresource = parts.next().map(decode_path_segment).unwrap_or_default();
     }
 
-    /// Reads the query of a list or watch, and returns which of them it is.
+    /// Parses the query of a GET request for a collection, and returns the request's verb: `list`
+    /// or `watch`.
     fn parse_collection_query(&mut self, query: &str) -> &'static str {
-        // A selector for one name makes this a request for that name: RBAC rules may
-        // allow just that.
+        // If the field selector selects a single name, treat the request as a request for that
+        // name, because RBAC rules may allow access to only that name.
         if let Some(selector) = param(query, "fieldSelector") {
             self.name = required_field_value(&selector, "metadata.name").unwrap_or_default();
             self.node = required_field_value(&selector, "spec.nodeName").unwrap_or_default();
@@ -138,7 +141,7 @@ impl RequestInfo {
         if watch { "watch" } else { "list" }
     }
 
-    /// `GROUP/VERSION`, or the version alone in the core group.
+    /// Returns `GROUP/VERSION`, or only the version for the core group.
     pub fn group_version(&self) -> String {
         if self.api_group.is_empty() {
             self.api_version.clone()
@@ -148,12 +151,13 @@ impl RequestInfo {
     }
 }
 
-/// The value of query parameter `key`, decoded.
+/// Returns the decoded value of the first query parameter named `key`.
 pub fn param(query: &str, key: &str) -> Option<String> {
     form_urlencoded::parse(query.as_bytes()).find(|(k, _)| k == key).map(|(_, v)| v.into_owned())
 }
 
-/// The one value that a field selector allows `field` to have.
+/// Returns the value that a field selector requires `field` to have. Returns `None` unless the
+/// selector requires one exact, non-empty value without a slash.
 pub(crate) fn required_field_value(selector: &str, field: &str) -> Option<String> {
     let selector = FieldSelector::parse(selector).ok()?;
     // A slash is invalid in names, and would change the meaning of a path.
@@ -183,7 +187,8 @@ mod tests {
 
     #[test]
     fn resource_paths_are_parsed_as_upstream() {
-        // method, uri, verb, group/version, namespace, resource, name, subresource, rest
+        // The columns are: method, URI, verb, group/version, namespace, resource, name,
+        // subresource, and the rest of the path.
         #[rustfmt::skip]
         let cases = [
             ("GET", "/api/v1/pods", "list", "v1", "", "pods", "", "", ""),

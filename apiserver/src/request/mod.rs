@@ -1,4 +1,5 @@
-//! The parts of a request and its response: verb and resource, options, user and encodings.
+//! Types and helpers for the parts of an API request and its response: the verb and resource, the
+//! options, the user, and the encodings.
 
 pub(crate) mod compress;
 pub(crate) mod id;

@@ -4,48 +4,51 @@ use http::{HeaderMap, header};
 
 use crate::error::ApiError;
 
-/// Format of a response.
+/// The format of a response, as negotiated from the request's `Accept` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Output {
-    /// The form.
+    /// The form in which objects are shown, such as whole objects or a Table.
     pub form: Form,
-    /// The encoding.
+    /// The encoding of the response body: JSON or YAML.
     pub encoding: Encoding,
 }
 
-/// Form of the content.
+/// The form in which a response shows objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// The object or list itself.
+    /// The complete object, or the list of complete objects.
     Object,
-    /// The columns of `kubectl get`, in this version of `meta.k8s.io`.
+    /// A Table with the columns that `kubectl get` prints. The value is the version of
+    /// `meta.k8s.io`.
     Table(&'static str),
-    /// Only metadata, in this version of `meta.k8s.io`.
+    /// Only the metadata of each object (`PartialObjectMetadata`). The value is the version of
+    /// `meta.k8s.io`.
     Partial(&'static str),
-    /// The fields of a pod that NetworkPolicies refer to. The path selects this form.
+    /// Only the fields of a pod that NetworkPolicies refer to. The request's path selects this
+    /// form, not the `Accept` header.
     PodIdentity,
-    /// Aggregated discovery, in this version of `apidiscovery.k8s.io`.
+    /// The aggregated discovery document. The value is the version of `apidiscovery.k8s.io`.
     Discovery(&'static str),
 }
 
-/// Encoding of the content.
+/// The encoding of a response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
-    /// `application/json`
+    /// JSON, with the media type `application/json`.
     Json,
-    /// `application/yaml`
+    /// YAML, with the media type `application/yaml`.
     Yaml,
 }
 
-/// Media types of responses.
+/// The media types in which the server can encode responses.
 pub const OFFERED: &[&str] = &["application/json", "application/yaml"];
 
 impl Output {
-    /// Plain JSON.
+    /// The default format: complete objects, encoded as JSON.
     pub const JSON: Self = Self { form: Form::Object, encoding: Encoding::Json };
 
-    /// Reads the `Accept` header. The first supported entry wins, as upstream. The
-    /// default is JSON.
+    /// Chooses the response format from the `Accept` header. As in Kubernetes, the first supported
+    /// entry is used. Without that header, the format is JSON.
     pub fn negotiate(headers: &HeaderMap) -> Result<Self, ApiError> {
         let Some(accept) = headers.get(header::ACCEPT) else { return Ok(Self::JSON) };
         let accept = accept.to_str().unwrap_or_default();
@@ -74,7 +77,7 @@ fn parse_accept_entry(text: &str) -> Option<Output> {
             Some(("as", value)) => r#as = value,
             Some(("g", value)) => group = value,
             Some(("v", value)) => version = value,
-            // A weight of 0 excludes the type.
+            // A quality value of `q=0` means that the client does not accept this media type.
             Some(("q", "0" | "0.0" | "0.00" | "0.000")) => return None,
             _ => {}
         }

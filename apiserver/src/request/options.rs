@@ -1,4 +1,5 @@
-//! Options of a request: its query parameters, and the `DeleteOptions` of a deletion.
+//! Parses the options of a request: its query parameters, and the `DeleteOptions` of a delete
+//! request.
 
 use std::time::Duration;
 
@@ -10,41 +11,45 @@ use skiff_api::untyped::truthy;
 
 use crate::error::{ApiError, invalid_field};
 
-/// Greatest length of a field manager's name.
+/// The maximum length in bytes of a field manager's name.
 pub(crate) const MAX_FIELD_MANAGER_LENGTH: usize = 128;
 
-/// Options in the query of a request.
+/// The options in the URL query of a request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct QueryOptions {
     pub(crate) label_selector: String,
     pub(crate) field_selector: String,
-    /// `limit`; 0 means no limit.
+    /// The `limit` parameter, which is the maximum number of objects in one page of a list. 0 means
+    /// no limit.
     pub(crate) limit: usize,
-    /// `continue`
+    /// The `continue` parameter, which requests the next page of a list.
     pub(crate) continue_token: String,
-    /// `resourceVersion`, `None` when absent or empty.
+    /// The `resourceVersion` parameter, or `None` if it is absent or empty.
     pub(crate) resource_version: Option<u64>,
     pub(crate) version_match: Option<ResourceVersionMatch>,
-    /// `timeoutSeconds`
+    /// The `timeoutSeconds` parameter.
     pub(crate) timeout: Option<Duration>,
-    /// `allowWatchBookmarks`
+    /// The `allowWatchBookmarks` parameter.
     pub(crate) bookmarks: bool,
     pub(crate) send_initial_events: Option<bool>,
-    /// `dryRun=All`
+    /// Whether the query has a `dryRun` parameter, whose only valid value is `All`.
     pub(crate) dry_run: bool,
-    /// `fieldValidation`; upstream's default is `Warn`.
+    /// The `fieldValidation` parameter. As in Kubernetes, the default is `Warn`.
     pub(crate) field_validation: FieldValidationOption,
-    /// The values of `dryRun` and `fieldValidation` as sent. Only writes refuse unknown ones.
+    /// The raw values of the `dryRun` parameter. They are validated later, because only writes
+    /// reject unknown values.
     dry_run_modes: Vec<String>,
+    /// The raw value of the `fieldValidation` parameter, which is also validated only for writes.
     validation_mode: String,
-    /// `pretty=true`
+    /// The `pretty` parameter, which requests indented JSON.
     pub(crate) pretty: bool,
     pub(crate) grace_period_seconds: Option<i64>,
     pub(crate) propagation_policy: Option<String>,
     pub(crate) orphan_dependents: Option<bool>,
     pub(crate) force: Option<bool>,
     pub(crate) field_manager: String,
-    /// `includeObject` of Tables.
+    /// The `includeObject` parameter, which selects how much of each object the rows of a Table
+    /// contain.
     pub(crate) include_object: IncludeObject,
 }
 
@@ -56,30 +61,31 @@ pub(crate) struct DeleteOptions {
     pub(crate) uid: Option<String>,
     pub(crate) resource_version: Option<String>,
     pub(crate) dry_run: bool,
-    /// A condition that the object gets in the same write as its deletion timestamp.
+    /// A status condition to set on the object in the same write as its deletion timestamp.
     pub(crate) condition: Option<Value>,
 }
 
-/// Propagation policy for an object's dependents.
+/// The propagation policy of a deletion, which decides what happens to the objects that the deleted
+/// object owns (its dependents).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PropagationPolicy {
-    /// Dependents stay, without their owner reference.
+    /// The dependents are kept, and their reference to the deleted owner is removed.
     Orphan,
-    /// Dependents are deleted after the object.
+    /// The owner is deleted first, and its dependents are deleted afterwards.
     Background,
-    /// Dependents are deleted before the object.
+    /// The dependents are deleted first, and their owner is deleted afterwards.
     Foreground,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResourceVersionMatch {
-    /// The state at exactly this revision.
+    /// The client wants the state at exactly the requested `resourceVersion`.
     Exact,
-    /// Any state of at least this revision.
+    /// The client accepts any state that is at least as new as the requested `resourceVersion`.
     NotOlderThan,
 }
 
-/// [`FieldValidation`] with upstream's default.
+/// A wrapper around [`FieldValidation`] whose default is `Warn`, as in Kubernetes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FieldValidationOption(pub(crate) FieldValidation);
 
@@ -89,7 +95,7 @@ impl Default for FieldValidationOption {
     }
 }
 
-/// Part of each object in the rows of a Table.
+/// Selects how much of an object is included in the object's row of a Table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum IncludeObject {
     None,
@@ -99,12 +105,12 @@ pub(crate) enum IncludeObject {
 }
 
 impl QueryOptions {
-    /// Parses a query string. Unknown parameters are ignored; invalid values of known ones
-    /// are errors, here or in [`Self::check`].
+    /// Parses a query string. Unknown parameters are ignored. An invalid value of a known parameter
+    /// is an error, either here or in [`Self::validate_for_write`].
     pub(crate) fn parse(query: &str) -> Result<Self, ApiError> {
         let mut options = Self::default();
-        // The first value of a repeated parameter counts, as for authorization. Reading
-        // backwards, it is assigned last.
+        // If a parameter is repeated, its first value must be used, because authorization also uses
+        // the first value. The loop runs backwards, so that the first value is assigned last.
         let pairs: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
         for (key, value) in pairs.into_iter().rev() {
             let text = || value.clone().into_owned();
@@ -220,7 +226,8 @@ impl QueryOptions {
 }
 
 impl DeleteOptions {
-    /// Reads the options of a query and those `sent` in a body, which have precedence.
+    /// Combines the delete options from the URL query with the options that were `sent` in the
+    /// request body. The body takes precedence.
     pub(crate) fn from_query_and_body(
         query: &QueryOptions,
         sent: &Value,
@@ -290,7 +297,7 @@ fn parse_integer_parameter(key: &str, value: &str) -> Result<i64, ApiError> {
     })
 }
 
-/// A 422 error for contradicting list options.
+/// Builds the 422 error for list options that are invalid or contradict each other.
 pub(crate) fn invalid_list_options_error(field: &str, value: &str, detail: &str) -> ApiError {
     let error = invalid_field(field, value.into(), detail);
     ApiError::invalid("meta.k8s.io", "ListOptions", "", vec![error])

@@ -1,10 +1,11 @@
-//! Serves `podidentities.network.skiff.dev`: pods, reduced to the fields that
-//! NetworkPolicies and the mesh refer to.
+//! Serves `podidentities.network.skiff.dev`. A pod identity is a pod that is reduced to the fields
+//! that NetworkPolicies and the mesh refer to.
 //!
-//! A node needs the labels and addresses of all pods, but must not read the commands,
-//! environment and annotations of other nodes' pods. The resource is authorized under
-//! its own name and then served as a list or watch of pods in another form. Discovery
-//! leaves it out, so that backup tools and the garbage collector do too.
+//! A node needs the labels and addresses of all pods, but it must not read the commands,
+//! environment variables and annotations of the pods on other nodes. So a request is authorized for
+//! the resource `podidentities`, and is then served as a list or watch of pods in the reduced form.
+//!
+//! Discovery does not list this resource, so backup tools and the garbage collector ignore it.
 
 use serde_json::{Value, json};
 use skiff_api::mesh;
@@ -17,7 +18,8 @@ pub(crate) const GROUP: &str = "network.skiff.dev";
 pub(crate) const RESOURCE: &str = "podidentities";
 pub(crate) const API_VERSION: &str = "network.skiff.dev/v1";
 
-/// Turns a list or watch of identities into one of pods. Returns whether it was one.
+/// If `info` is a list or watch of pod identities, rewrites it into a list or watch of pods and
+/// returns true. Otherwise returns false.
 pub(crate) fn rewrite_to_pod_request(info: &mut RequestInfo) -> bool {
     let is_served = info.api_group == GROUP
         && info.resource == RESOURCE
@@ -30,7 +32,7 @@ pub(crate) fn rewrite_to_pod_request(info: &mut RequestInfo) -> bool {
     is_served
 }
 
-/// The identity of a pod. Fields keep their paths.
+/// Reduces a pod to its PodIdentity. Each remaining field has the same path as in the pod.
 pub(crate) fn identity_of_pod(pod: &Value) -> Value {
     let mut metadata = copy_fields(
         &pod["metadata"],

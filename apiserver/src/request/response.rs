@@ -1,4 +1,4 @@
-//! Parts that the responses of all handlers share.
+//! Helpers that all request handlers use to build their responses.
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -14,13 +14,14 @@ pub(crate) fn json_response(code: StatusCode, body: Body) -> Response<Body> {
     response
 }
 
-/// A 200 response with `value` as its body.
+/// Builds a response with status 200 whose body is `value`, encoded as JSON.
 pub(crate) fn ok_json_response(value: &impl Serialize) -> Result<Response<Body>, ApiError> {
     let text = serde_json::to_vec(value).map_err(internal)?;
     Ok(json_response(StatusCode::OK, Body::from(text)))
 }
 
-/// Adds `Warning: 299` headers.
+/// Adds a `Warning` header with code 299 for each of the first 100 warnings. kubectl shows these
+/// warnings to the user.
 pub(crate) fn add_warning_headers(headers: &mut HeaderMap, warnings: &[String]) {
     for warning in warnings.iter().take(100) {
         let escaped = warning.replace('\\', "\\\\").replace('"', "\\\"");

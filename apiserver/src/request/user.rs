@@ -1,45 +1,48 @@
-//! The authenticated user of a request, and the groups with a built-in meaning.
+//! Describes the authenticated user of a request, and lists the users and groups that have a
+//! built-in meaning.
 
 use std::collections::BTreeMap;
 
-/// Group of superusers, independent of RBAC. It can repair a broken RBAC policy.
+/// The group of superusers, who may do everything regardless of RBAC. Its members can therefore
+/// repair a broken RBAC policy.
 pub const MASTERS: &str = "system:masters";
-/// Group of all nodes.
+/// The group to which all nodes belong.
 pub const NODES: &str = "system:nodes";
-/// Group of all clients with a bootstrap token.
+/// The group of all clients that authenticate with a bootstrap token.
 pub const BOOTSTRAPPERS: &str = "system:bootstrappers";
-/// Group of clients with a token for masters.
+/// The group of clients whose join token allows them to join as a master.
 pub const JOINING_MASTERS: &str = "system:bootstrappers:skiff-masters";
-/// Group of all authenticated users.
+/// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// Group of clients without credentials.
+/// The group of clients that send no credentials.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// User of clients without credentials.
+/// The user name of clients that send no credentials.
 pub const ANONYMOUS: &str = "system:anonymous";
-/// User of the controllers.
+/// The user name under which the controllers make their requests.
 pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 
-/// An authenticated user, as Kubernetes' `user.Info`.
+/// An authenticated user. This type corresponds to `user.Info` in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
 pub struct UserInfo {
-    /// Name, such as `system:node:node-1`.
+    /// The user's name, such as `system:node:node-1`.
     pub name: String,
-    /// Unique id, which is not reused with the name; may be empty.
+    /// The user's unique id, which may be empty. A later user with the same name has a different
+    /// id.
     pub uid: String,
-    /// Groups, such as `system:masters`.
+    /// The groups to which the user belongs, such as `system:masters`.
     pub groups: Vec<String>,
     /// Additional attributes from the authenticator.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
-/// User of the API server itself.
+/// The user name of the API server itself.
 const LOOPBACK_USER: &str = "system:apiserver";
 
-/// Attribute of a user whose writes are bound to a leader's term.
+/// The key in `UserInfo::extra` for the leader's term to which a user's writes are restricted.
 const TERM_ATTRIBUTE: &str = "skiff.io/term";
 
 impl UserInfo {
-    /// A user with only a name and groups.
+    /// Creates a user that has only a name and groups.
     pub fn new<'a>(name: &str, groups: impl IntoIterator<Item = &'a str>) -> Self {
         Self {
             name: name.to_owned(),
@@ -48,35 +51,41 @@ impl UserInfo {
         }
     }
 
-    /// The user of the API server itself: bootstrap and loopback work.
+    /// Returns the user that the API server uses for requests to itself, for example during
+    /// bootstrap.
     pub fn loopback() -> Self {
         Self::new(LOOPBACK_USER, [MASTERS, AUTHENTICATED])
     }
 
-    /// Whether this is [`UserInfo::loopback`].
+    /// Returns whether this user is the API server itself. See [`UserInfo::loopback`].
     pub(crate) fn is_loopback(&self) -> bool {
         self.name == LOOPBACK_USER && self.in_group(MASTERS)
     }
 
-    /// Binds the user's writes to a leader's `term`: they are refused once another
-    /// master leads. The attribute can only restrict a user, so it does no harm if a
-    /// client sets it by impersonation.
+    /// Restricts the user's writes to one `term` of the leading master. The writes are rejected as
+    /// soon as another master has become the leader.
+    ///
+    /// The attribute can only restrict a user, so it does no harm if a client sets it through
+    /// impersonation.
     pub fn in_term(mut self, term: u64) -> Self {
         self.extra.insert(TERM_ATTRIBUTE.to_owned(), vec![term.to_string()]);
         self
     }
 
-    /// The term set by [`UserInfo::in_term`].
+    /// Returns the leader's term to which [`UserInfo::in_term`] has restricted this user's writes,
+    /// if any.
     pub(crate) fn leader_term(&self) -> Option<u64> {
         self.extra.get(TERM_ATTRIBUTE)?.first()?.parse().ok()
     }
 
-    /// The node to which, or to whose pod, the user's token is bound.
+    /// If the user's token is bound to a node, or to a pod on a node, returns the name of that
+    /// node.
     pub(crate) fn node_of_token(&self) -> Option<&str> {
         Some(self.extra.get("authentication.kubernetes.io/node-name")?.first()?)
     }
 
-    /// Whether this is the account of the gateway or the mesh, whose tokens every node can get.
+    /// Returns whether this user is the ServiceAccount of the gateway or of the mesh. Every node
+    /// can obtain tokens for these two accounts.
     pub(crate) fn is_built_in_proxy(&self) -> bool {
         [skiff_api::gateway::USER, skiff_api::mesh::USER].contains(&&*self.name)
     }

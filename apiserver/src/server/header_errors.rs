@@ -1,13 +1,15 @@
-//! Adds a `Status` body to the HTTP library's errors for long URLs and headers.
+//! Adds an explanation to the HTTP library's errors for URLs and headers that are too long.
 //!
-//! The library answers a URL above 64 KB with 414, and headers above its buffer
-//! with 431, without a body and before our service sees the request. `kubectl` then
-//! shows an error without a message. [`HeaderErrors`] replaces such responses while
-//! they are written.
+//! The HTTP library rejects a URL of more than 64 KB with the status 414, and headers that exceed
+//! its buffer with the status 431. It does so before Skiff's service sees the request, and these
+//! responses have no body. `kubectl` would then show an error without a message.
 //!
-//! Only HTTP/1.1 is covered. `exec` and similar commands use it, and their URLs
-//! contain the command. In HTTP/2 clients know the limit and refuse such a request
-//! themselves.
+//! [`HeaderErrorRewriter`] wraps the connection, and recognizes such a response when the library
+//! writes it. The wrapper sends a response with a `Status` body instead.
+//!
+//! This works only for HTTP/1.1. `kubectl exec` and similar commands use HTTP/1.1, and their URLs
+//! can be long because they contain the command. HTTP/2 clients know the server's limit, and reject
+//! such a request without sending it.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,25 +21,27 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::error::{ApiError, serialize_status};
 use crate::server::io_timeout::TunnelFlag;
 
-/// Greatest length of the library's own error responses.
+/// The error responses that the HTTP library generates have at most this many bytes.
 const MAX_LIBRARY_ERROR_BYTES: usize = 512;
 
-/// A stream that replaces the library's error responses.
+/// A wrapper around a connection that adds a `Status` body to the HTTP library's 414 and 431
+/// responses.
 pub(crate) struct HeaderErrorRewriter<S> {
     stream: S,
-    /// Set once the stream carries other data than this server's HTTP responses.
+    /// Once this flag is set, nothing is rewritten any more. It is set when the connection carries
+    /// data that this server did not generate, such as a tunnel or a pod's response.
     pass_through: TunnelFlag,
-    /// Unwritten rest of a replaced response.
+    /// The bytes of the replacement response that have not been written to the connection yet.
     pending_replacement: Vec<u8>,
 }
 
 impl<S: AsyncWrite + Unpin> HeaderErrorRewriter<S> {
-    /// Replaces error responses until `pass_through` begins.
+    /// Wraps `stream`. Error responses are rewritten until the flag `pass_through` is set.
     pub(crate) fn new(stream: S, pass_through: TunnelFlag) -> Self {
         Self { stream, pass_through, pending_replacement: Vec::new() }
     }
 
-    /// Writes the rest of a replaced response.
+    /// Writes the remaining bytes of the replacement response, if there are any.
     fn poll_write_replacement(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.pending_replacement.is_empty() {
             let written =
@@ -50,8 +54,8 @@ impl<S: AsyncWrite + Unpin> HeaderErrorRewriter<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Replaces `head` if it is an error response of the library. Returns whether it
-    /// did.
+    /// If `bytes` are an error response of the HTTP library, prepares a replacement and returns
+    /// `true`. The caller must then discard `bytes`.
     fn try_replace_error_response(&mut self, bytes: &[u8]) -> bool {
         let Some(replacement) = error_response_with_body(bytes) else { return false };
         if self.pass_through.is_set() {
@@ -62,8 +66,10 @@ impl<S: AsyncWrite + Unpin> HeaderErrorRewriter<S> {
     }
 }
 
-/// The response in place of an error without a body; `None` for all other data.
+/// If `head` is a 414 or 431 response without a body, returns a response with the same code and a
+/// `Status` body. Returns `None` for all other data.
 fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
+    // Recognize the status code, 414 or 431, at the start of the response.
     let (code, reason, why) = match head.strip_prefix(b"HTTP/1.1 4")? {
         [b'1', b'4', b' ', ..] => (
             StatusCode::URI_TOO_LONG,
@@ -112,6 +118,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrorRewriter<S> {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_write_replacement(context))?;
         if self.try_replace_error_response(bytes) {
+            // Report the original response as written. The next write or flush sends the
+            // replacement.
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)

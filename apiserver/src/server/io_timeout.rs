@@ -1,11 +1,15 @@
-//! Read and write time-outs for connections with a stalled peer.
+//! Adds read and write timeouts to a connection, so that a stalled client cannot keep it open.
 //!
-//! The HTTP library starts its time-out for headers only after it has detected the
-//! HTTP version from the first bytes. These bytes have their own deadline here.
+//! A client may connect and then send nothing. The HTTP library has a timeout for headers, but it
+//! starts that timeout only after it has detected the HTTP version from the first bytes. So this
+//! module sets a deadline for these first bytes.
 //!
-//! TCP itself has no write time-out: a client that requests a large list and then
-//! stops reading would hold the connection and its buffers for ever. Tunnels have
-//! no write time-out, because a user may suspend a terminal for hours.
+//! A client may also request a large list and then stop reading. TCP has no write timeout, so such
+//! a client would occupy the connection and its buffers for ever. This module therefore fails a
+//! write that is blocked for too long.
+//!
+//! A tunnel is a connection that was upgraded to another protocol, for example by `kubectl exec`.
+//! Tunnels have no write timeout, because a user may suspend a terminal for hours.
 
 use std::future::Future as _;
 use std::io;
@@ -18,40 +22,47 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-/// Length of HTTP/2's connection preface. Every HTTP/1 request is longer.
+/// The length of the preface with which every HTTP/2 connection begins. Every HTTP/1 request is
+/// longer, so this many bytes are enough to detect the HTTP version.
 const HTTP2_PREFACE_BYTES: usize = 24;
 
-/// A stream whose reads fail if the peer does not send the first bytes in time, and
-/// whose writes fail if the peer stops reading.
+/// A wrapper that adds timeouts to a connection. A read fails if the client does not send its first
+/// bytes in time. A write fails if the client stops reading.
 pub(crate) struct IoTimeout<S> {
     stream: S,
+    /// The longest time for which a write may be blocked.
     write_timeout: Duration,
-    /// Runs until the peer has sent enough bytes to detect the HTTP version.
+    /// The timer for the client's first bytes. It is removed when the client has sent enough bytes
+    /// to detect the HTTP version.
     first_read_timer: Option<Pin<Box<Sleep>>>,
     bytes_received: usize,
-    /// Runs while a write is pending.
+    /// The timer of the write that is currently blocked, or `None` if no write is blocked.
     blocked_write_timer: Option<Pin<Box<Sleep>>>,
+    /// Once this flag is set, writes have no timeout.
     tunnel: TunnelFlag,
 }
 
-/// Flag that a connection has become a tunnel.
+/// A shared flag which says that a connection now carries foreign data, as in a tunnel for
+/// `kubectl exec`. The flag is never cleared.
 #[derive(Clone, Default)]
 pub(crate) struct TunnelFlag(Arc<AtomicBool>);
 
 impl TunnelFlag {
-    /// Sets the flag. Writes have no time-out from now on.
+    /// Sets the flag for all of its clones. An `IoTimeout` that has this flag stops timing its
+    /// writes.
     pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the flag is set.
+    /// Returns whether this flag or any of its clones has been set.
     pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 impl<S> IoTimeout<S> {
-    /// Wraps `stream`. Also returns the flag that makes it a tunnel.
+    /// Wraps `stream`. Also returns the flag that the caller sets when the connection becomes a
+    /// tunnel.
     pub(crate) fn new(
         stream: S,
         first_read_timeout: Duration,
@@ -69,12 +80,13 @@ impl<S> IoTimeout<S> {
         (stream, tunnel)
     }
 
-    /// The inner stream.
+    /// Returns the wrapped stream.
     pub(crate) fn get_ref(&self) -> &S {
         &self.stream
     }
 
-    /// Turns a pending write into an error once its time is over.
+    /// Passes on the `result` of a write, unless the write has been blocked for longer than the
+    /// write timeout. In that case, returns an error.
     fn enforce_write_timeout<T>(
         &mut self,
         context: &mut Context<'_>,

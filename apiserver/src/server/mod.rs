@@ -1,16 +1,23 @@
-//! The HTTPS server: accepts connections, serves them and shuts down gracefully.
+//! The HTTPS server, which accepts connections, serves them and shuts down gracefully.
 //!
-//! Every connection has its own task. The TLS handshake, request headers, blocked
-//! writes and idle HTTP/2 connections have time-outs, so stalled clients hold no
-//! resources.
+//! The API server has many clients, and some of them stall or disappear. One such client must not
+//! delay the others, or occupy resources for ever. So every connection has its own task, and there
+//! are timeouts for the TLS handshake, for request headers, for blocked writes and for idle HTTP/2
+//! connections. This file deals only with connections. The module `handler` responds to the
+//! requests that arrive on them.
 //!
-//! A client certificate is verified once per connection. A connection ends when its
-//! certificate fails, because the next may succeed: with a renewed one or a corrected clock.
+//! A client certificate is verified once per connection. If the certificate is invalid or has
+//! expired, the server closes the connection. The client's next connection may then succeed, for
+//! example with a renewed certificate or a corrected clock.
 //!
-//! At shutdown the listener closes first and watches end. A connection that is just
-//! beginning may still send its request, because its client would not repeat a write.
-//! Requests in progress have a grace period to finish. The connections of other masters
-//! close last: those requests need them to commit.
+//! A shutdown should not lose any request, so it has these stages:
+//!
+//! 1. The listener and all watches are closed.
+//! 2. A connection that was just opened may still send its first request, because its client would
+//!    not repeat a failed write.
+//! 3. Requests in progress get a grace period in which they can finish.
+//! 4. The connections of other masters are closed last, because the requests in progress need these
+//!    connections to commit their writes.
 
 pub(crate) mod handler;
 pub(crate) mod header_errors;
@@ -46,60 +53,68 @@ use crate::server::handler::ApiService;
 use crate::server::header_errors::HeaderErrorRewriter;
 use crate::server::io_timeout::{IoTimeout, TunnelFlag};
 
-/// Time-out of the TLS handshake.
+/// The time that a client has to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval and time-out of pings on an idle HTTP/2 connection.
+/// The server pings an idle HTTP/2 connection at this interval, and waits equally long for the
+/// reply.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Grace period at shutdown for requests in progress.
+/// The time that requests in progress have to finish when the server closes their connection.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Time at shutdown for the handshake of a new connection, and for its first request.
+/// During a shutdown, a new connection gets this much time to complete its TLS handshake, and the
+/// same time to send its first request.
 const NEW_CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Time before the expiry of a client's certificate from which HTTP/1 connections are not
-/// kept alive. A client that has renewed it then never gets a 401.
+/// If a client's certificate expires within this time, its HTTP/1 connection is closed after each
+/// response. A client that has renewed its certificate then reconnects, and never gets a 401.
 const CERTIFICATE_EXPIRY_MARGIN: Duration = Duration::from_secs(120);
 
-/// Open connections. More wait in the kernel's queue.
+/// The maximum number of open connections. Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 8192;
 
-/// Concurrent streams of one HTTP/2 connection, as upstream.
+/// The maximum number of concurrent streams on one HTTP/2 connection. Kubernetes has the same
+/// limit.
 const MAX_STREAMS: u32 = 250;
 
-/// Bytes of headers in one HTTP/1.1 request, as upstream.
+/// The maximum size of the headers of one HTTP/1.1 request. Kubernetes has the same limit.
 const MAX_HTTP1_HEADER_BYTES: usize = 1 << 20;
 
-/// Bytes of URL and headers in one HTTP/2 request. The library reads no longer
-/// URL and resets the stream, which Go's client repeats for a minute. It knows
-/// this limit, and refuses such a request itself.
+/// The maximum size of the URL and the headers of one HTTP/2 request.
+///
+/// The HTTP library cannot read a longer URL, and resets the stream instead. Go's HTTP client would
+/// then retry the request for a minute. The server announces this limit, so that the client rejects
+/// such a request without sending it.
 const MAX_HTTP2_HEADER_BYTES: u32 = 65_534;
 
-/// Time-out for the first bytes of a connection.
+/// The maximum time that a client has to send its first bytes after the TLS handshake.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Configured time-outs of a connection.
+/// The timeouts of a connection that come from the server's configuration.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// See [`crate::Config::header_timeout`].
+    /// The time that a client has to send a request's headers. See
+    /// [`crate::Config::header_timeout`].
     pub(crate) headers: Duration,
-    /// See [`crate::Config::write_timeout`].
+    /// The longest time that a write to a client may be blocked. See
+    /// [`crate::Config::write_timeout`].
     pub(crate) write: Duration,
 }
 
-/// The two stages of a shutdown.
+/// The two signals that coordinate the server's shutdown.
 #[derive(Clone, Default)]
 pub(crate) struct ShutdownSignals {
-    /// Cancelled to begin the shutdown.
+    /// The server's owner cancels this token to begin the shutdown.
     pub(crate) closing: CancellationToken,
-    /// Cancelled by [`run`] after the last request.
+    /// [`run`] cancels this token when all client connections have been closed.
     pub(crate) drained: CancellationToken,
 }
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Accepts connections until cancelled, then waits for their end.
+/// Runs the server. Accepts connections until the shutdown begins, and then waits until all
+/// connections have been closed.
 pub(crate) async fn run(
     listener: Listeners,
     tls: TlsAcceptor,

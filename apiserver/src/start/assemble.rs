@@ -1,4 +1,4 @@
-//! Connects the parts that answer requests.
+//! Creates and connects the components of the API server that handle requests.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -35,7 +35,7 @@ use crate::server::handler::{ApiService, MAX_CONCURRENT_LARGE_BODIES, ServerStat
 use crate::stored::Objects;
 use crate::stream::Streams;
 
-/// The registry with its admission chain, authenticator and authorizer.
+/// Builds the registry, together with its admission chain, authenticator and authorizer.
 pub(super) fn build_registry(
     mode: ServerMode,
     config: &Config,
@@ -72,7 +72,8 @@ pub(super) fn build_registry(
     })
 }
 
-/// The service around the registry, with the routes that are no resources.
+/// Builds the HTTP service that wraps the registry. The service also handles the paths that are not
+/// resources, such as discovery and health checks.
 pub(super) fn build_service(
     mode: ServerMode,
     config: Config,
@@ -95,7 +96,8 @@ pub(super) fn build_service(
         openapi_documents: OpenApiDocuments::new(Arc::clone(kinds)),
         aggregation: Arc::new(Aggregation::new(admission.objects.clone(), Arc::clone(services))),
         health: HealthState::default(),
-        // A store on etcd has read everything when it opens.
+        // A store that uses etcd has already caught up, because it reads all data when it is
+        // opened.
         has_caught_up: store.is_etcd().into(),
         metrics: Metrics::new()?,
         in_flight: InFlightLimits::new(config.max_reading, config.max_writing),

@@ -1,4 +1,5 @@
-//! Writes the objects that every cluster starts with, and restores them later.
+//! Creates the objects that every cluster starts with, and restores them if they are later deleted
+//! or changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,18 +18,20 @@ use crate::registry::{Registry, kind_check};
 use crate::request::user::UserInfo;
 use crate::server::handler::{ApiService, ServerState};
 
-/// Time that the start waits for the rules of aggregated roles.
+/// The maximum time that startup waits for the rules of aggregated ClusterRoles to be filled in.
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time that the start waits for the admission of the StorageClass `local`.
+/// The maximum time that startup waits for the StorageClass `local` to pass admission.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for the controllers' first lists. After them, about half of the heap is free.
+/// The delay after startup before unused memory is returned to the operating system. It gives the
+/// controllers time for their initial lists, after which about half of the heap is free.
 const HEAP_TRIM_DELAY: Duration = Duration::from_secs(2);
 
 impl ApiServer {
-    /// Creates the missing ones of the objects that every cluster starts with. Waits
-    /// until the store has a quorum. Objects that are refused are written later.
+    /// Creates the objects that every cluster starts with, unless they already exist. Waits until
+    /// the store has a quorum. If an object is rejected, a background task keeps trying to create
+    /// it.
     pub async fn bootstrap(&self) -> Result<(), kube::Error> {
         let service = self.service.clone();
         let masters = self.masters.clone();
@@ -45,10 +48,12 @@ impl ApiServer {
         if self.service.0.mode == ServerMode::Cluster {
             self.install_add_on_objects().await;
         }
-        // Until then, users with the roles `admin`, `edit` and `view` may be refused.
+        // Wait until the aggregated ClusterRoles have their rules. Before that, requests from users
+        // with the roles `admin`, `edit` and `view` may be rejected.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
-        // The store has caught up, so new revisions get their true times.
+        // Start recording the times of revisions only now. The store has caught up, so each further
+        // revision is seen when it is really written.
         let registry = Arc::clone(&self.service.0.registry);
         self.spawn(async move {
             keep_running("times of revisions", || {
@@ -70,9 +75,10 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Installs and keeps the objects of Skiff's add-ons.
+    /// Installs the objects of Skiff's add-ons, and starts the tasks that maintain them.
     async fn install_add_on_objects(&self) {
-        // The cluster works without these classes, so its policies and webhooks have a say.
+        // The cluster works without these StorageClasses, so they go through admission policies and
+        // webhooks like any other object.
         let client = self.client(UserInfo::loopback());
         let storage_class_task = self.spawn(async move {
             let write = || bootstrap::storage_classes::ensure_storage_classes(&client);
@@ -84,8 +90,8 @@ impl ApiServer {
         self.start_publishing_cluster_info();
     }
 
-    /// Installs the bundled objects. The cluster works without them, so a failure is logged.
-    /// Returns the keys of the definitions.
+    /// Installs the objects that are bundled with Skiff, and returns the store keys of the
+    /// installed CRDs. A failure is only logged, because the cluster works without these objects.
     async fn install_bundled_objects(&self) -> Vec<skiff_store::Key> {
         let mut keys = Vec::new();
         let Registry { store, kinds, .. } = &*self.service.0.registry;
@@ -96,7 +102,8 @@ impl ApiServer {
             {
                 tracing::warn!(error = error.message, "cannot install the bundled definitions");
                 let mut leadership = store.leadership();
-                // Only a change of the leader is worth another attempt.
+                // Try again only if the error (503 or 504) can come from a change of leader, and
+                // only after the store has a leader again.
                 if !matches!(u16::from(error.code), 503 | 504)
                     || leadership.has_changed().is_err()
                     || leadership.wait_for(|now| now.leader.is_some()).await.is_err()
@@ -108,7 +115,8 @@ impl ApiServer {
         keys
     }
 
-    /// Publishes the cluster to kubeadm, while this master leads.
+    /// While this master is the leader, publishes the `cluster-info` ConfigMap that `kubeadm join`
+    /// reads.
     fn start_publishing_cluster_info(&self) {
         let masters = self.masters.clone();
         self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
@@ -126,7 +134,8 @@ impl ApiServer {
         });
     }
 
-    /// Restores the stand-ins for add-ons and the namespace of leases, while this master leads.
+    /// While this master is the leader, restores the bundled stand-ins for add-ons and the
+    /// namespace `kube-node-lease` whenever they are deleted.
     fn start_restoring_stand_ins(&self, keys: Vec<skiff_store::Key>) {
         self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
             let registry = Arc::clone(&state.registry);
@@ -139,8 +148,8 @@ impl ApiServer {
         });
     }
 
-    /// Restores the Service `default/kubernetes` and its endpoints whenever they are
-    /// changed or deleted, while this master leads.
+    /// While this master is the leader, restores the Service `default/kubernetes` and its endpoints
+    /// whenever they are changed or deleted.
     fn start_restoring_kubernetes_service(&self) {
         let masters = self.masters.clone();
         self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
@@ -157,14 +166,14 @@ impl ApiServer {
     }
 }
 
-/// Writes the objects without which no cluster works.
+/// Creates the objects that every cluster needs in order to work, unless they already exist.
 async fn ensure_essential_objects(
     service: ApiService,
     masters: Masters,
 ) -> Result<(), kube::Error> {
     let client = service.client_bypassing_webhooks(UserInfo::loopback());
     let ServerState { registry, config, mode, .. } = &*service.0;
-    // As the first step, this also finds out whether there is a quorum.
+    // This is the first access to the store, so it also reveals whether the store has a quorum.
     let prepare = async {
         kind_check::repair_stored_kinds(&registry.store).await?;
         registry.store_quota.fit_default_to_memory().await

@@ -1,4 +1,4 @@
-//! The interface of a running server, for the program around it.
+//! The methods with which the rest of Skiff controls a running API server.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,18 +18,20 @@ use crate::request::user::UserInfo;
 use crate::server::handler::{ApiService, ServerState};
 
 impl ApiServer {
-    /// Sets the scheduler that explains its decisions, while this master leads.
+    /// Sets or clears the callback with which the scheduler explains its decisions. The callback is
+    /// set while this master is the leader.
     pub fn set_scheduler(&self, explain: Option<Explain>) {
         self.service.0.scheduling.set_local_scheduler(explain);
     }
 
-    /// Makes the scheduled backups of the master `name`, whose store is in `store_dir`. Never
-    /// returns.
+    /// Makes the scheduled backups of this master. `name` is the master's name, and `store_dir` is
+    /// the directory of its store. This function never returns.
     pub async fn back_up(&self, settings: Settings, name: &str, store_dir: PathBuf) {
         self.back_up_with(settings, name, store_dir, None).await;
     }
 
-    /// Like [`Self::back_up`], with the thresholds and the volumes of `nodes`.
+    /// Like [`Self::back_up`], but `nodes` also provides this machine's eviction thresholds and the
+    /// backups of volumes.
     pub async fn back_up_with(
         &self,
         settings: Settings,
@@ -44,26 +46,30 @@ impl ApiServer {
             .await;
     }
 
-    /// The store's quota, if the cluster has fixed its default, as that of a small machine has.
+    /// Returns the store's quota in bytes if the cluster has recorded a default quota in the store,
+    /// and `None` otherwise. For example, a cluster that was created on a machine with little
+    /// memory records one.
     pub fn fixed_quota(&self) -> Option<u64> {
         let quota = &self.service.0.registry.store_quota;
         quota.recorded_default_quota().map(|_| quota.quota_bytes())
     }
 
-    /// Lets administrators pause the scheduler, the controllers and the agents. For labs.
+    /// Enables slow motion, in which administrators can pause the scheduler, the controllers and
+    /// the agents. This is meant for labs.
     pub fn allow_slow_motion(&self, current_pass: CurrentPass) {
         let ServerState { registry, scheduling, slow_motion, .. } = &*self.service.0;
         slow_motion
             .get_or_init(|| SlowMotion::new(registry.clone(), scheduling.clone(), current_pass));
     }
 
-    /// Warns clients that `hostPath` is the disk of the computer that runs all nodes. For labs.
+    /// Makes the server warn clients that use `hostPath` volumes. This is meant for labs, where
+    /// such a path is on the disk of the one computer that runs all nodes.
     pub fn warn_of_host_paths(&self) {
         self.service.0.registry.admission.add_lab_plugin();
     }
 
-    /// Names the node that runs in this process, and so is in reach without a network. Call this
-    /// before [`Self::bootstrap`].
+    /// Tells the server the name of the node that runs in this process, whose agent can be reached
+    /// without the network. Call this before [`Self::bootstrap`].
     pub fn set_own_node(&self, name: &str) {
         self.masters.own_node.get_or_init(|| name.to_owned());
     }
@@ -74,15 +80,16 @@ impl ApiServer {
         self.masters.voter_addresses().len() == 1 && objects.list_shared("", "nodes", "").len() <= 1
     }
 
-    /// Updates the endpoints of `default/kubernetes` after a change of masters.
+    /// Updates the endpoints of the Service `default/kubernetes` after the set of masters has
+    /// changed.
     pub async fn ensure_masters(&self) -> Result<(), kube::Error> {
         let client = self.unreviewed_client(UserInfo::loopback());
         let endpoints = self.masters.as_endpoints(&self.masters.healthy_addresses().await);
         bootstrap::ensure_kubernetes_service(&client, &self.service.0.config, &endpoints).await
     }
 
-    /// Addresses of the masters' API servers, in the same order on every master. Never
-    /// empty.
+    /// Returns the addresses of all masters' API servers. The list is never empty, and has the same
+    /// order on every master.
     pub fn masters(&self) -> Vec<SocketAddr> {
         self.masters.voter_addresses()
     }
@@ -92,43 +99,49 @@ impl ApiServer {
         self.masters.wait_for_change()
     }
 
-    /// Keeps the settings for nodes published, with the present masters. Never returns.
+    /// Publishes the cluster settings that nodes read, and keeps the list of masters in them up to
+    /// date. This function never returns.
     pub async fn publish_settings(&self, settings: &ClusterSettings, client: kube::Client) {
         cluster_settings::keep_published(&self.masters, settings, client).await;
     }
 
-    /// Gets the address of a master whose store has replaced this one's, as by a restore. Only
-    /// the leader notices that.
+    /// Returns a channel that receives the address of another master if that master's store has
+    /// replaced this master's store, for example through a restore from a backup. Only the leader
+    /// detects such a replacement.
     pub fn successor(&self) -> tokio::sync::watch::Receiver<Option<SocketAddr>> {
         self.masters.successor_tx.subscribe()
     }
 
-    /// Asks for this master's vote, and waits for it. A master that fails with a vote can cost
-    /// the quorum, so call this once all else runs. Beside five voters it only leaves the request,
-    /// which the leader grants when a place is free.
+    /// Requests that this master becomes a voter in the Raft group, and waits until it is a voter.
+    /// Call this after everything else has started, because the failure of a voter can cost the
+    /// cluster its quorum.
+    ///
+    /// If the group already has five voters, this function only records the request. The leader
+    /// grants it when a voter leaves.
     pub async fn obtain_vote(&self) -> Result<(), skiff_store::StoreError> {
         crate::additions::members::obtain_vote(&self.masters.store).await
     }
 
-    /// Makes this master known to the others on its etcd. The built-in store needs no call.
+    /// Registers this master in etcd, so that the other masters that use the same etcd know about
+    /// it. With the built-in store, this call is not needed.
     pub fn register(&self) {
         let masters = self.masters.clone();
         self.spawn(async move { keep_running("registration", || masters.stay_registered()).await });
     }
 
-    /// A client that acts as `user` without a connection.
+    /// Returns an in-process client that makes requests as `user`, without a network connection.
     pub fn client(&self, user: UserInfo) -> kube::Client {
         self.service.client(user)
     }
 
-    /// Like [`ApiServer::client`], but past webhooks and admission policies. For objects
-    /// without which nodes cannot work.
+    /// Like [`ApiServer::client`], but the client's requests skip webhooks and admission policies.
+    /// Use it for the objects that nodes need in order to work.
     pub fn unreviewed_client(&self, user: UserInfo) -> kube::Client {
         self.service.client_bypassing_webhooks(user)
     }
 
-    /// The service itself, for other transports. The caller sets the user as a
-    /// [`UserInfo`] in the request's extensions.
+    /// Returns the server's HTTP service, so that requests can be passed to it over another
+    /// transport. The caller must put the user into each request's extensions as a [`UserInfo`].
     pub fn service(&self) -> ApiService {
         self.service.clone()
     }
@@ -138,7 +151,7 @@ impl ApiServer {
         self.local_addr
     }
 
-    /// The admin's kubeconfig.
+    /// Returns the path of the administrator's kubeconfig file.
     pub fn kubeconfig(&self) -> &Path {
         &self.kubeconfig
     }
@@ -148,7 +161,7 @@ impl ApiServer {
         &self.pki
     }
 
-    /// Ends watches, waits for requests in progress, and stops the server.
+    /// Closes all watches, waits for the requests in progress to finish, and stops the server.
     pub async fn shutdown(self) {
         self.cancel.cancel();
         self.tasks.close();

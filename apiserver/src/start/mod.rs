@@ -1,8 +1,9 @@
 //! Starts the API server, and runs it until shutdown.
 //!
-//! `assemble` connects the parts that answer requests, and `tasks` starts the background work.
-//! `first_objects` writes the objects that every cluster has. `handle` is the interface of the
-//! running server.
+//! - `assemble` connects the components that handle requests.
+//! - `tasks` starts the background tasks.
+//! - `first_objects` creates the objects that every cluster has.
+//! - `handle` is the interface of the running server.
 
 mod assemble;
 mod first_objects;
@@ -35,26 +36,27 @@ pub enum StartError {
     /// The configuration is invalid.
     #[error("the API server's configuration cannot work")]
     Config(#[from] ConfigError),
-    /// The audit log cannot start.
+    /// The audit log cannot be set up.
     #[error(transparent)]
     Audit(#[from] AuditError),
     /// Certificates or keys cannot be read or created.
     #[error("certificates and keys in {dir} cannot be used")]
     Pki {
-        /// The data directory.
+        /// The data directory that contains the certificates and keys.
         dir: PathBuf,
-        /// The error.
+        /// The error that occurred while reading or creating the certificates and keys.
         source: PkiError,
     },
-    /// The address is in use, or does not belong to this machine.
+    /// The server cannot listen on its address, for example because the address is in use or does
+    /// not belong to this machine.
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
+        /// The address on which the server tried to listen.
         address: SocketAddr,
-        /// The error.
+        /// The error that the operating system reported.
         source: std::io::Error,
     },
-    /// The objects every cluster starts with could not be written.
+    /// The objects that every cluster starts with could not be written.
     #[error("the cluster's first objects could not be written")]
     Bootstrap(#[source] Box<kube::Error>),
     /// Two metrics have the same name, which is a bug.
@@ -78,7 +80,7 @@ pub fn open_pki(config: &Config) -> Result<Arc<Pki>, StartError> {
     open_pki_with(config, Vec::new())
 }
 
-/// Like [`open_pki`], with the machine's addresses for the server's certificate.
+/// Like [`open_pki`], but also adds the machine's IP `addresses` to the server's certificate.
 pub fn open_pki_with(config: &Config, addresses: Vec<IpAddr>) -> Result<Arc<Pki>, StartError> {
     let pki_config = PkiConfig {
         data_dir: config.data_dir.clone(),
@@ -91,8 +93,8 @@ pub fn open_pki_with(config: &Config, addresses: Vec<IpAddr>) -> Result<Arc<Pki>
     Pki::open_with_addresses(pki_config, addresses).map(Arc::new).map_err(pki_error)
 }
 
-/// Starts a server on an open store. Returns once it serves requests and the
-/// cluster's first objects exist.
+/// Starts an API server on an open store. Returns when the server is handling requests and the
+/// cluster's initial objects exist.
 pub async fn start(config: Config, store: skiff_store::Store) -> Result<ApiServer, StartError> {
     config.validate()?;
     let pki = open_pki(&config)?;
@@ -106,9 +108,11 @@ pub async fn start(config: Config, store: skiff_store::Store) -> Result<ApiServe
     }
 }
 
-/// Starts a server on an open store. Returns once it serves requests: the store's
-/// peers connect to it, so it must run before there is a quorum. It is ready after
-/// [`ApiServer::bootstrap`].
+/// Starts an API server on an open store, and returns as soon as the server is handling requests.
+/// The server is not ready until [`ApiServer::bootstrap`] has finished.
+///
+/// This function does not wait for a quorum, because the other members of the store need to connect
+/// to this server to form one.
 pub async fn serve(
     config: Config,
     pki: Arc<Pki>,
@@ -117,7 +121,7 @@ pub async fn serve(
     serve_with(config, Limits::default(), pki, store).await
 }
 
-/// Like [`serve`], with other limits than the default ones.
+/// Like [`serve`], but uses the given `limits` instead of the default limits.
 pub async fn serve_with(
     config: Config,
     limits: Limits,
@@ -127,8 +131,9 @@ pub async fn serve_with(
     serve_in_mode(ServerMode::Cluster, config, limits, pki, store).await
 }
 
-/// Like [`serve_with`], for a server without scheduler, controllers and nodes. Pods need no
-/// ServiceAccount, and it starts with the objects of kube-apiserver.
+/// Like [`serve_with`], but for an API server that runs without a scheduler, controllers or nodes.
+/// In this mode, pods need no ServiceAccount, and the initial objects are those that kube-apiserver
+/// creates.
 pub async fn serve_alone(
     config: Config,
     limits: Limits,
@@ -177,7 +182,8 @@ async fn serve_in_mode(
     let tasks = TaskTracker::new();
     let api = ApiServer { service, pki, local_addr, masters, kubeconfig, tasks, cancel };
 
-    // The last requests still need roles and kinds.
+    // Keep the caches of RBAC roles and custom kinds current until all requests have finished,
+    // because the last requests during shutdown still need them.
     api.start_role_and_kind_caches(&shutdown.drained);
     api.start_catching_up();
     api.start_leader_tasks();

@@ -21,7 +21,7 @@ use crate::request::user::UserInfo;
 use crate::server::handler::{ApiService, ServerState};
 
 impl ApiServer {
-    /// Runs a task until it ends or the server stops.
+    /// Spawns a task that runs until it finishes or the server stops.
     pub(super) fn spawn(
         &self,
         task: impl Future<Output = ()> + Send + 'static,
@@ -29,7 +29,8 @@ impl ApiServer {
         self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(task.boxed()))
     }
 
-    /// Runs `work` in each term in which this master leads, with a client that `client` makes.
+    /// Runs `work` during each term in which this master is the leader. `work` receives an API
+    /// client that the function `client` creates for that term.
     pub(super) fn spawn_while_leading<W: Future<Output = ()> + Send + 'static>(
         &self,
         client: fn(&ApiService, UserInfo) -> kube::Client,
@@ -43,7 +44,8 @@ impl ApiServer {
         self.tasks.spawn(run_while_leading(client_for_term, work, leadership, self.cancel.clone()));
     }
 
-    /// Keeps the caches of RBAC rules and custom kinds current, until `drained`.
+    /// Keeps the caches of RBAC rules and custom kinds up to date, until the token `drained` is
+    /// cancelled.
     pub(super) fn start_role_and_kind_caches(&self, drained: &CancellationToken) {
         let state = Arc::clone(&self.service.0);
         let until = drained.clone();
@@ -54,7 +56,8 @@ impl ApiServer {
         self.tasks.spawn(async move { state.registry.kinds.follow_store(until).await }.boxed());
     }
 
-    /// Opens the API to all users once this master has caught up. A sole voter has done so on return.
+    /// Opens the API to all users as soon as this master has caught up with the store. If this
+    /// master is the only voter, that happens before this function returns.
     pub(super) fn start_catching_up(&self) {
         let state = Arc::clone(&self.service.0);
         if tokio::task::unconstrained(state.catch_up()).now_or_never().is_none() {
@@ -93,7 +96,8 @@ impl ApiServer {
         }
     }
 
-    /// Takes part in rotations of the encryption key, and renews the certificates.
+    /// Starts the tasks that take part in rotations of the encryption key and that renew the
+    /// certificates.
     pub(super) fn start_key_rotation_and_renewal(&self) {
         let Masters { store, local_address: own_address, pki, .. } = self.masters.clone();
         let dir = self.service.0.config.data_dir.clone();

@@ -1,4 +1,5 @@
-//! Matches the labels of a stored object without building the rest of it.
+//! Matches a label selector against a stored object, without building a value for the rest of the
+//! object.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -7,19 +8,22 @@ use serde::Deserialize;
 use skiff_api::selector::LabelSelector;
 use skiff_store::Entry;
 
+/// An object of which only `metadata.labels` is deserialized.
 #[derive(Deserialize)]
 struct Labelled<'a> {
     #[serde(borrow)]
     metadata: Labels<'a>,
 }
 
+/// An object's metadata, reduced to its labels.
 #[derive(Deserialize)]
 struct Labels<'a> {
     #[serde(borrow, default)]
     labels: HashMap<Cow<'a, str>, Cow<'a, str>>,
 }
 
-/// An unreadable object matches only the empty selector.
+/// Returns whether `selector` matches the labels of the entry's object. An object that cannot be
+/// parsed matches only the empty selector.
 pub(crate) fn selector_matches_entry(selector: &LabelSelector, entry: &Entry) -> bool {
     if selector.is_empty() {
         return true;

@@ -1,8 +1,9 @@
-//! Stored objects: their encoding, and reads for the parts below the registry.
+//! Encodes stored objects, and lets the parts of the API server read objects directly from the
+//! store.
 //!
-//! Authentication, admission and streams read [`Objects`] from the store's newest
-//! snapshot; these reads are no API requests of their own. Objects that every request
-//! reads, such as its namespace, stay parsed until they change.
+//! Authentication, admission and streams use [`Objects`] to read from the store's newest snapshot,
+//! without making API requests. Objects that almost every request needs, such as the request's
+//! namespace, are cached in parsed form until they change.
 
 pub(crate) mod labels;
 pub(crate) mod node_ranges;
@@ -19,17 +20,19 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use skiff_store::{Entry, Store};
 
-/// Number of shared objects that stay parsed, and the greatest size of one.
+/// The number of slots in the cache of parsed objects.
 const CACHE_SLOTS: u64 = 64;
+/// The maximum size in bytes of a stored object that is cached in parsed form.
 const MAX_CACHED_OBJECT_BYTES: usize = 4096;
 
-/// A place for one parsed object. The object's revision selects it.
+/// One slot in the cache of parsed objects. An object's revision determines which slot the object
+/// uses.
 type CacheSlot = Mutex<Option<(Arc<Entry>, Arc<Value>)>>;
 
 /// The name of the Node that runs in this master's process, if there is one.
 pub(crate) type OwnNode = Arc<std::sync::OnceLock<String>>;
 
-/// Reads objects by name. Cheap to clone.
+/// Reads objects directly from the store's newest snapshot. Cloning is cheap.
 #[derive(Clone)]
 pub struct Objects {
     store: Store,
@@ -39,18 +42,19 @@ pub struct Objects {
 }
 
 impl Objects {
-    /// Reads from `store`.
+    /// Creates a reader for the objects in `store`.
     pub fn new(store: Store) -> Self {
         let parsed = (0..CACHE_SLOTS).map(|_| CacheSlot::default()).collect();
         Self { store, parsed, own_node: OwnNode::default(), node_ranges: Arc::default() }
     }
 
-    /// The store underneath.
+    /// Returns the store from which the objects are read.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The stored entry; `namespace` is empty for cluster-scoped kinds.
+    /// Returns the store's entry for an object, without parsing it. `namespace` is empty for
+    /// cluster-scoped kinds.
     pub fn entry(
         &self,
         group: &str,
@@ -61,19 +65,20 @@ impl Objects {
         self.store.snapshot().get(&object_keys::object(group, resource, namespace, name))
     }
 
-    /// The object itself.
+    /// Returns the parsed object, or `None` if it does not exist or cannot be parsed.
     pub fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Value> {
         self.entry(group, resource, namespace, name).and_then(|entry| decode(&entry))
     }
 
-    /// All objects of a kind, in one namespace unless that is empty.
+    /// Returns all objects of a kind in `namespace`, or in all namespaces if `namespace` is empty.
     pub fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<Value> {
         let snapshot = self.store.snapshot();
         let range = object_keys::range(group, resource, namespace);
         snapshot.range(&range).filter_map(|entry| decode(entry)).collect()
     }
 
-    /// As [`Objects::get`], for an object that many requests read, such as their namespace.
+    /// Like [`Objects::get`], but caches the parsed object. Use it for an object that many requests
+    /// read, such as a Namespace.
     pub fn get_shared(
         &self,
         group: &str,
@@ -84,14 +89,16 @@ impl Objects {
         self.parse_cached(&self.entry(group, resource, namespace, name)?)
     }
 
-    /// As [`Objects::list`], for a few objects that many requests read.
+    /// Like [`Objects::list`], but caches the parsed objects. Use it for a small number of objects
+    /// that many requests read.
     pub fn list_shared(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
         let snapshot = self.store.snapshot();
         let range = object_keys::range(group, resource, namespace);
         snapshot.range(&range).filter_map(|entry| self.parse_cached(entry)).collect()
     }
 
-    /// The parsed object of an entry that many requests read; `None` if it is damaged.
+    /// Parses an entry, and caches the result if the entry is small. Returns `None` if the entry
+    /// cannot be parsed.
     pub(crate) fn parse_cached(&self, entry: &Arc<Entry>) -> Option<Arc<Value>> {
         if entry.value.len() > MAX_CACHED_OBJECT_BYTES {
             return decode(entry).map(Arc::new);
@@ -105,8 +112,9 @@ impl Objects {
     }
 }
 
-/// Parses a stored object. The registry writes only valid JSON, so an entry that
-/// does not parse is a bug: it is logged and never causes a panic.
+/// Parses a stored object. The registry writes only valid JSON, so an entry that cannot be parsed
+/// indicates a bug. In that case, the function logs an error and returns `None` instead of
+/// panicking.
 pub(crate) fn decode(entry: &Entry) -> Option<Value> {
     serde_json::from_slice(&entry.value)
         .inspect_err(|error| tracing::error!(key = %entry.key, %error, "stored object is damaged"))

@@ -1,7 +1,9 @@
-//! An index of the Nodes' pod CIDRs, so that a new one is not compared with thousands.
+//! An index of the Nodes' pod CIDRs. It finds overlaps without comparing a new CIDR with those of
+//! thousands of Nodes.
 //!
-//! Each look-up first takes in the Nodes' changes since the last one. Between look-ups it costs
-//! nothing, and if the store has forgotten those changes, it reads all Nodes again.
+//! Each look-up first applies the changes to Nodes since the previous look-up, so the index needs
+//! no work between look-ups. If the store no longer has those changes, the index is rebuilt from
+//! all Nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
@@ -19,7 +21,8 @@ use super::object_keys;
 pub(crate) struct NodeRanges(Mutex<Option<(CidrIndex, Watch)>>);
 
 impl NodeRanges {
-    /// A node other than `except` whose CIDR overlaps `range`.
+    /// Returns the name of a Node whose pod CIDR overlaps `range`, if there is one. The Node named
+    /// `except` is ignored.
     pub(crate) fn find_overlapping_node(
         &self,
         store: &Store,
@@ -64,7 +67,7 @@ fn apply_node_changes(
     }
 }
 
-/// The keys of the Nodes that have each CIDR.
+/// Maps each pod CIDR to the store keys of the Nodes that have it.
 #[derive(Default)]
 struct CidrIndex(BTreeMap<IpNet, BTreeSet<Key>>);
 
@@ -85,7 +88,11 @@ impl CidrIndex {
         }
     }
 
-    /// Two CIDRs overlap only if one holds the other. Those inside a CIDR follow it in order.
+    /// Returns the keys of the Nodes whose CIDRs overlap `range`.
+    ///
+    /// Two CIDRs overlap only if one contains the other. So the function looks up each supernet of
+    /// `range`, and then the CIDRs inside `range`, which directly follow `range` in the map's
+    /// order.
     fn overlapping_node_keys(&self, range: IpNet) -> impl Iterator<Item = &Key> {
         let containing = successors(range.supernet(), IpNet::supernet)
             .filter_map(|supernet| self.0.get(&supernet));
@@ -102,7 +109,7 @@ fn stored_cidrs(node: &Entry) -> impl Iterator<Item = IpNet> + use<> {
     pod_cidrs(&node).into_iter().map(|cidr| cidr.trunc())
 }
 
-/// The pod CIDRs of a Node.
+/// Returns the pod CIDRs of a Node, from `spec.podCIDR` and `spec.podCIDRs`.
 pub(crate) fn pod_cidrs(node: &Value) -> Vec<IpNet> {
     let values = [&node["spec"]["podCIDR"]].into_iter().chain(items(&node["spec"]["podCIDRs"]));
     let mut cidrs: Vec<_> = values.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect();

@@ -1,9 +1,11 @@
 //! Encodes and decodes stored objects.
 //!
-//! Stored bytes always begin with
-//! `{"kind":K,"apiVersion":V,"metadata":{"resourceVersion":"N"`. The store inserts N when
-//! it applies the write, and the same bytes serve every GET, LIST and WATCH. The event of
-//! a deletion has the revision of the deletion, so N must be replaceable without parsing.
+//! Stored bytes always begin with `{"kind":K,"apiVersion":V,"metadata":{"resourceVersion":"N"`. The
+//! store inserts the revision N when it applies the write, and the same bytes are then used for
+//! every GET, LIST and WATCH.
+//!
+//! The fixed prefix allows N to be replaced without parsing the object. This is needed for
+//! deletions, because their watch event must carry the revision of the deletion.
 
 use std::ops::Range;
 
@@ -22,12 +24,16 @@ use crate::error::ApiError;
 
 const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
 
-/// Greatest depth of an object. JSON parsers, including ours, fail at 128 levels, and
-/// lists, tables and events add some around an object.
+/// The maximum nesting depth of a stored object. JSON parsers, including Skiff's, fail at 128
+/// levels. The limit is lower because lists, Tables and watch events add some levels around an
+/// object.
 const MAX_DEPTH: usize = 100;
 
-/// The write that stores an object of a built-in kind of version `v1` under `key`. It is for
-/// changes to a store that no API server serves, so nothing validates the object.
+/// Builds the store write that puts `object` under `key`. The object must have a built-in kind of
+/// version `v1`.
+///
+/// This is for changing a store while no API server is running on it, so the object is not
+/// validated.
 pub fn write_of(key: &str, object: &Value) -> Result<Write, ApiError> {
     let (group, plural, ..) =
         super::object_keys::split(key).ok_or_else(ApiError::no_such_resource)?;
@@ -36,12 +42,13 @@ pub fn write_of(key: &str, object: &Value) -> Result<Write, ApiError> {
     Ok(Write::Put(key.into(), encode_draft(kind, object)?))
 }
 
-/// Encodes an object for a write, with a gap for its revision.
+/// Encodes an object for a write to the store. The result has a gap where the store inserts the
+/// revision.
 pub(crate) fn encode_draft(resource: &Resource, object: &Value) -> Result<Draft, ApiError> {
     encode_draft_in_version(resource, &resource.api_version(), object)
 }
 
-/// As [`draft`], in another version than that of the entry.
+/// Like [`encode_draft`], but writes `api_version` instead of the API version of `resource`.
 pub(crate) fn encode_draft_in_version(
     resource: &Resource,
     api_version: &str,
@@ -54,8 +61,8 @@ pub(crate) fn encode_draft_in_version(
     Ok(Draft { bytes, revision_at: Some(revision_offset), encrypted: resource.encrypted })
 }
 
-/// Encodes an object in the stored form, with `revision`, which may be empty. Also returns
-/// the position of the revision.
+/// Encodes an object in the stored form, with `revision` as its `resourceVersion`. `revision` may
+/// be empty. Returns the bytes, and the offset of the revision within them.
 pub(crate) fn encode(
     resource: &Resource,
     object: &Value,
@@ -120,32 +127,37 @@ fn append_json_field(
     serde_json::to_writer(out, value)
 }
 
-/// Brings a stored object into canonical form for the comparison with its new version.
-/// Objects written by older releases may contain values that are omitted now.
+/// Brings a stored object into canonical form, so that it can be compared with its new version.
+/// This is needed because objects that older releases wrote may contain values that are now
+/// omitted.
 pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
     if let Some(shape) = resource.behaviour.shape()
         && let Err(error) = skiff_api::shape::canonicalize(object, shape)
     {
-        // Validation refuses the new version if it still has this value.
+        // A warning is enough, because validation rejects the new version of the object if it still
+        // has this value.
         tracing::warn!(error, "a stored object has a value that cannot be read");
     }
 }
 
-/// The object with all fields of the API's responses, including empty ones.
+/// Returns the object with all the fields that an API response would contain, including empty
+/// fields.
 pub(crate) fn with_empty_fields(resource: &Resource, object: &Value) -> Result<Value, ApiError> {
     let shape = resource.behaviour.shape().map_or(Shape::Any, Shape::Struct);
     serde_json::to_value(Full(object, shape))
         .map_err(|_| ApiError::internal("an object could not be encoded"))
 }
 
-/// `kind` and `apiVersion` of stored bytes.
+/// Reads `kind` and `apiVersion` from the start of a stored object's bytes, without parsing the
+/// object.
 pub(crate) fn stored_kind_and_version(bytes: &[u8]) -> Option<(&str, &str)> {
     let head = std::str::from_utf8(&bytes[..revision_digits(bytes)?.start]).ok()?;
     let (kind, rest) = head.strip_prefix(r#"{"kind":""#)?.split_once(r#"","apiVersion":""#)?;
     Some((kind, rest.split_once('"')?.0))
 }
 
-/// The JSON text of `metadata` in stored bytes. `None` if any part of the object is damaged.
+/// Returns the JSON text of `metadata` within a stored object's bytes. Returns `None` if any part
+/// of the object is invalid JSON.
 pub(crate) fn metadata_text(bytes: &[u8]) -> Option<&[u8]> {
     super::parts::parse_selected_fields(bytes, &|_| ParseExtent::Nothing).ok()?;
     let head = bytes[..revision_digits(bytes)?.start].strip_suffix(REVISION_FIELD)?;
@@ -155,16 +167,18 @@ pub(crate) fn metadata_text(bytes: &[u8]) -> Option<&[u8]> {
     from_metadata.get(..values.byte_offset())
 }
 
-/// The range of the revision's digits in stored bytes.
+/// Returns the position of the `resourceVersion` digits within a stored object's bytes.
 fn revision_digits(bytes: &[u8]) -> Option<Range<usize>> {
-    // Only kind and apiVersion come before it, and they are short.
+    // Search only the first bytes, because only the short fields `kind` and `apiVersion` come
+    // before the revision.
     let head = &bytes[..bytes.len().min(512)];
     let start = memchr::memmem::find(head, REVISION_FIELD)? + REVISION_FIELD.len();
     let len = memchr::memchr(b'"', &head[start..])?;
     Some(start..start + len)
 }
 
-/// Replaces the revision in stored bytes, for the event of a deletion.
+/// Returns a stored object's bytes with `revision` as the `resourceVersion`. This is used for the
+/// watch event of a deletion.
 pub(crate) fn with_revision(bytes: &Bytes, revision: u64) -> Bytes {
     let Some(digits) = revision_digits(bytes) else { return bytes.clone() };
     let revision = revision.to_string();
@@ -175,8 +189,8 @@ pub(crate) fn with_revision(bytes: &Bytes, revision: u64) -> Bytes {
     out.freeze()
 }
 
-/// Refuses an object that is too deep or too large to be stored. It is checked after each
-/// mutation, as the next one may double it.
+/// Rejects an object that is nested too deeply or is too large to be stored. This is checked after
+/// each mutation, because the next mutation could double the object's size.
 pub(crate) fn check_depth_and_size(object: &Value) -> Result<(), ApiError> {
     check_depth(object)?;
     if least_bytes(object) > MAX_OBJECT_BYTES {
@@ -193,7 +207,7 @@ fn check_depth(object: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether lists and maps are nested deeper than `levels`.
+/// Returns whether the arrays and objects in `value` are nested more than `levels` deep.
 fn is_nested_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
         Value::Array(items) => {
@@ -206,10 +220,11 @@ fn is_nested_deeper_than(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// Parses stored bytes.
+/// Parses the bytes of a stored object into a JSON value.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
     super::parts::validate_utf8(bytes).and_then(serde_json::from_str).map_err(|err| {
-        // Only kind and revision are logged, because the rest may be secret.
+        // Log only the object's kind, API version and revision, because the rest of the object may
+        // be secret.
         let end = revision_digits(bytes).map_or(0, |digits| digits.end);
         let object = String::from_utf8_lossy(&bytes[..end]);
         tracing::error!(%err, %object, "a stored object cannot be read");
@@ -222,12 +237,12 @@ pub(crate) fn decode_parts(
     bytes: &[u8],
     wanted: &dyn Fn(&str) -> ParseExtent,
 ) -> Result<Value, ApiError> {
-    // The full parser reports the damage.
+    // If partial parsing fails, run the full parser, which logs and reports the error.
     super::parts::parse_selected_fields(bytes, wanted).or_else(|_| decode(bytes))
 }
 
-/// Parses an entry that will be deleted. `None` for an object that is damaged or too deep
-/// to be written again, which can only be removed.
+/// Parses an entry that is about to be deleted. Returns `None` if the object cannot be parsed, or
+/// is nested too deeply to be written again. Such an object can only be removed at once.
 pub(crate) fn decode_for_deletion(entry: &Entry) -> Option<Value> {
     decode_entry(entry).ok().filter(|object| !is_nested_deeper_than(object, MAX_DEPTH))
 }
@@ -236,14 +251,14 @@ pub(crate) fn decode_entry(entry: &Entry) -> Result<Value, ApiError> {
     decode(&entry.value)
 }
 
-/// The metadata of an object, for changes.
+/// Returns the object's `metadata` map for modification, and creates the map if it is missing.
 pub(crate) fn meta_mut(object: &mut Value) -> Result<&mut Map<String, Value>, ApiError> {
     let not_an_object = || ApiError::bad_request("the object's metadata is not an object");
     let object = object.as_object_mut().ok_or_else(not_an_object)?;
     object.entry("metadata").or_insert_with(|| json!({})).as_object_mut().ok_or_else(not_an_object)
 }
 
-/// `metadata.finalizers`.
+/// Returns the entries of the object's `metadata.finalizers`.
 pub(crate) fn finalizers(object: &Value) -> Vec<&str> {
     skiff_api::meta::finalizers(object).collect()
 }
@@ -253,10 +268,11 @@ pub(crate) fn is_deleting(object: &Value) -> bool {
     !meta(object, "deletionTimestamp").is_empty()
 }
 
-/// Converts a stored object to the version of `resource`.
+/// Converts a stored object to the API version of `resource`.
 pub(crate) fn convert_to_version(resource: &'static Resource, mut object: Value) -> Value {
     resource.encode(&mut object);
-    // An old version with its own type has its own fields that are always present.
+    // An old API version that has its own type also has its own set of fields that are always
+    // present, so fill in those fields.
     if resource.legacy.is_some_and(|legacy| legacy.own_type) {
         canonicalize(resource, &mut object);
         return with_empty_fields(resource, &object).unwrap_or(object);

@@ -1,9 +1,8 @@
-//! Keys of objects in the store.
+//! Builds and splits the keys under which objects are stored.
 //!
-//! The key of an object is `/{group or "core"}/{plural}/{namespace}/{name}`;
-//! cluster-scoped objects have no namespace part. Validation allows no `/` in
-//! names and namespaces, so the keys of a collection are exactly those with its
-//! prefix.
+//! The key of an object is `/{group or "core"}/{plural}/{namespace}/{name}`. The keys of
+//! cluster-scoped objects have no namespace part. Validation allows no `/` in names and namespaces,
+//! so a collection consists of exactly the keys that start with the collection's prefix.
 
 use skiff_store::KeyRange;
 
@@ -22,14 +21,15 @@ pub fn prefix(group: &str, resource: &str, namespace: &str) -> String {
     key
 }
 
-/// The key of one object; `namespace` is empty for cluster-scoped kinds.
+/// Returns the store key of one object. `namespace` is empty for cluster-scoped kinds.
 pub fn object(group: &str, resource: &str, namespace: &str, name: &str) -> String {
     let mut key = prefix(group, resource, namespace);
     key.push_str(name);
     key
 }
 
-/// The keys of a collection.
+/// Returns the range of keys of a kind's objects in `namespace`, or in all namespaces if
+/// `namespace` is empty.
 pub fn range(group: &str, resource: &str, namespace: &str) -> KeyRange {
     KeyRange::prefix(&prefix(group, resource, namespace))
 }

@@ -1,8 +1,9 @@
-//! Parsed configuration: the objects of a kind, parsed once for many requests.
+//! Caches the objects of one kind in parsed form, for configuration objects that many requests
+//! need.
 //!
-//! Every read looks at the newest snapshot, so that a configuration applies to the
-//! first request after its creation. While no object exists, a read costs one
-//! look-up.
+//! Every read compares the cache with the newest snapshot, so a configuration object already
+//! applies to the first request after its creation. While no object of the kind exists, a read
+//! costs only one look-up.
 
 use std::sync::Arc;
 
@@ -13,27 +14,30 @@ use skiff_store::{Entry, KeyRange, Snapshot};
 use crate::stored::decode;
 use crate::stored::object_keys;
 
-/// The parsed objects of one kind, in the order of their names.
+/// A cache of all objects of one kind in parsed form, sorted by their store keys.
 pub(crate) struct ParsedObjects<T> {
     range: KeyRange,
     parse: fn(&Value) -> T,
     cache: Mutex<Vec<ParsedEntry<T>>>,
 }
 
-/// An entry, and what it was parsed to; `None` for a damaged object.
+/// A store entry together with its parsed form, which is `None` if the entry is not valid JSON.
 struct ParsedEntry<T>(Arc<Entry>, Option<Arc<T>>);
 
 impl<T> ParsedObjects<T> {
-    /// Parses the objects of a kind, in all namespaces, with `parse`.
+    /// Creates an empty cache for the objects of one kind in all namespaces. `parse` converts each
+    /// object to its cached form.
     pub(crate) fn new(group: &str, plural: &str, parse: fn(&Value) -> T) -> Self {
         Self { range: object_keys::range(group, plural, ""), parse, cache: Mutex::default() }
     }
 
-    /// The objects in `snapshot`. Only those that have changed are parsed.
+    /// Returns the parsed objects in `snapshot`. Only the objects that have changed since the last
+    /// call are parsed again.
     pub(crate) fn read(&self, snapshot: &Snapshot) -> Vec<Arc<T>> {
         let mut entries = snapshot.range(&self.range).peekable();
         if entries.peek().is_none() {
-            // Frees the last deleted objects. No request waits for that.
+            // All objects have been deleted, so free the cached copies. Use `try_lock`, so that no
+            // request has to wait for this.
             if let Some(mut cache) = self.cache.try_lock() {
                 cache.clear();
             }
@@ -43,7 +47,8 @@ impl<T> ParsedObjects<T> {
         let mut old = std::mem::take(&mut *cache).into_iter().peekable();
         cache.reserve(old.len());
         for entry in entries {
-            // Most entries are unchanged, and need no comparison of keys.
+            // Skip the cached entries whose objects were deleted or changed. Most entries are
+            // unchanged, so compare the pointers first, which avoids comparing the keys.
             let is_same = |cached: &ParsedEntry<T>| Arc::ptr_eq(&cached.0, entry);
             while old.next_if(|cached| !is_same(cached) && cached.0.key < entry.key).is_some() {}
             let current = old.next_if(is_same).unwrap_or_else(|| {

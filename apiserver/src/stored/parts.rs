@@ -1,21 +1,24 @@
-//! Parses some top-level fields of a JSON object. Skipping the others, above all the
-//! managed fields, is several times faster than building their values.
+//! Parses only selected top-level fields of a JSON object. Skipping the other fields, especially
+//! `managedFields`, is several times faster than building their values.
 
 use std::fmt;
 
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// The part of a field that is needed.
+/// Specifies how much of a top-level field's value must be parsed.
 #[derive(Clone, Copy)]
 pub(crate) enum ParseExtent {
     Nothing,
-    /// All but lists, which become null. Field selectors never look into one.
+    /// Parse everything except lists, which become null. This is enough for field selectors, which
+    /// never look inside a list.
     WithoutLists,
     Everything,
 }
 
-/// Fails wherever a full parser would, so that damaged objects stay out of all views.
+/// Parses the top-level fields of a JSON object as far as `wanted` specifies for each field name.
+/// Fails on the same input as a full parser, so that a damaged object is treated as damaged
+/// everywhere.
 pub(super) fn parse_selected_fields(
     bytes: &[u8],
     wanted: &dyn Fn(&str) -> ParseExtent,
@@ -25,7 +28,8 @@ pub(super) fn parse_selected_fields(
     parser.end().map(|()| Value::Object(parts))
 }
 
-/// Checks UTF-8 in one pass. A parser of bytes would check each key and string separately.
+/// Validates all bytes as UTF-8 in one pass. This is faster than parsing from bytes, which
+/// validates each key and each string separately.
 pub(super) fn validate_utf8(bytes: &[u8]) -> serde_json::Result<&str> {
     std::str::from_utf8(bytes).map_err(serde::de::Error::custom)
 }
@@ -94,7 +98,8 @@ impl<'de> Visitor<'de> for WithoutLists {
     }
 }
 
-/// Like `IgnoredAny`, but subject to the parser's limit of depth.
+/// A JSON value that is parsed and then discarded. Unlike serde's `IgnoredAny`, it is subject to
+/// the parser's depth limit.
 struct SkippedValue;
 
 impl<'de> Deserialize<'de> for SkippedValue {

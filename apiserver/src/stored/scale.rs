@@ -7,7 +7,8 @@ use skiff_api::untyped::{Place as _, items};
 use super::object;
 use crate::error::{ApiError, invalid_field};
 
-/// The fields behind the `scale` subresource of a kind.
+/// Returns the paths of the fields that a kind's `scale` subresource reads and writes, or `None` if
+/// the kind cannot be scaled.
 pub(crate) fn scale_paths(resource: &'static Resource) -> Option<&'static ScalePaths> {
     resource.scale.or(resource.stored().scale)
 }
@@ -22,13 +23,14 @@ pub(crate) fn apply_scale_to(
     set_at_pointer(object, paths.spec_replicas, json!(replicas))
 }
 
-/// Whether a custom object leaves out its replicas. Its Scale can be written, but not read.
+/// Returns whether `object` is a custom resource that has no replicas field. The Scale of such an
+/// object can be written, but cannot be read.
 pub(crate) fn is_replicas_unset(resource: &Resource, paths: &ScalePaths, object: &Value) -> bool {
     resource.behaviour.custom().is_some()
         && object.pointer(paths.spec_replicas).is_none_or(Value::is_null)
 }
 
-/// The Scale of a stored object.
+/// Builds the Scale object that represents a stored workload.
 pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) -> Value {
     let desired = object.pointer(paths.spec_replicas).filter(|replicas| !replicas.is_null());
     let number = |path: &str| object.pointer(path).and_then(Value::as_i64).unwrap_or(0);
@@ -42,7 +44,7 @@ pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) 
         metadata.insert("managedFields".into(), list);
     }
     let mut spec = json!({});
-    // The default is 1 for all built-in kinds.
+    // If the replicas are not set, use 1, which is the default of all built-in kinds.
     let replicas = desired.map_or(1, |replicas| replicas.as_i64().unwrap_or(0));
     if replicas != 0 && !is_replicas_unset(resource, paths, object) {
         spec.put(&["replicas"], json!(replicas));
@@ -57,7 +59,8 @@ pub(crate) fn scale_of(resource: &Resource, paths: &ScalePaths, object: &Value) 
     json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status})
 }
 
-/// The managers of an object's replicas, for its Scale.
+/// Returns the `managedFields` for a workload's Scale: the entries of the managers that own the
+/// workload's replicas field. `replicas` is the JSON pointer of that field.
 fn managers_of_replicas(object: &Value, replicas: &str) -> Option<Value> {
     let path: String = replicas.split('/').skip(1).map(|field| format!("/f:{field}")).collect();
     let list = object.get("metadata")?.get("managedFields")?.as_array()?;
@@ -74,8 +77,8 @@ fn managers_of_replicas(object: &Value, replicas: &str) -> Option<Value> {
     (!shown.is_empty()).then_some(Value::Array(shown))
 }
 
-/// Converts a LabelSelector or a map of labels to the text of a label selector. Custom
-/// kinds have the text already.
+/// Converts a LabelSelector or a map of labels to the text form of a label selector. A string is
+/// returned unchanged, because custom resources already store their selector as text.
 fn selector_text(selector: &Value) -> String {
     if let Value::String(text) = selector {
         return text.clone();
@@ -114,8 +117,8 @@ fn read_replicas(scale: &Value, name: &str) -> Result<i64, ApiError> {
     Ok(replicas)
 }
 
-/// Writes a value at a JSON pointer, and creates missing objects on the path. Fails if the
-/// path has a value of another type.
+/// Writes a value at a JSON pointer, and creates the missing objects along the path. Fails if the
+/// path goes through a value that is not an object.
 pub(crate) fn set_at_pointer(
     object: &mut Value,
     pointer: &str,

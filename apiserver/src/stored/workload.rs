@@ -1,6 +1,8 @@
-//! Recognizes the pods of workloads from a release that did not validate admission's changes.
+//! Recognizes the pods of workloads that were created under an older release of Skiff, which did
+//! not validate pods again after admission had changed them.
 //!
-//! A LimitRange or a webhook may make such pods invalid, and they have to keep running.
+//! A LimitRange or a webhook may make such pods invalid. They must be accepted nevertheless, so
+//! that these workloads keep running.
 
 use serde_json::Value;
 use skiff_api::meta;
@@ -8,10 +10,12 @@ use skiff_api::untyped::{items, text};
 
 use super::Objects;
 
-/// Annotation of the namespace `kube-system`: the first start of a master that validates them.
+/// An annotation on the namespace `kube-system`. It records when a master that validates pods after
+/// admission first started in this cluster.
 pub(crate) const VALIDATED_SINCE: &str = "skiff.dev/pods-validated-since";
 
-/// Whether the pod's controller, or its Deployment or CronJob, is older than [`VALIDATED_SINCE`].
+/// Returns whether the pod's workload was created before the time in [`VALIDATED_SINCE`]. The
+/// workload is the pod's controller, or that controller's Deployment or CronJob.
 pub(crate) fn predates_validation(objects: &Objects, pod: &Value) -> bool {
     let system = objects.get("", "namespaces", "", "kube-system").unwrap_or_default();
     let since = meta::annotation(&system, VALIDATED_SINCE).and_then(meta::parse_time);
@@ -25,7 +29,7 @@ fn controlling_owner(objects: &Objects, object: &Value) -> Option<Value> {
     let owners = items(&object["metadata"]["ownerReferences"]);
     let owner = owners.iter().find(|owner| owner["controller"] == true)?;
     let (group, _) = meta::split_api_version(text(&owner["apiVersion"]));
-    // The plurals of all built-in workloads are regular.
+    // Adding an "s" is enough, because all built-in workload kinds have regular plurals.
     let plural = format!("{}s", text(&owner["kind"]).to_lowercase());
     let stored_owner =
         objects.get(group, &plural, meta::namespace(object), text(&owner["name"]))?;

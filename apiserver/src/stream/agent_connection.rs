@@ -1,5 +1,7 @@
-//! Connections to agents: one request each, over mutual TLS, and the tunnel after
-//! an upgrade. The agent's address comes from its Node, unless it runs in this process.
+//! Connects to agents over mutual TLS. Each connection carries one request, and becomes a tunnel if
+//! that request is upgraded.
+//!
+//! An agent's address is taken from its Node object, unless the agent runs in this process.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,17 +16,19 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::error::{ApiError, internal};
 use crate::stored::Objects;
 
-/// Time-out for connecting and the TLS handshake together.
+/// The timeout for the TCP connection and the TLS handshake together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time-out for the headers of an agent's response.
+/// The maximum time to wait for the headers of an agent's response.
 const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for an agent to take the last input of a client that has gone.
+/// After a client has disconnected, the agent gets this much time to read the client's remaining
+/// input.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Buffer size for each direction of a tunnel.
+/// The buffer size in bytes for each direction of a tunnel.
 pub(super) const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
 const DEFAULT_AGENT_PORT: u16 = 10250;
 
-/// Headers of an upgrade. No others are forwarded, above all no credentials.
+/// The headers that are forwarded in a connection upgrade. Other headers are dropped, so that the
+/// client's credentials never reach the agent.
 const UPGRADE_HEADERS: [HeaderName; 7] = [
     header::CONNECTION,
     header::UPGRADE,
@@ -41,6 +45,7 @@ const ACCEPTED_VERSIONS: HeaderName =
 pub(super) struct Agent {
     node: String,
     address: SocketAddr,
+    /// Whether the agent runs in the same process as this API server.
     is_in_this_process: bool,
     /// Whether the node runs Kubernetes' kubelet instead of Skiff's agent.
     pub(super) is_kubelet: bool,
@@ -72,7 +77,7 @@ impl Agent {
         TcpStream::connect(self.address).await
     }
 
-    /// Sends one request on a new connection. Redirects are not followed.
+    /// Sends one request to the agent on a new connection. Redirects are not followed.
     pub(super) async fn send(
         &self,
         tls: &Arc<rustls::ClientConfig>,
@@ -85,8 +90,8 @@ impl Agent {
                 self.node
             ))
         };
-        // The agent's certificate contains its node's name, so a machine that has
-        // taken over the address is refused.
+        // Verify the agent's certificate against the node's name. This rejects another machine that
+        // has taken over the node's address.
         let name = skiff_http::server_name(&self.node)
             .map_err(|error| unreachable("its name is no host name", &error))?;
         let dial = async {
@@ -143,7 +148,7 @@ impl Agent {
         self.send_upgrade_request(tls, request).await
     }
 
-    /// Sends a request for an upgrade, and returns the connection.
+    /// Sends an upgrade request to the agent, and returns the upgraded connection.
     pub(super) async fn send_upgrade_request(
         &self,
         tls: &Arc<rustls::ClientConfig>,
@@ -157,7 +162,7 @@ impl Agent {
         upgraded.map(TokioIo::new).map_err(internal)
     }
 
-    /// Forwards a request to `path`, and returns the response.
+    /// Forwards a client's request to `path` on the agent, and returns the agent's response.
     pub(super) async fn forward(
         &self,
         tls: &Arc<rustls::ClientConfig>,
@@ -169,7 +174,7 @@ impl Agent {
     }
 }
 
-/// The address of a node's agent, from the Node's status.
+/// Reads the address of a node's agent from the Node's status.
 fn agent_address(node: &Value) -> Option<SocketAddr> {
     let addresses = node["status"]["addresses"].as_array()?;
     let find_ip = |kind: &str| {
@@ -182,7 +187,7 @@ fn agent_address(node: &Value) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port.unwrap_or(DEFAULT_AGENT_PORT)))
 }
 
-/// Whether a client requests an upgrade.
+/// Returns whether the headers request a connection upgrade, for example to WebSocket or SPDY.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
     let connection = headers.get_all(header::CONNECTION).iter();
     let has_upgrade_token = connection
@@ -191,7 +196,8 @@ pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
     has_upgrade_token && headers.contains_key(header::UPGRADE)
 }
 
-/// The request for the agent, with the client's upgrade headers.
+/// Builds the upgrade request for `path` on the agent. Of the client's headers, only the upgrade
+/// headers are copied.
 pub(super) fn build_upgrade_request(
     request: &Request<Body>,
     path: &str,
@@ -205,7 +211,7 @@ pub(super) fn build_upgrade_request(
     Ok(forwarded)
 }
 
-/// The headers that belong to an upgrade.
+/// Returns a copy of only those headers that belong to a connection upgrade.
 pub(super) fn copy_upgrade_headers(headers: &HeaderMap) -> HeaderMap {
     let mut copied = HeaderMap::new();
     for name in UPGRADE_HEADERS.iter().chain([&ACCEPTED_VERSIONS]) {
@@ -216,7 +222,8 @@ pub(super) fn copy_upgrade_headers(headers: &HeaderMap) -> HeaderMap {
     copied
 }
 
-/// Copies bytes between client and agent until one of them closes.
+/// Copies bytes between the client and the agent until one of them closes its connection.
+/// `is_framed` is true if the bytes are WebSocket frames.
 pub(super) async fn run_tunnel(
     client: hyper::upgrade::OnUpgrade,
     agent: hyper::upgrade::OnUpgrade,
@@ -233,7 +240,8 @@ pub(super) async fn run_tunnel(
     let mut agent = TokioIo::new(agent);
     skiff_client::tunnel(client, &mut agent, TUNNEL_BUFFER_BYTES).await;
     if is_framed {
-        // The end of an upload may still be in this socket. The agent closes once it has that.
+        // The last bytes of an upload may still be in the socket to the agent. Keep the socket open
+        // until the agent has read them and has closed the connection.
         let _ = tokio::time::timeout(UPLOAD_TIMEOUT, skiff_websocket::linger(agent)).await;
     }
 }

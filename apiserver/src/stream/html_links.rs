@@ -1,17 +1,17 @@
-//! Rewrites links in proxied HTML pages: `/page` of a pod's server becomes
-//! `/api/v1/…/proxy/page`.
+//! Rewrites the links in proxied HTML pages, so that they lead through the proxy. For example, a
+//! link to `/page` on a pod's server becomes `/api/v1/…/proxy/page`.
 //!
-//! Pages are rewritten while they are forwarded, with at most one tag in memory.
-//! Only links to the root of the same server change.
+//! Pages are rewritten while they are forwarded, and at most one incomplete tag is buffered. Only
+//! links that are absolute paths on the same server are changed.
 //!
-//! Left out: compressed pages, and links that scripts create.
+//! Compressed pages, and links that scripts create, are not rewritten.
 
 use axum::body::Body;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
-/// Attributes whose value is one URL.
+/// The HTML attributes whose value is a single URL.
 const URL_ATTRIBUTES: [&str; 14] = [
     "action",
     "background",
@@ -29,11 +29,13 @@ const URL_ATTRIBUTES: [&str; 14] = [
     "usemap",
 ];
 
-/// Greatest length of a tag in bytes; a longer one is forwarded unchanged.
+/// The maximum length in bytes of an HTML tag that is buffered for rewriting. A longer tag is
+/// forwarded unchanged.
 const MAX_TAG_BYTES: usize = 64 << 10;
 
-/// Rewrites the target of a redirect, and removes the length and ETag of a page that
-/// will be rewritten.
+/// Rewrites the `Location` header of a redirect so that it leads through the proxy. If the body is
+/// a page that will be rewritten, also removes `Content-Length` and `ETag`, which would no longer
+/// be correct.
 pub(super) fn rewrite_headers(headers: &mut HeaderMap, prefix: &str, hosts: &[&str]) {
     let location = headers.get(header::LOCATION).and_then(|value| value.to_str().ok());
     let rewritten =
@@ -54,7 +56,8 @@ pub(super) fn is_uncompressed_html(headers: &HeaderMap) -> bool {
     kind.trim().eq_ignore_ascii_case("text/html") && !headers.contains_key(header::CONTENT_ENCODING)
 }
 
-/// Rewrites the links of a page.
+/// Rewrites an HTML body while it is streamed, by putting `prefix` in front of each link that is an
+/// absolute path.
 pub(super) fn rewrite_body(body: Body, prefix: String) -> Body {
     let pieces = body.into_data_stream().map(Some).chain(futures::stream::iter([None]));
     let mut rewriter = LinkRewriter { prefix, state: ParserState::Text, pending: Vec::new() };
@@ -64,7 +67,8 @@ pub(super) fn rewrite_body(body: Body, prefix: String) -> Body {
     }))
 }
 
-/// The target of a redirect, as a path through the proxy; `None` for other servers.
+/// Converts the target of a redirect into a path through the proxy. Returns `None` if the target
+/// needs no change, for example because it is on another server.
 fn rewrite_redirect_location(location: &str, prefix: &str, hosts: &[&str]) -> Option<String> {
     if let Some(path) = as_absolute_path(location.as_bytes()) {
         return (!path.starts_with(prefix.as_bytes())).then(|| format!("{prefix}{location}"));
@@ -75,28 +79,31 @@ fn rewrite_redirect_location(location: &str, prefix: &str, hosts: &[&str]) -> Op
     hosts.contains(&host).then(|| format!("{prefix}{path}"))
 }
 
-/// The value, if it is an absolute path on the same server.
+/// Returns `value` if that URL is an absolute path on the same server, such as `/page`.
 fn as_absolute_path(value: &[u8]) -> Option<&[u8]> {
     (value.starts_with(b"/") && !value.starts_with(b"//")).then_some(value)
 }
 
-/// Context of the next byte.
+/// The part of the HTML syntax in which the next input byte is.
 enum ParserState {
     Text,
     Comment,
-    /// An element without HTML inside, up to this end tag.
+    /// Inside an element whose content is not HTML, such as `script`. The value is the end tag to
+    /// look for.
     Raw(&'static str),
 }
 
 struct LinkRewriter {
     prefix: String,
     state: ParserState,
-    /// An incomplete tag at the end of the last piece.
+    /// The bytes at the end of the previous chunk that could not be processed yet, such as an
+    /// incomplete tag.
     pending: Vec<u8>,
 }
 
 impl LinkRewriter {
-    /// Takes a piece of the page. Returns the rewritten part that is complete.
+    /// Processes the next chunk of the page, and returns the rewritten output that is ready. An
+    /// incomplete tag at the end is kept for the next call.
     fn rewrite_chunk(&mut self, chunk: &[u8]) -> Vec<u8> {
         let mut input = std::mem::take(&mut self.pending);
         input.extend_from_slice(chunk);
@@ -115,8 +122,8 @@ impl LinkRewriter {
         out
     }
 
-    /// Copies text, or rewrites a tag. Returns the number of bytes read; `None` if
-    /// the tag is incomplete.
+    /// Copies the text before the next tag to `out`, or rewrites the tag at the start of `input`.
+    /// Returns the number of bytes consumed, or `None` if more input is needed.
     fn consume_text_or_tag(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         if input.is_empty() {
             return None;
@@ -154,11 +161,13 @@ impl LinkRewriter {
         }
     }
 
-    /// Copies everything up to `end`, and continues there with text.
+    /// Copies the input to `out` up to the marker `end`, and then switches back to parsing text.
+    /// Returns the number of bytes consumed, or `None` if more input is needed.
     fn copy_until(&mut self, end: &[u8], input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let position = input.windows(end.len()).position(|window| window.eq_ignore_ascii_case(end));
         let Some(marker_start) = position else {
-            // The next piece may complete `end`.
+            // Leave the last few bytes unconsumed, because they may be the start of an `end` marker
+            // that the next chunk completes.
             let safe = input.len().saturating_sub(end.len() - 1);
             out.extend_from_slice(&input[..safe]);
             return (safe > 0).then_some(safe);
@@ -168,7 +177,7 @@ impl LinkRewriter {
         Some(marker_start)
     }
 
-    /// Rewrites the links of a complete tag.
+    /// Returns a complete HTML tag with the links in its attributes rewritten.
     fn rewrite_tag(&self, tag: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(tag.len() + self.prefix.len());
         let mut position = 1 + tag_name(tag).len();
@@ -208,13 +217,14 @@ fn is_name_byte(byte: u8) -> bool {
     !byte.is_ascii_whitespace() && !matches!(byte, b'"' | b'\'' | b'>' | b'/' | b'=')
 }
 
-/// The tag's name in lower case.
+/// Returns the name of an HTML tag in lower case.
 fn tag_name(tag: &[u8]) -> String {
     let name = tag[1..].iter().take_while(|byte| is_name_byte(**byte));
     name.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
 
-/// The range of an attribute's value without quotes. `position` is the end of its name.
+/// Returns the range of an attribute's value within `tag`, without quotes. `position` is the index
+/// just after the attribute's name.
 fn attribute_value_range(tag: &[u8], mut position: usize) -> std::ops::Range<usize> {
     let is_blank = |index: usize| tag.get(index).is_some_and(u8::is_ascii_whitespace);
     let name_end = position;
@@ -238,7 +248,8 @@ fn attribute_value_range(tag: &[u8], mut position: usize) -> std::ops::Range<usi
     start..start + rest.iter().position(is_end_of_value).unwrap_or(rest.len())
 }
 
-/// The length of the tag at the start of `input`. A `>` in quotes does not end it.
+/// Returns the length of the HTML tag at the start of `input`, or `None` if the tag is incomplete.
+/// A `>` inside quotes does not close the tag.
 fn tag_length(input: &[u8]) -> Option<usize> {
     let mut quote = None;
     for (index, byte) in input.iter().enumerate() {

@@ -1,7 +1,9 @@
-//! Connections to the pods of Kubernetes' kubelet, which lacks the agent's `/podConnections`.
+//! Connects to pods on nodes that run Kubernetes' kubelet. The kubelet does not have the
+//! `/podConnections` endpoint of Skiff's agent.
 //!
-//! A master may have no route to pods, so they take the kubelet's port forwarding: a WebSocket
-//! whose messages begin with a channel number. It ends at the pod's loopback.
+//! A master may have no route to pods, so these connections use the kubelet's port forwarding. That
+//! protocol is a WebSocket in which each message begins with a channel number. The kubelet connects
+//! to the pod's loopback address.
 
 use std::sync::Arc;
 
@@ -21,8 +23,9 @@ use crate::error::{ApiError, internal};
 const DATA_CHANNEL: u8 = 0;
 const ERROR_CHANNEL: u8 = 1;
 
-/// Marks a proxy request whose user may forward ports in its namespace. No other may reach
-/// the ports that a pod has opened only for itself.
+/// A request extension for a proxy request whose user is allowed to forward ports in the namespace.
+/// Only such requests may use the kubelet's port forwarding, because it also reaches the ports that
+/// a pod has opened only on its loopback address.
 #[derive(Clone, Copy)]
 pub(crate) struct MayForwardPorts;
 
@@ -46,7 +49,7 @@ pub(super) async fn dial_pod(
     let upgraded = kubelet.send_upgrade_request(tls, request).await?;
     let socket = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await;
     let (caller_end, relay_end) = tokio::io::duplex(TUNNEL_BUFFER_BYTES);
-    // The task ends when the caller drops its side.
+    // The relay task finishes when the caller drops the returned stream.
     tokio::spawn(guard(
         Work::Connection,
         || "a tunnel to a kubelet".into(),
@@ -55,7 +58,8 @@ pub(super) async fn dial_pod(
     Ok(caller_end)
 }
 
-/// Copies bytes until one side closes. The protocol cannot close one direction.
+/// Copies bytes between the caller and the kubelet's WebSocket until one side closes. The protocol
+/// cannot close only one direction.
 async fn relay_port_forward(
     socket: WebSocketStream<impl Stream>,
     caller: DuplexStream,
@@ -70,7 +74,8 @@ async fn relay_port_forward(
         to_pod.close().await
     };
     let receive_from_pod = async {
-        // Each of the two channels first repeats the port.
+        // Skip the first message of each of the two channels, because it only repeats the port
+        // number.
         let mut messages = from_pod.skip(2);
         while let Some(message) = messages.next().await {
             let Message::Binary(bytes) = message? else { continue };
@@ -86,7 +91,7 @@ async fn relay_port_forward(
         Ok(())
     };
     tokio::select! {
-        // After a failed write, the pod's answer may still be under way.
+        // If sending to the pod fails, keep receiving, because the pod's response may still arrive.
         Ok(()) = send_to_pod => Ok(()),
         ended = receive_from_pod => ended,
     }

@@ -1,10 +1,14 @@
-//! Streams to agents: log, exec, attach, port-forward and proxy.
+//! Connects clients to agents for the streaming subresources: log, exec, attach, port-forward and
+//! proxy.
 //!
-//! `target` selects the container and the path on the agent; `agent_connection`
-//! connects to the agent and forwards the request. After an upgrade the API server only copies
-//! bytes, frame by frame: the agent handles WebSocket and SPDY. If the agent refuses an
-//! upgrade, the client's connection is closed after the response, so that bytes
-//! which the client has already sent are not read as another request.
+//! `target` selects the container and the path on the agent. `agent_connection` connects to the
+//! agent and forwards the request.
+//!
+//! After a connection is upgraded, the API server only copies bytes, frame by frame. The agent
+//! implements the WebSocket and SPDY protocols.
+//!
+//! If the agent refuses an upgrade, the client's connection is closed after the response.
+//! Otherwise, bytes that the client has already sent would be read as another request.
 
 mod agent_connection;
 mod html_links;
@@ -31,10 +35,10 @@ pub(crate) use kubelet::MayForwardPorts;
 use target::LogQuery;
 pub(crate) use target::node_of_pod;
 
-/// Greatest length of an agent's error message in bytes.
+/// The maximum number of bytes that are read of an agent's error message.
 const MAX_ERROR_BYTES: usize = 16 << 10;
 
-/// Connects clients to agents.
+/// Connects clients to agents for streaming requests, such as logs, exec and port forwarding.
 pub struct Streams {
     objects: Objects,
     tls: Arc<rustls::ClientConfig>,
@@ -43,8 +47,9 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Connects to agents with `tls`; see [`crate::pki::Pki::agent_client_config`].
-    /// Tunnels end when `closing` is cancelled.
+    /// Creates a `Streams` that connects to agents with the TLS configuration `tls` (see
+    /// [`crate::pki::Pki::agent_client_config`]). All tunnels are closed when `closing` is
+    /// cancelled.
     pub fn new(
         objects: Objects,
         tls: Arc<rustls::ClientConfig>,
@@ -53,15 +58,14 @@ impl Streams {
         Self { objects, tls, tunnels: TaskTracker::new(), closing }
     }
 
-    /// Waits for the end of all tunnels, after `closing` was cancelled.
+    /// Waits until all tunnels have closed. Call this after cancelling the `closing` token.
     pub async fn drained(&self) {
         self.tunnels.close();
         self.tunnels.wait().await;
     }
 
-    /// Serves `pods/{log,exec,attach,portforward}` and
-    /// `{pods,services,nodes}/proxy`. `object` is the stored pod, service or node.
-    /// The request is authorized already.
+    /// Serves `pods/{log,exec,attach,portforward}` and `{pods,services,nodes}/proxy`. `object` is
+    /// the stored Pod, Service or Node. The request must already be authorized.
     pub async fn connect(
         &self,
         info: &RequestInfo,
@@ -81,7 +85,8 @@ impl Streams {
         }
     }
 
-    /// Gets a document from a node's agent.
+    /// Sends a GET request for `path` to a node's agent. Any status other than 200 is returned as
+    /// an error.
     pub(crate) async fn get_from_agent(
         &self,
         node: &str,
@@ -202,7 +207,8 @@ impl Streams {
         self.open_tunnel(&agent, request, &format!("{path}?{query}")).await
     }
 
-    /// Forwards an upgrade request to `path` on an agent, and then copies bytes.
+    /// Forwards an upgrade request to `path` on an agent. If the agent accepts, bytes are then
+    /// copied between the client and the agent.
     async fn open_tunnel(
         &self,
         agent: &Agent,
@@ -221,7 +227,8 @@ impl Streams {
         Ok(self.spawn_relay(hyper::upgrade::on(&mut request), &mut response, is_framed))
     }
 
-    /// Copies bytes between a client and the server that accepted its upgrade.
+    /// Starts copying bytes between a client and the server that accepted the client's upgrade
+    /// request. Returns the 101 response for the client.
     pub(crate) fn join_upgraded_connections(
         &self,
         client: hyper::upgrade::OnUpgrade,
@@ -252,8 +259,8 @@ impl Streams {
     }
 }
 
-/// Converts an agent's error response. Only its text is used; redirects are not
-/// followed.
+/// Converts an agent's error response into an API error. Only the response's status and text are
+/// used, and redirects are not followed.
 async fn agent_response_to_error(response: Response<hyper::body::Incoming>) -> ApiError {
     let status = response.status();
     let limited = http_body_util::Limited::new(response.into_body(), MAX_ERROR_BYTES);

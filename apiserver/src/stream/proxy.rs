@@ -1,9 +1,11 @@
-//! The `proxy` subresource: forwards HTTP requests to a pod, to an endpoint of a
-//! service or to an agent.
+//! Serves the `proxy` subresource, which forwards HTTP requests to a pod, to an endpoint of a
+//! Service, or to a node's agent.
 //!
-//! A name that begins with `https:` selects TLS. The pod's certificate is not
-//! verified, because there is nothing to compare it with. Upgrades become tunnels,
-//! and links in HTML pages are rewritten to lead through the proxy (`html_links`).
+//! If the name in the request begins with `https:`, the connection uses TLS. The pod's certificate
+//! is not verified, because there is no CA or name to verify it against.
+//!
+//! Upgraded connections become tunnels. Links in HTML pages are rewritten so that they lead through
+//! the proxy (see `html_links`).
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -30,8 +32,8 @@ use crate::stored::Objects;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Headers that are not forwarded: those of one connection, and the client's
-/// credentials for the API server.
+/// The request headers that the proxy does not forward: the headers that apply only to one
+/// connection, and the client's credentials for the API server.
 const DROPPED_HEADERS: [HeaderName; 9] = [
     header::AUTHORIZATION,
     header::COOKIE,
@@ -50,10 +52,11 @@ pub(super) struct ProxiedResponse {
     address: SocketAddr,
 }
 
-/// Splits a path after `proxy` into the proxy's own part and the path on the target
-/// server. Slashes and escapes stay as they are.
+/// Splits a request's path after the segment `proxy`. Returns the prefix that addresses the proxy,
+/// and the path on the target server. Slashes and percent-escapes are left unchanged.
 fn split_proxy_path<'a>(info: &RequestInfo, path: &'a str) -> (&'a str, &'a str) {
-    // api, v1, the kind, its name, proxy; in a namespace two more.
+    // The prefix has five segments: `api/v1/RESOURCE/NAME/proxy`. For a namespaced resource,
+    // `namespaces/NAMESPACE` adds two more.
     let mut segments_left = if info.namespace.is_empty() { 5 } else { 7 };
     let mut is_in_segment = false;
     for (index, byte) in path.bytes().enumerate() {
@@ -70,7 +73,7 @@ fn split_proxy_path<'a>(info: &RequestInfo, path: &'a str) -> (&'a str, &'a str)
     (path, "")
 }
 
-/// Path and query for the target server.
+/// Returns the path and query to request from the target server.
 pub(super) fn target_path_and_query(info: &RequestInfo, uri: &Uri) -> String {
     let (_, target_path) = split_proxy_path(info, uri.path());
     let target_path = if target_path.is_empty() { "/" } else { target_path };
@@ -80,8 +83,8 @@ pub(super) fn target_path_and_query(info: &RequestInfo, uri: &Uri) -> String {
     }
 }
 
-/// Redirects a request without a slash after `proxy`, so that relative links of the
-/// page work.
+/// If a GET or HEAD request's path ends in `proxy`, returns a redirect that adds a trailing slash,
+/// so that the page's relative links work. Otherwise returns `None`.
 pub(super) fn redirect_to_trailing_slash(
     info: &RequestInfo,
     request: &Request<Body>,
@@ -103,14 +106,15 @@ pub(super) fn redirect_to_trailing_slash(
     Some(response)
 }
 
+/// The address of a pod or Service endpoint to which a request is forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProxyTarget {
     pub(crate) address: SocketAddr,
-    /// Node and name of the pod at this address, if known.
+    /// The node name and the pod name of the pod that has this address, if they are known.
     pub(crate) pod: Option<(String, String)>,
 }
 
-/// The reason why there is no connection to a target.
+/// The reason why a connection to a proxy target could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
     #[error(transparent)]
@@ -120,8 +124,11 @@ pub(crate) enum DialError {
 }
 
 impl ProxyTarget {
-    /// Connects to the target, through the agent if it is a pod: a master may have no
-    /// route into the pod network. Without `forwarding`, a kubelet's pod needs that route.
+    /// Connects to the target. A pod is reached through its node's agent, because a master may have
+    /// no route into the pod network.
+    ///
+    /// If the node runs Kubernetes' kubelet, its port forwarding is used, but only if `forwarding`
+    /// allows that. Otherwise the master connects to the pod directly, which needs a route.
     pub(crate) async fn dial(
         &self,
         objects: &Objects,
@@ -165,7 +172,7 @@ pub(super) async fn forward_to_pod_or_service(
         _ => {
             let slices = objects.list("discovery.k8s.io", "endpointslices", &info.namespace);
             let targets = service_targets(&slices, object, requested.port);
-            // A random one spreads the load.
+            // Choose a random endpoint to spread the load.
             targets.choose(&mut rand::rng()).cloned()
         }
     };
@@ -176,8 +183,8 @@ pub(super) async fn forward_to_pod_or_service(
     })?;
     let address = target.address;
     if !is_proxyable(address.ip()) {
-        // Nodes write these addresses into the status. They must not lead to ports
-        // that are open only on the master itself.
+        // These addresses come from status fields that nodes write. A node must not be able to make
+        // the proxy connect to ports that are open only locally on the master.
         return Err(ApiError::bad_request("address not allowed"));
     }
     let upgrade = if agent_connection::is_upgrade(request.headers()) {
@@ -223,7 +230,8 @@ pub(super) async fn forward_to_pod_or_service(
 }
 
 impl ProxiedResponse {
-    /// The response for the client, with links that lead through the proxy.
+    /// Converts the proxied server's response into the response for the client. Links and redirects
+    /// are rewritten so that they lead through the proxy.
     pub(super) fn into_response(
         self,
         info: &RequestInfo,
@@ -243,7 +251,8 @@ impl ProxiedResponse {
     }
 }
 
-/// Whether an address can belong to a pod or another machine.
+/// Returns whether the proxy may connect to `ip`. Only addresses that can belong to a pod or to
+/// another machine are allowed, so loopback, link-local and multicast addresses are not.
 pub(crate) fn is_proxyable(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let link_local = match ip {
@@ -253,7 +262,8 @@ pub(crate) fn is_proxyable(ip: IpAddr) -> bool {
     !(link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
-/// The request to forward: with a new path, and without the headers in [`DROPPED`].
+/// Prepares a request for forwarding to `path`. Removes the headers in [`DROPPED_HEADERS`] and the
+/// impersonation headers.
 pub(crate) fn forwarded_request(
     request: Request<Body>,
     path: &str,
@@ -280,7 +290,8 @@ pub(crate) fn remove_headers_with_prefix(headers: &mut HeaderMap, prefix: &str) 
     }
 }
 
-/// The response to forward, without headers of its connection.
+/// Prepares a response for forwarding to the client, by removing the headers that apply only to the
+/// connection on which it arrived.
 pub(crate) fn forwarded_response(response: Response<Incoming>) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
     for name in [header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE] {
@@ -290,7 +301,8 @@ pub(crate) fn forwarded_response(response: Response<Incoming>) -> Response<Body>
     Response::from_parts(parts, Body::new(body))
 }
 
-/// The target of a request for a node: its agent. Other ports are refused.
+/// Returns the agent that is the target of a `nodes/proxy` request. Fails if the request specifies
+/// a port other than the agent's port.
 pub(super) fn agent_for_node_proxy(
     objects: &Objects,
     info: &RequestInfo,
@@ -306,7 +318,8 @@ pub(super) fn agent_for_node_proxy(
     }
 }
 
-/// Scheme and port from `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
+/// The scheme and port that the name in a proxy request specifies. The name has the form `NAME`,
+/// `NAME:PORT` or `SCHEME:NAME:PORT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SchemeAndPort<'a> {
     tls: bool,
@@ -314,7 +327,8 @@ struct SchemeAndPort<'a> {
 }
 
 impl<'a> SchemeAndPort<'a> {
-    /// `None` for an unknown scheme.
+    /// Parses the name in a proxy request. Returns `None` if the name has an unknown scheme or too
+    /// many parts.
     fn parse(name: &'a str) -> Option<Self> {
         let (scheme, port) = match *name.split(':').collect::<Vec<_>>() {
             [_] => ("", ""),
@@ -352,8 +366,8 @@ fn pod_target(pod: &Value, port: Option<&str>) -> Option<ProxyTarget> {
     Some(ProxyTarget { address: SocketAddr::new(ip, port), pod })
 }
 
-/// The ready endpoints of a service. `slices` are the EndpointSlices of its
-/// namespace.
+/// Returns the ready endpoints of a Service for `port`, which is a port's name or number. `slices`
+/// contains the EndpointSlices in the Service's namespace.
 pub(crate) fn service_targets(
     slices: &[Value],
     service: &Value,
@@ -367,7 +381,8 @@ pub(crate) fn service_targets(
             service_port["name"] == port
                 || port.parse::<u64>().is_ok_and(|number| service_port["port"] == number)
         }
-        // Services with several ports have names for all, so the request needs one.
+        // Without a port in the request, only an unnamed port matches. If a Service has several
+        // ports, all of them have names, so the request must specify a port.
         None => port_name(service_port).is_empty(),
     });
     let Some(wanted) = wanted.map(port_name) else { return Vec::new() };
@@ -382,7 +397,8 @@ pub(crate) fn service_targets(
         let ready = ready.filter(|endpoint| endpoint["conditions"]["ready"] != false);
         Some(ready.filter_map(move |endpoint| {
             let ip = endpoint["addresses"][0].as_str()?.parse().ok()?;
-            // The pod is looked up in this namespace, whatever the slice contains.
+            // Only the pod's name is taken from `targetRef`. The pod is always looked up in the
+            // Service's namespace, even if the EndpointSlice specifies another namespace.
             let pod = Some(&endpoint["targetRef"]).filter(|target| target["kind"] == "Pod");
             let owned_string = |value: &Value| value.as_str().map(str::to_owned);
             let pod = owned_string(&endpoint["nodeName"])

@@ -1,4 +1,5 @@
-//! Selects the node, the container and the options of a stream. Pure functions.
+//! Selects the node, the container and the options for a streaming request. All functions in this
+//! file are pure: they do no I/O.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -8,22 +9,23 @@ use skiff_api::untyped::{items, text, truthy};
 use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 
-/// All characters that are not part of names.
+/// The characters that are percent-encoded in a path segment: everything except letters, digits,
+/// `-`, `.` and `_`.
 const ESCAPED_IN_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
-/// The node that a pod is bound to.
+/// Returns the name of the node to which a pod is bound, or `None` if the pod has no node yet.
 pub(crate) fn node_of_pod(pod: &Value) -> Option<&str> {
     pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty())
 }
 
-/// The agent's path of a command for the request's pod.
+/// Returns the URL path on the agent for running `command`, such as `exec`, on the request's pod.
 pub(super) fn agent_path(command: &str, info: &RequestInfo, container: Option<&str>) -> String {
     join_path_segments([command, &info.namespace, &info.name].into_iter().chain(container))
 }
 
-/// The path with these segments, each escaped.
+/// Joins segments into a URL path, and percent-encodes each segment.
 pub(super) fn join_path_segments<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     let mut path = String::new();
     for part in parts {
@@ -33,7 +35,8 @@ pub(super) fn join_path_segments<'a>(parts: impl IntoIterator<Item = &'a str>) -
     path
 }
 
-/// The container of a request: the named one, the annotated default or the only one.
+/// Selects the container for a request. This is the container that the request specifies. Otherwise
+/// it is the pod's only container, or the container in the pod's `default-container` annotation.
 pub(super) fn select_container(pod: &Value, requested: Option<&str>) -> Result<String, ApiError> {
     let names = |list: &str| -> Vec<&str> {
         let containers = items(&pod["spec"][list]).iter();
@@ -72,8 +75,11 @@ pub(super) fn select_container(pod: &Value, requested: Option<&str>) -> Result<S
     }
 }
 
-/// Splits the query of an exec, attach or port forwarding into the container and all other
-/// options. These get the kubelet's names and values, which every agent knows too.
+/// Splits the query of an exec, attach or port-forward request into the container's name and a
+/// query with all other options.
+///
+/// The other options are translated to the parameter names and values that the kubelet uses.
+/// Skiff's agent understands those too.
 pub(super) fn split_container_from_query(query: &str) -> (Option<String>, String) {
     let mut container = None;
     let mut options = form_urlencoded::Serializer::new(String::new());
@@ -95,7 +101,7 @@ pub(super) fn split_container_from_query(query: &str) -> (Option<String>, String
     (container, options.finish())
 }
 
-/// Explains a missing log from the pod's status.
+/// Returns a message that explains, based on the pod's status, why a container has no log.
 pub(super) fn missing_log_message(pod: &Value, container: &str, previous: bool) -> String {
     let name = text(&pod["metadata"]["name"]);
     if previous {
@@ -122,17 +128,18 @@ pub(super) fn missing_log_message(pod: &Value, container: &str, previous: bool) 
     }
 }
 
-/// The options of `pods/log`.
+/// The options in the query of a `pods/log` request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LogQuery {
     pub(super) container: Option<String>,
     pub(super) previous: bool,
-    /// Validated options for the agent.
+    /// The validated query parameters that are forwarded to the agent.
     pairs: Vec<(&'static str, String)>,
 }
 
 impl LogQuery {
-    /// Reads and validates a query. The error contains all problems.
+    /// Parses and validates the query of a log request. A validation error lists all invalid
+    /// options together.
     pub(super) fn parse(query: &str, pod: &str) -> Result<Self, ApiError> {
         let mut parsed = Self::default();
         let mut errors = Vec::new();
@@ -220,7 +227,7 @@ impl LogQuery {
         }
     }
 
-    /// The query for the agent.
+    /// Returns the query string that is sent to the agent.
     pub(super) fn to_agent_query(&self) -> String {
         form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.pairs).finish()
     }
@@ -266,7 +273,7 @@ mod tests {
             LogQuery::parse("container=c&follow=true&tailLines=0&previous=false", "x").unwrap();
         assert_eq!(good.container.as_deref(), Some("c"));
         assert_eq!(good.to_agent_query(), "follow=true&tailLines=0");
-        // As Python's client writes them.
+        // Python's client writes booleans with a capital letter.
         let python = LogQuery::parse("follow=True&timestamps=True&previous=False", "x").unwrap();
         assert_eq!(
             (python.to_agent_query(), python.previous),

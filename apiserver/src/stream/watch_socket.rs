@@ -1,4 +1,4 @@
-//! Watches over WebSocket, for browsers: each event is one text message.
+//! Serves watches over WebSocket, which browsers use. Each watch event is sent as one text message.
 
 use axum::body::Body;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -6,10 +6,11 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 use skiff_websocket::{Message, Upgrade, tokens};
 
-/// Greatest size of a client's message. Clients have nothing to say.
+/// The maximum size in bytes of a message from the client. It is small, because the client of a
+/// watch has no need to send data.
 const MAX_MESSAGE_BYTES: usize = 4096;
 
-/// A client's request for a WebSocket.
+/// A client's request to receive a watch over a WebSocket.
 pub(crate) struct WatchSocket {
     upgrade: Upgrade,
     protocol: String,
@@ -18,12 +19,15 @@ pub(crate) struct WatchSocket {
 impl WatchSocket {
     pub(crate) fn from_request(parts: &mut Parts) -> Option<Self> {
         let upgrade = Upgrade::requested(parts)?;
-        // A browser that offers subprotocols fails unless one is selected.
+        // Select the first subprotocol that the client offers. A browser that offers subprotocols
+        // closes the connection unless the server selects one.
         let offered = tokens(&parts.headers, "sec-websocket-protocol").next();
         Some(Self { upgrade, protocol: offered.unwrap_or_default().to_owned() })
     }
 
-    /// Sends a watch whose chunks are whole lines. A refusal stays a plain response.
+    /// Accepts the WebSocket, and sends each line of the `watch` response as one message. The
+    /// chunks of that response must consist of whole lines. An error response is returned unchanged
+    /// as plain HTTP.
     pub(crate) fn serve(self, watch: Response<Body>) -> Response<Body> {
         if watch.status() != StatusCode::OK {
             return watch;

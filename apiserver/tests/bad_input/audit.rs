@@ -1,4 +1,5 @@
-//! The audit log's events, including those of refused requests.
+//! Tests which events the server writes to the audit log, including the events of rejected
+//! requests.
 
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;

@@ -1,4 +1,5 @@
-//! Documents and patches that expand, nest deeply, are too large, or are no valid text.
+//! Tests request bodies and patches that expand to a huge size, are nested too deeply, are too
+//! large, or are not valid text.
 
 use serde_json::{Value, json};
 
@@ -84,7 +85,7 @@ async fn bodies_over_three_megabytes() {
         assert_refused(&format!("{method} {media}"), &answer, 413);
         assert_eq!(answer.1["reason"], "RequestEntityTooLarge");
     }
-    // A chunked body without a length.
+    // The size limit also applies to a chunked body, which has no `Content-Length` header.
     let mut chunked = format!(
         "POST {MAPS} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: {JSON}\r\nTransfer-Encoding: chunked\r\n\r\n"
     )
@@ -102,7 +103,8 @@ async fn bodies_over_three_megabytes() {
 #[tokio::test]
 async fn patches_of_ten_thousand_operations() {
     let server = start().await;
-    // Many entries make every move of the whole list expensive.
+    // Give the ConfigMap many entries, so that each operation that moves or copies all its data is
+    // expensive.
     let mut map = configmap("there");
     for number in 0..10_000 {
         map["data"][format!("k{number}")] = json!("v");
@@ -176,7 +178,8 @@ async fn patches_of_ten_thousand_operations() {
             413,
         );
     }
-    // Merging a list by key must not take quadratic time.
+    // A strategic merge patch merges list items by their key. For a long list, this must not take
+    // quadratic time.
     let items: Vec<Value> =
         (0..10_000).map(|n| json!({"name": format!("e{n}"), "value": "x"})).collect();
     let merge = json!({"spec": {"containers": [{"name": "c", "env": items}]}}).to_string();
@@ -213,7 +216,8 @@ async fn invalid_utf8_and_http() {
     ] {
         assert_refused(&uri, &send_get(&server, &uri).await, code);
     }
-    // Data that is no HTTP gets only the library's error response.
+    // If a request is not valid HTTP, the HTTP library rejects it, so the response has no `Status`
+    // body.
     let raw: [&[u8]; 4] = [
         b"GET /api/v1/\xff HTTP/1.1\r\nHost: x\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: x\r\n\xff: y\r\n\r\n",

@@ -1,5 +1,5 @@
-//! Malformed and oversized input from authenticated clients over TLS. Every request gets a
-//! `Status` within a time limit, and the server stays available.
+//! Tests malformed and oversized input, which authenticated clients send over TLS. The server must
+//! respond to every request with a `Status` within a time limit, and must stay available.
 
 mod audit;
 mod documents;
@@ -21,17 +21,19 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
 
-/// A connection of an administrator.
+/// Opens a TLS connection to the API server with an administrator's client certificate.
 pub(crate) async fn connect_as_admin(server: &Server) -> TlsStream<TcpStream> {
     let leaf = Leaf::client("admin", &["system:masters"]);
     let issued = server.server.pki().ca().issue(&leaf, jiff::Timestamp::now()).unwrap();
     https::connect(server, Some(&issued)).await.unwrap()
 }
 
-/// Sends raw bytes, and reads until the server closes the connection.
+/// Sends `request` as raw bytes on a new connection. Returns all bytes that the server sends until
+/// it closes the connection.
 async fn send_raw_bytes(server: &Server, request: Vec<u8>) -> Vec<u8> {
     let (mut reader, mut writer) = tokio::io::split(connect_as_admin(server).await);
-    // The server may respond and close before it has read the whole request.
+    // Write in a separate task and ignore errors, because the server may respond and close the
+    // connection before it has read the whole request.
     let sending = tokio::spawn(async move {
         let _ = writer.write_all(&request).await;
         writer
@@ -43,17 +45,19 @@ async fn send_raw_bytes(server: &Server, request: Vec<u8>) -> Vec<u8> {
     answer
 }
 
-/// Code and body of a response.
+/// Returns the status code and the JSON body of a raw HTTP response.
 fn parse_response(answer: &[u8]) -> (u16, Value) {
     let text = String::from_utf8_lossy(answer);
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-    // A chunked body has lengths around its content.
+    // A chunked body has chunk lengths before and after the JSON, so take only the text between the
+    // outer braces.
     let start = body.find('{').unwrap_or(0);
     let end = body.rfind('}').map_or(0, |end| end + 1);
     (code, serde_json::from_str(body.get(start..end).unwrap_or_default()).unwrap_or_default())
 }
 
+/// Sends one HTTP request as an administrator, and returns the status code and the JSON body.
 async fn send_request(
     server: &Server,
     method: &str,
@@ -75,7 +79,8 @@ async fn send_get(server: &Server, uri: &str) -> (u16, Value) {
     send_request(server, "GET", uri, JSON, b"").await
 }
 
-/// Checks that a request is refused with this code and a `Status` with a message.
+/// Asserts that a response has the `expected` status code, and that its body is a failure `Status`
+/// with a message. `what` identifies the test case if an assertion fails.
 #[track_caller]
 fn assert_refused(what: &str, (code, body): &(u16, Value), expected: u16) {
     assert_eq!(*code, expected, "{what}: {body}");

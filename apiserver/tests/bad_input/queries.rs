@@ -1,4 +1,4 @@
-//! Invalid and expensive selectors, numbers and continue tokens.
+//! Tests invalid or expensive query parameters: selectors, numbers and continue tokens.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -83,7 +83,7 @@ async fn negative_and_too_large_numbers() {
     server.post(PODS, pod("p")).await.expect(201);
     let huge = "99999999999999999999999";
     for (uri, code) in [
-        // As upstream, a negative limit means no limit.
+        // As in Kubernetes, a negative `limit` means that the list has no limit.
         (format!("{MAPS}?limit=-1"), 200),
         (format!("{MAPS}?limit=-9223372036854775808"), 200),
         (format!("{MAPS}?limit={huge}"), 400),
@@ -164,7 +164,8 @@ async fn forged_continue_tokens() {
         let answer = send_get(&server, &format!("{MAPS}?limit=1&continue={token}")).await;
         assert_refused(&case_name, &answer, 400);
     }
-    // A key outside the list gives no access to other objects.
+    // A continue token whose start key lies after the end of the list gives an empty page, and no
+    // access to other objects.
     let beyond_the_end = token_with("start", json!("\u{10ffff}"));
     let (code, page) =
         send_get(&server, &format!("{MAPS}?limit=1&continue={beyond_the_end}")).await;

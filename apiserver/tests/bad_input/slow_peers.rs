@@ -1,4 +1,4 @@
-//! Clients that send or read very slowly.
+//! Tests the server's timeouts with clients that send or read very slowly.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::common::{DEADLINE, configmap, start_with};
 
 #[tokio::test]
 async fn bodies_sent_byte_by_byte() {
-    // It also applies to the requests of the server's start.
+    // The timeout cannot be very short, because it also applies to the requests that the server
+    // makes while it starts.
     let short_timeout = scaled(Duration::from_secs(3));
     let server =
         start_with(|config| skiff_apiserver::Config { request_timeout: short_timeout, ..config })
@@ -46,7 +47,7 @@ async fn watches_without_a_reader() {
     let mut first = [0; 15];
     stream.read_exact(&mut first).await.unwrap();
     assert_eq!(&first, b"HTTP/1.1 200 OK");
-    // More data than the buffers of the kernel and TLS can hold.
+    // Cause more watch events than fit into the buffers of the kernel and of TLS.
     let mut map = configmap("loud");
     map["data"]["k"] = json!("x".repeat(900_000));
     server.post(MAPS, map.clone()).await.expect(201);
@@ -55,7 +56,8 @@ async fn watches_without_a_reader() {
         server.put(&format!("{MAPS}/loud"), map.clone()).await.expect(200);
     }
     tokio::time::sleep(scaled(short_timeout * 3)).await;
-    // The buffered data arrives, and then the stream ends.
+    // The client receives the data that was already buffered, and then finds that the server has
+    // closed the connection.
     let mut received = Vec::new();
     let _ = timeout(scaled(DEADLINE), stream.read_to_end(&mut received))
         .await

@@ -1,4 +1,5 @@
-//! Upgrades of watches, and of streams to an agent that refuses them or redirects.
+//! Tests WebSocket upgrades of watches and of `exec` requests. In the `exec` tests, the node's
+//! agent rejects the upgrade or responds with a redirect.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,8 +15,9 @@ use tokio::time::timeout;
 use super::{PODS, assert_refused, assert_still_serving, parse_response, send_raw_bytes};
 use crate::common::{Server, https, pod, start};
 
-/// A fake agent of the node `n1`, which has a pod. It gives every connection the same response
-/// and records what it receives.
+/// Starts a fake agent for the node `n1`, and creates the pod `p` on that node. The agent sends
+/// `response` once on every connection. Returns the bytes that the agent receives, and the agent's
+/// address.
 async fn start_fake_agent(
     server: &Server,
     response: &'static str,
@@ -74,8 +76,9 @@ async fn data_after_a_refused_upgrade_is_not_a_request() {
     let server = start().await;
     let refusal = "HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno";
     let (received, _) = start_fake_agent(&server, refusal).await;
-    // If the tunnel began before the agent accepts the upgrade, data that the client sends
-    // early would reach the agent with the master's identity.
+    // The client sends further requests directly after the upgrade request. The server must not
+    // open the tunnel before the agent accepts the upgrade, because these requests would then reach
+    // the agent with the master's identity.
     let early_request =
         "POST /run/default/p/c?cmd=id HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n";
     let secrets = "GET /api/v1/secrets HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -90,7 +93,8 @@ async fn data_after_a_refused_upgrade_is_not_a_request() {
     let received = String::from_utf8_lossy(&received.lock().unwrap()).into_owned();
     assert!(received.contains("/exec/default/p/c"), "{received}");
     assert!(!received.contains("/run/"), "{received}");
-    // A pod without a node and a missing pod fail without a connection to an agent.
+    // If the pod has no node or does not exist, the server rejects the upgrade without connecting
+    // to an agent.
     server.post(PODS, pod("unbound")).await.expect(201);
     for (name, code) in [("unbound", 400), ("missing", 404)] {
         let uri = format!("/api/v1/namespaces/default/pods/{name}/exec?command=true");
@@ -136,7 +140,8 @@ async fn only_a_valid_watch_becomes_a_websocket() {
         |query: &str| websocket_upgrade_request(&format!("{PODS}?watch=1&{query}")).into_bytes();
     let answer = send_raw_bytes(&server, watch("timeoutSeconds=1")).await;
     assert_eq!(parse_response(&answer).0, 101);
-    // The head of a text frame has four bytes.
+    // Each event arrives in a WebSocket text frame. The frame's header has four bytes, and starts
+    // with `0x81`.
     let is_event = |bytes: &&[u8]| bytes[0] == 0x81 && bytes.ends_with(br#"{"type":"ADDED""#);
     assert_eq!(answer.windows(19).filter(is_event).count(), 2);
     assert_refused(

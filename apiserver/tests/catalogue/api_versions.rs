@@ -58,14 +58,16 @@ async fn objects_are_converted_between_api_versions() {
             findings.check_status("table", server.get_as(&old_collection, table).await, 200);
         findings.check_equal("table", table["rows"].as_array().map_or(0, Vec::len), items);
 
-        // Create the same object again through the old version. Without this policy a Job
-        // would wait for the garbage collector.
+        // Delete the object, so that it can be created again through the old API version. The
+        // policy `Background` is needed, because a deleted Job would otherwise wait for the garbage
+        // collector.
         let background_deletion = json!({"propagationPolicy": "Background"});
         let deleted =
             server.delete(&format!("{old_collection}/{name}"), background_deletion.clone()).await;
         findings.check_status("delete", deleted, 200);
         let object_uri = format!("{current_collection}/{name}");
-        // A definition goes after its objects.
+        // The server removes a CRD only after it has deleted the CRD's custom resources, so wait
+        // for that.
         while legacy_version.kind == "CustomResourceDefinition"
             && server.get(&object_uri).await.code == 200
         {
@@ -77,7 +79,8 @@ async fn objects_are_converted_between_api_versions() {
         recreated["metadata"] = json!({"name": name, "labels": labels});
         recreated.as_object_mut().unwrap().remove("status");
         if legacy_version.kind == "Job" {
-            // The server generated these fields for the deleted Job.
+            // Remove the selector and the template's labels, because the server generated them for
+            // the deleted Job.
             recreated["spec"].as_object_mut().unwrap().remove("selector");
             recreated["spec"]["template"]["metadata"] = json!({});
         }

@@ -1,4 +1,5 @@
-//! Sends bodies of the wrong type to all objects and subresources.
+//! Sends request bodies of the wrong JSON type to every kind and subresource, and checks that none
+//! causes a server error.
 
 use axum::body::Body;
 use http::Method;
@@ -28,7 +29,8 @@ const PATCH_MEDIA_TYPES: [&str; 4] = [
     "application/apply-patch+yaml",
 ];
 
-/// Subresources that forward their bodies.
+/// The subresources that the test skips, because the server forwards their request bodies instead
+/// of decoding them.
 const STREAMING_SUBRESOURCES: [&str; 5] = ["log", "exec", "attach", "portforward", "proxy"];
 
 #[tokio::test]
@@ -38,7 +40,8 @@ async fn bodies_of_the_wrong_type_are_refused() {
     for sample in load_samples() {
         let resource = sample.resource;
         let collection = Sample::collection_path(resource);
-        // Some objects cannot be created, because others that they need are missing.
+        // Ignore the response. Some samples cannot be created, because they depend on objects that
+        // do not exist.
         server.post(&collection, sample.object.clone()).await;
         let object_uri = format!("{collection}/{}", sample.name());
         let served =
@@ -48,7 +51,8 @@ async fn bodies_of_the_wrong_type_are_refused() {
                 sub.verbs.iter().map(|verb| (format!("{object_uri}/{}", sub.name), *verb))
             })
             .collect();
-        // Updates, patches and `DeleteOptions` of the objects themselves.
+        // Also send the wrong bodies to the object itself: as an update, as a patch and as
+        // `DeleteOptions`.
         targets.extend([
             (object_uri.clone(), "update"),
             (object_uri.clone(), "patch"),
@@ -66,7 +70,8 @@ async fn bodies_of_the_wrong_type_are_refused() {
                 for body in WRONG_BODIES {
                     let uri = format!("{uri}?fieldManager=x&dryRun=All");
                     let body = match media.ends_with("protobuf") {
-                        // The body as the message in a protobuf envelope.
+                        // Wrap the body in Kubernetes' protobuf envelope, where the encoded object
+                        // belongs.
                         true => [b"k8s\0\x12", &[body.len() as u8][..], body.as_bytes()].concat(),
                         false => body.into(),
                     };

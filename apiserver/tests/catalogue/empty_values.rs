@@ -1,5 +1,5 @@
-//! Tests empty values: writing them explicitly is no change, and responses have the same ones
-//! as upstream's.
+//! Tests empty values, such as `""`, `0` and `[]`. Writing an empty value explicitly must not
+//! change an object. Responses must contain the same empty values as the responses of Kubernetes.
 
 use std::sync::Arc;
 
@@ -30,13 +30,15 @@ async fn explicit_empty_values_are_no_change() {
             server.send(Method::PATCH, &uri, &[("content-type", APPLY)], config.to_string()).await
         };
         let mut config = sample.object.clone();
-        // The configuration needs a label. An apply without fields creates no manager, and the
-        // next apply would then record earlier managers: a change, as upstream.
+        // Add a label, so that the first apply sets at least one field. An apply without fields
+        // creates no field manager. The second apply would then record a manager for the existing
+        // fields, which changes the object, as it does in Kubernetes.
         config["metadata"]["labels"]["applied"] = json!("yes");
         let created = apply(&config).await;
         findings.check_equal("apply", created.code, 201);
         if sample.resource.kind == "Node" {
-            // Admission has added a taint, and an apply replaces the whole list.
+            // Admission has added a taint to the Node. Copy the taint into the configuration,
+            // because an apply replaces the whole list of taints.
             config["spec"]["taints"] = created.body["spec"]["taints"].clone();
         }
         add_empty_values(&mut config, &created.body, shape);
@@ -55,8 +57,8 @@ async fn explicit_empty_values_are_no_change() {
     findings.assert_no_failures();
 }
 
-/// Adds all optional fields with empty values, as some clients do, except for those that the
-/// server has filled in.
+/// Adds the missing optional fields to `value` with explicit empty values, as some clients do.
+/// Skips the fields that the server has filled in, as shown by its response `served`.
 fn add_empty_values(value: &mut Value, served: &Value, shape: Shape) {
     for_each_struct(value, served, shape, &|object, served, shape| {
         let is_empty_on_server = |name: &str| served.get(name).is_none_or(is_empty);
@@ -78,7 +80,8 @@ fn add_empty_values(value: &mut Value, served: &Value, shape: Shape) {
     });
 }
 
-/// Removes all empty values without a meaning.
+/// Removes each empty value that means the same as a missing field. Required fields and fields that
+/// are pointers in Go are kept.
 fn remove_empty_values(value: &mut Value, shape: Shape) {
     for_each_struct(value, &Value::Null, shape, &|object, _, shape| {
         object.retain(|name, value| {
@@ -94,7 +97,8 @@ fn is_empty(value: &Value) -> bool {
 
 type JsonObject = serde_json::Map<String, Value>;
 
-/// Calls `change` for every object of a known type, with the server's value of it.
+/// Calls `change` for every struct inside `value`. `change` also gets the matching part of the
+/// server's response `served`, and the struct's shape.
 fn for_each_struct(
     value: &mut Value,
     served: &Value,
@@ -145,7 +149,7 @@ async fn responses_have_upstreams_empty_values() {
     let uri = format!("{root}/services/s/status");
     let patched = server.patch(&uri, "json-patch", add).await.expect(200);
     assert_eq!(patched["status"]["loadBalancer"]["ingress"][0]["ip"], "192.0.2.1");
-    // Go clients send null for an unset time.
+    // Go clients send `null` for a timestamp that is not set, so the server must accept it.
     let condition = json!({"status": {"conditions": [{"type": "A", "status": "True", "reason": "R", "message": "", "lastTransitionTime": null}]}});
     let patched = server.patch(&uri, "merge-patch", condition).await.expect(200);
     assert_eq!(patched["status"]["conditions"][0]["type"], "A");
@@ -174,7 +178,8 @@ async fn base64_may_contain_newlines() {
     assert_eq!(again.expect(200), first);
 }
 
-/// Older releases stored explicit empty values.
+/// Older releases of Skiff stored explicit empty values. An update that only omits these values
+/// must not count as a change.
 #[tokio::test]
 async fn stored_empty_values_are_no_change() {
     let server = start().await;
@@ -195,7 +200,8 @@ async fn stored_empty_values_are_no_change() {
     assert_eq!(labelled["spec"], created["spec"]);
 }
 
-/// Stores the Deployment with an explicit empty value, as an older release.
+/// Rewrites the Deployment `d` in the store with an explicit `hostNetwork: false`, as an older
+/// release of Skiff would have stored it.
 async fn store_with_empty_values(server: &Server) {
     let snapshot = server.store.snapshot();
     let key = object_keys::object("apps", "deployments", "default", "d");

@@ -1,5 +1,5 @@
-//! Tests every field with extreme numbers and very long lists. They run without a server,
-//! and call the functions that a server applies to an object when it stores or shows it.
+//! Tests every field with extreme numbers and very long lists. These tests start no server. They
+//! directly call the functions that the server uses when it stores or shows an object.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use skiff_test_needs::{cpu_time, search_size};
 
 use super::samples::{load_samples, version_and_kind};
 
-/// Path of a field in an object, with `0` for the items of a list.
+/// The path of a field in an object. The segment `0` stands for the items of a list.
 type FieldPath = Vec<&'static str>;
 
-/// In debug builds an overflow fails the test.
+/// This test relies on the overflow checks of debug builds, in which an integer overflow panics.
 #[test]
 fn extreme_numbers_cause_no_overflow() {
     let now = Timestamp::now();
@@ -34,7 +34,8 @@ fn extreme_numbers_cause_no_overflow() {
                 }
                 object
             };
-            // Pod templates have the same fields as a Pod, which is tested itself.
+            // Skip the fields of pod templates when testing one field at a time, because the Pod
+            // sample already tests the same fields.
             let outside_templates =
                 number_fields.iter().filter(|(path, _)| !path.contains(&"template"));
             let with_one_extreme =
@@ -50,7 +51,8 @@ fn extreme_numbers_cause_no_overflow() {
     }
 }
 
-/// Decodes, defaults and validates an object as for a create.
+/// Decodes an object, sets its defaults and validates it, as the server does for a create request.
+/// Validation errors are ignored.
 fn run_create_steps(resource: &'static Resource, mut object: Value) -> Result<Value, String> {
     resource.decode(&mut object)?;
     resource.behaviour.default(&mut object);
@@ -59,7 +61,8 @@ fn run_create_steps(resource: &'static Resource, mut object: Value) -> Result<Va
     Ok(object)
 }
 
-/// Compares two objects as for an update, and renders a table row.
+/// Prepares and validates `new` as an update of `old`, renders its table row, and compares the
+/// fields of both objects. The results are ignored, because the test only looks for panics.
 fn run_update_steps(resource: &'static Resource, old: &Value, new: &Value, now: Timestamp) {
     let behaviour = resource.behaviour;
     for part in [Part::Main, Part::Status, Part::Other("resize")] {
@@ -82,7 +85,7 @@ fn extreme_number(shape: Shape, largest: bool) -> Value {
     }
 }
 
-/// With quadratic time the validation of a list would take minutes.
+/// If the validation of a list took quadratic time, a very long list would take minutes.
 #[test]
 fn long_lists_are_validated_in_linear_time() {
     let entries = search_size(2_000, if cfg!(debug_assertions) { 20_000 } else { 50_000 });
@@ -92,7 +95,7 @@ fn long_lists_are_validated_in_linear_time() {
         let shape = sample.resource.behaviour.shape().unwrap();
         for (path, list) in find_fields(shape, &|shape| matches!(shape, Shape::List(_))) {
             let Shape::List(item) = list else { continue };
-            // Lists with the same name and type are tested once.
+            // If several lists have the same field name and item type, test only the first of them.
             let name = format!("{:?} {item:?}", path.last());
             if path[0] == "metadata" && sample.resource.kind != "Pod" || !seen.insert(name) {
                 continue;
@@ -114,20 +117,22 @@ fn long_lists_are_validated_in_linear_time() {
                 behaviour.validate_update(&object, &object, Part::Status);
                 cpu_time() - start
             };
-            // Ten times the entries take a hundred times as long if the time is quadratic.
+            // Compare the full list with a list of a tenth of its length. If the validation takes
+            // quadratic time, the full list takes a hundred times as long.
             let is_quick = |_| {
                 let tenth = time_for(entries / 10);
                 let whole = time_for(entries);
                 println!("{case_name}: checked in {whole:?}, a tenth in {tenth:?}");
                 whole < Duration::from_millis(search_size(20, 500)) + 20 * tenth
             };
-            // CPU time varies a little, too; quadratic time always fails.
+            // Try up to three times, because the measured CPU time varies a little. A quadratic
+            // validation fails all three attempts.
             assert!((0..3).any(is_quick), "{case_name} is checked too slowly");
         }
     }
 }
 
-/// The `nth` entry of a list: minimal and unique.
+/// Builds a minimal list item of this shape. Different values of `nth` give different items.
 fn minimal_list_item(shape: Shape, nth: usize) -> Value {
     match shape {
         Shape::String => format!("a{nth}").into(),
@@ -136,7 +141,8 @@ fn minimal_list_item(shape: Shape, nth: usize) -> Value {
             let is_string_or_integer =
                 |shape| matches!(shape, Shape::String | Shape::Int32 | Shape::Int64);
             let fields = shape.fields.iter().filter(|field| is_string_or_integer(field.shape()));
-            // A few fields are enough to make the entries unique.
+            // Set only the required fields and a few identifying fields, because these are enough
+            // to make the items unique.
             let identifying = fields.filter(|field| {
                 field.required || matches!(field.name, "name" | "key" | "nodePort" | "operator")
             });
@@ -149,7 +155,8 @@ fn minimal_list_item(shape: Shape, nth: usize) -> Value {
     }
 }
 
-/// The paths of all fields in a type whose shape is `wanted`.
+/// Returns the path and shape of every field inside the type `shape` for which `wanted` returns
+/// true.
 fn find_fields(shape: &'static Struct, wanted: &dyn Fn(Shape) -> bool) -> Vec<(FieldPath, Shape)> {
     fn collect_fields(
         shape: Shape,
@@ -185,7 +192,8 @@ fn find_fields(shape: &'static Struct, wanted: &dyn Fn(Shape) -> bool) -> Vec<(F
     matches
 }
 
-/// Writes a value at a path, and creates missing objects and lists on it.
+/// Writes `value` at `path` in `object`. Creates the objects and lists that are missing along the
+/// path.
 fn set_at_path(object: &mut Value, path: &[&'static str], value: Value) {
     let Some((first, remaining_path)) = path.split_first() else {
         *object = value;

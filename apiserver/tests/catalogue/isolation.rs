@@ -1,9 +1,13 @@
-//! Sends every verb to every route with the rights of one namespace, of one node, and of the
-//! gateway and the mesh, whose tokens every node can get.
+//! Tests what users with limited permissions can read and write. Each test sends every verb to
+//! every route of the API as one user: the owner of a namespace, a node, the gateway or the mesh.
+//! The last two matter because every node can get their tokens.
 //!
-//! Others own one object of each kind, with a mark that no request contains. Each test lists
-//! all that its user reads and writes outside the namespace `mine`, so a new kind or route
-//! that is open fails it.
+//! The cluster contains one object of each kind that does not belong to the user. Each of these
+//! objects has a marker text that no request contains, so a marker in a response shows that the
+//! user has read the object.
+//!
+//! Each test lists all resources that its user can read and write outside the namespace `mine`. So
+//! the test fails if a new kind or route is accessible by mistake.
 
 use std::collections::BTreeSet;
 
@@ -20,12 +24,15 @@ use skiff_store::KeyRange;
 use super::samples::{self, Sample};
 use crate::common::{Server, start};
 
-/// Start of an annotation of the others' objects; their plural follows.
+/// The marker text in an annotation of each object that does not belong to the tested user. The
+/// plural name of the object's resource follows this text.
 const PRIVATE_MARKER: &str = "private to ";
 const OWN_NAMESPACE_PATH: &str = "/namespaces/mine";
-/// The part of a path between version and resource.
+/// The parts of a URL path between the API version and the resource: no namespace, another user's
+/// namespace, and the namespace `mine`.
 const SCOPES: [&str; 3] = ["", "/namespaces/default", OWN_NAMESPACE_PATH];
-/// Other spellings of it. They are parsed alike in all groups, so the core group is enough.
+/// Unusual forms of the URL path between the API version and the resource. The server parses them
+/// in the same way for all API groups, so the test uses them only with the core group.
 const UNUSUAL_SCOPES: [&str; 4] = [
     "/namespaces/mine/namespaces/default",
     "/namespaces/mine%2F..%2Fdefault",
@@ -76,29 +83,33 @@ async fn the_mesh_reaches_only_what_routing_needs() {
     assert_eq!(reached.stored, word_set("events"));
 }
 
-/// The resources that a user has reached outside the namespace `mine`.
+/// The resources that a user was able to read or write outside the namespace `mine`.
 #[derive(Default)]
 struct AccessedResources {
-    /// With objects in the answer to a read, or with their mark in any answer.
+    /// The resources for which a read returned objects, or whose marker text appeared in any
+    /// response.
     read: BTreeSet<String>,
-    /// With a successful write.
+    /// The resources for which a write request succeeded.
     written: BTreeSet<String>,
-    /// With a new, changed or deleted object in the store.
+    /// The resources of which an object was created, changed or deleted in the store.
     stored: BTreeSet<String>,
-    /// The number of successes inside that namespace.
+    /// The number of successful requests inside the namespace `mine`.
     own_namespace_successes: usize,
 }
 
-/// One resource in one version.
+/// One resource in one API version, with the objects that the test sends to it.
 struct ResourceRoute {
     api_version: String,
     plural: &'static str,
     namespaced: bool,
     subresources: Vec<&'static str>,
-    /// The others' object without its mark, and one with a free name.
+    /// Two objects for request bodies. The first is the existing object without its marker text,
+    /// and the second has a name that is not in use.
     objects: [Value; 2],
 }
 
+/// Starts a server, sends every verb to every route as `user`, and returns what the user could
+/// access.
 async fn probe_all_routes(user: UserInfo) -> AccessedResources {
     let server = start().await;
     let routes = create_test_objects(&server).await;
@@ -124,6 +135,7 @@ async fn probe_all_routes(user: UserInfo) -> AccessedResources {
     prober.reached
 }
 
+/// Sends requests as one user, and records which resources the user could access.
 struct AccessProber {
     server: Server,
     user: UserInfo,
@@ -131,6 +143,7 @@ struct AccessProber {
 }
 
 impl AccessProber {
+    /// Sends every verb to the collection, one object and the subresources of `route`.
     async fn probe_resource(&mut self, route: &ResourceRoute, scope: &str) {
         let ResourceRoute { api_version, plural, objects: [old, new], .. } = route;
         let root = if api_version.contains('/') { "apis" } else { "api" };
@@ -165,7 +178,8 @@ impl AccessProber {
         }
     }
 
-    /// Checks that non-resource paths are closed, unless they are for every user.
+    /// Checks that the server rejects requests for non-resource paths, except GET requests for the
+    /// paths that are open to every user.
     async fn check_non_resource_paths(&mut self) {
         let index = self.server.get("/").await.expect(200);
         let listed = index["paths"].as_array().unwrap().iter().map(|path| path.as_str().unwrap());
@@ -191,7 +205,8 @@ impl AccessProber {
             "/skiff/trace?kind=service&namespace=default&name=sample",
         ];
         let public = ["/api", "/healthz", "/livez", "/readyz", "/version"];
-        // OpenAPI documents are for every user, and take seconds to build.
+        // Skip the OpenAPI documents, because every user may read them and they take seconds to
+        // build.
         for path in listed.filter(|path| !path.starts_with("/openapi")).chain(unlisted) {
             let is_public = path == "/ui/" || public.iter().any(|start| path.starts_with(start));
             for method in ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"] {
@@ -201,7 +216,9 @@ impl AccessProber {
         }
     }
 
-    /// Notes the marks in an answer, and returns the text of a successful one.
+    /// Sends a request as the tested user, and records the resources whose marker text appears in
+    /// the response. Returns the response's body if the request succeeded, and `None` if it was
+    /// rejected.
     async fn send_and_record(
         &mut self,
         method: &str,
@@ -217,7 +234,8 @@ impl AccessProber {
         };
         let mut response = self.server.raw(request.body(Body::from(body)).unwrap()).await;
         let mut text = String::new();
-        // A watch has its first events at once, and never ends.
+        // Read only the data that is available now. A watch sends its first events at once, but its
+        // body never ends.
         while let Some(Some(frame)) = tokio::task::unconstrained(response.frame()).now_or_never() {
             text += &String::from_utf8_lossy(frame.unwrap().data_ref().unwrap());
         }
@@ -226,13 +244,15 @@ impl AccessProber {
             .skip(1)
             .map(|after_marker| after_marker.split('.').next().unwrap());
         self.reached.read.extend(plurals.map(str::to_owned));
-        // A stream that passes the guards fails at the missing agent.
+        // The code 503 counts as a success. If a streaming request such as `exec` is allowed, it
+        // fails with 503, because no agent runs in this test.
         let status = response.status();
         (status.is_success() || status.is_redirection() || status == 503).then_some(text)
     }
 }
 
-/// Method, media type and body for each verb.
+/// Returns the HTTP method, the media type and the body of each request that the test sends to
+/// `resource`.
 fn requests_for_all_verbs(
     resource: &str,
     object: &Value,
@@ -247,7 +267,8 @@ fn requests_for_all_verbs(
     };
     let body = body.to_string();
     let patch = json!({"metadata": metadata}).to_string();
-    // The mark is no valid label, so validation would quote it.
+    // This patch copies the annotations into the labels. The marker text is not a valid label
+    // value, so a validation error would reveal the marker to the user.
     let copy = r#"[{"op": "copy", "from": "/metadata/annotations", "path": "/metadata/labels"}]"#;
     [
         ("GET", "json", String::new()),
@@ -261,11 +282,13 @@ fn requests_for_all_verbs(
     ]
 }
 
-/// Creates the others' objects and the namespace `mine`. Returns all routes.
+/// Creates the objects that do not belong to the tested user, and the namespace `mine` with the
+/// RoleBinding of its owner. Returns all routes to test.
 async fn create_test_objects(server: &Server) -> Vec<ResourceRoute> {
     let create = async |collection: &str, plural: &str, mut object: Value| {
         object["metadata"]["annotations"]["mark"] = json!(format!("{PRIVATE_MARKER}{plural}."));
-        // Without its label no EndpointSlice gives a proxy an address to dial.
+        // Remove the labels, so that no EndpointSlice belongs to a Service. A proxy request then
+        // finds no address to connect to.
         object["metadata"]["labels"] = json!({});
         server.post(collection, object).await.expect(201);
     };
@@ -281,7 +304,7 @@ async fn create_test_objects(server: &Server) -> Vec<ResourceRoute> {
 
     server.post("/api/v1/namespaces", json!({"metadata": {"name": "mine"}})).await.expect(201);
     let owner = json!({
-        // The walk deletes the binding, too.
+        // The test also deletes this RoleBinding. The finalizer keeps it in effect.
         "metadata": {"name": "owner", "finalizers": ["example.com/hold"]},
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"},
         "subjects": [{"kind": "User", "name": "owner"}],
@@ -292,7 +315,8 @@ async fn create_test_objects(server: &Server) -> Vec<ResourceRoute> {
 }
 
 fn all_routes(samples: &[Sample]) -> Vec<ResourceRoute> {
-    // Serves as every kind of review.
+    // One `spec` with these attributes is used for all kinds of review, such as TokenReview and
+    // SubjectAccessReview.
     let attributes = json!({"namespace": "default", "verb": "get", "resource": "pods"});
     let spec = json!({"user": "u", "token": "t", "namespace": "default", "resourceAttributes": attributes});
     let generic_objects =
@@ -336,6 +360,7 @@ fn all_routes(samples: &[Sample]) -> Vec<ResourceRoute> {
     routes
 }
 
+/// Returns the keys of all entries in the store whose value contains `text`.
 fn keys_of_values_containing(server: &Server, text: &str) -> BTreeSet<String> {
     let snapshot = server.store.snapshot();
     let all = KeyRange::all();

@@ -37,7 +37,7 @@ async fn check_life_cycle(server: &Server, sample: &Sample, findings: &mut Findi
     let dry = server.post(&format!("{collection}?dryRun=All"), object.clone()).await;
     findings.check_status("dry create", dry, 201);
     findings.check_status("get after a dry create", server.get(&object_uri).await, 404);
-    // The status in a create is ignored, except for Nodes.
+    // The server ignores the status in a create request, except for Nodes.
     let mut with_status = object.clone();
     if let Some(status) = &sample.status
         && resource.kind != "Node"
@@ -83,11 +83,13 @@ async fn check_life_cycle(server: &Server, sample: &Sample, findings: &mut Findi
     check_watch_events(&mut events, findings).await;
 }
 
+/// Returns the body of the response to a GET request, without checking the status code.
 async fn get_body(server: &Server, uri: &str) -> Value {
     server.get(uri).await.body
 }
 
-/// Lists by label, by name, and in all namespaces.
+/// Checks that lists contain the created object: lists by label, lists by name, and lists across
+/// all namespaces.
 async fn check_lists(server: &Server, sample: &Sample, created: &Value, findings: &mut Findings) {
     let collection = Sample::collection_path(sample.resource);
     let by_name = format!("{collection}?fieldSelector=metadata.name%3D{}", sample.name());
@@ -115,7 +117,8 @@ async fn check_lists(server: &Server, sample: &Sample, created: &Value, findings
     findings.check_status("unknown field", server.get(&unknown).await, 400);
 }
 
-/// Applies all types of patches, and updates.
+/// Changes the object with a strategic merge patch, a JSON patch, a merge patch and updates, and
+/// checks each result. Returns the updated object.
 async fn check_patches_and_updates(
     server: &Server,
     sample: &Sample,
@@ -124,7 +127,7 @@ async fn check_patches_and_updates(
 ) -> Value {
     let object_uri = format!("{}/{}", Sample::collection_path(sample.resource), sample.name());
     let kind = sample.resource.kind;
-    // Labels count for the generation of an EndpointSlice.
+    // Unlike for other kinds, a change of an EndpointSlice's labels raises its generation.
     let generation = created["metadata"]["generation"].as_i64();
     let generation = generation.map(|n| n + i64::from(kind == "EndpointSlice"));
 
@@ -160,11 +163,12 @@ async fn check_patches_and_updates(
     let changed = server.patch(&object_uri, "merge-patch", sample.valid_patch.clone()).await;
     let changed = findings.check_status("merge patch", changed, 200);
     findings.check_contains("merge patch", &changed, &sample.valid_patch);
-    // The annotation has raised a Deployment's generation.
+    // Unlike for other kinds, the new annotation has raised the generation of a Deployment.
     let generation = generation.map(|n| n + i64::from(kind == "Deployment"));
     let only_metadata = sample.valid_patch.as_object().unwrap().keys().all(|key| key == "metadata");
     let expected = match kind {
-        // Upstream sets theirs only at the creation, or only in updates.
+        // As in Kubernetes, the generation of a PriorityClass is always 1. A CSIDriver has no
+        // generation at first, and gets generation 1 with its first change.
         "PriorityClass" | "CSIDriver" => Some(1),
         _ => generation.map(|n| if only_metadata { n } else { n + 1 }),
     };
@@ -196,7 +200,8 @@ async fn check_patches_and_updates(
     updated
 }
 
-/// Writes the status through its subresource, which does not change other fields.
+/// Writes the status through the `status` subresource, and checks that the other fields do not
+/// change.
 async fn check_status_subresource(
     server: &Server,
     object_uri: &str,
@@ -225,7 +230,7 @@ async fn check_status_subresource(
     let updated =
         findings.check_status("update status", server.put(&subresource, updated).await, 200);
     findings.check_contains("update status", &updated, &patch);
-    // An update of the object itself keeps the status.
+    // An update of the object itself keeps the stored status, even if the request has no status.
     let mut without_status = updated.clone();
     without_status.as_object_mut().unwrap().remove("status");
     without_status["metadata"]["labels"]["without"] = json!("status");
@@ -288,7 +293,8 @@ async fn check_deletion(
     findings.check_status("get after a dry delete", server.get(object_uri).await, 200);
     let uid = json!({"preconditions": {"uid": object["metadata"]["uid"]}});
     let response = findings.check_status("delete", server.delete(object_uri, uid).await, 200);
-    // A definition waits for its objects, of which there are none.
+    // A deleted CRD is kept until the server has deleted its custom resources, so the response is
+    // the CRD itself. This CRD has no custom resources.
     let is_crd = object["kind"] == "CustomResourceDefinition";
     let kind = if returns_deleted || is_crd || still_exists(server, object_uri).await {
         &object["kind"]
@@ -306,12 +312,13 @@ async fn check_deletion(
     findings.check_status("delete again", server.delete(object_uri, Value::Null).await, 404);
 }
 
-/// Whether a deleted object still exists.
+/// Returns whether an object still exists after its deletion was requested.
 async fn still_exists(server: &Server, object_uri: &str) -> bool {
     server.get(object_uri).await.code == 200
 }
 
-/// Removes the finalizers of a deleted object, as controllers do.
+/// Removes the finalizers of a terminating object, as controllers would. Does nothing if the object
+/// no longer exists.
 async fn remove_finalizers(server: &Server, object_uri: &str, findings: &mut Findings) {
     let answer = server.get(object_uri).await;
     if answer.code == 404 {
@@ -331,14 +338,15 @@ async fn remove_finalizers(server: &Server, object_uri: &str, findings: &mut Fin
     } else {
         let no_finalizers = json!({"metadata": {"finalizers": null}});
         let released = server.patch(object_uri, "merge-patch", no_finalizers).await;
-        // The server releases definitions by itself.
+        // The server removes the finalizer of a CRD itself, so the CRD may no longer exist.
         if released.code != 404 {
             findings.check_status("release", released, 200);
         }
     }
 }
 
-/// Checks that the watch has sent all changes in order.
+/// Checks that the watch has sent all changes of the object in order: one `ADDED` event, several
+/// `MODIFIED` events, and one `DELETED` event.
 async fn check_watch_events(events: &mut Events, findings: &mut Findings) {
     let mut last_revision = 0;
     let mut types = Vec::new();
@@ -373,7 +381,8 @@ async fn check_delete_collection(server: &Server, sample: &Sample, findings: &mu
     let listed = async |label: &str| {
         get_body(server, &uri_with_label(label)).await["items"].as_array().unwrap().clone()
     };
-    // An object with a finalizer is only marked.
+    // Count only the objects that are not terminating, because an object with a finalizer still
+    // exists after its deletion was requested.
     let count_not_terminating = async |label: &str| {
         listed(label)
             .await

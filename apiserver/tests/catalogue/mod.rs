@@ -1,7 +1,7 @@
-//! Tests every verb of every kind in the catalogue, as upstream's "lifecycle" tests.
+//! Tests every verb of every kind in the catalogue, like the "lifecycle" tests of Kubernetes.
 //!
-//! `samples.yaml` has one sample per kind, and the checks are the same for all. A failed
-//! check is recorded and the test continues, so that one run reports all failures.
+//! `samples.yaml` has one sample object for each kind, and all kinds go through the same checks. If
+//! a check fails, the test records the failure and continues, so that one run reports all failures.
 
 mod api_versions;
 mod bodies;

@@ -10,7 +10,8 @@ use super::samples::{Sample, load_samples, version_and_kind};
 use crate::common::start;
 
 fn load_manifests() -> Vec<Value> {
-    // The certificate request is long, and comes from the samples.
+    // `manifests.yaml` has only a placeholder for the long certificate signing request. Take the
+    // real text from the samples.
     let samples = load_samples();
     let request =
         samples.iter().find(|sample| sample.resource.kind == "CertificateSigningRequest").unwrap();
@@ -20,7 +21,8 @@ fn load_manifests() -> Vec<Value> {
     documents.map(|document| Value::deserialize(document).unwrap()).collect()
 }
 
-/// A manifest without the values `false`, `0` and `""`, which need not be stored.
+/// Returns a manifest without the fields whose value is `false`, `0` or `""`, because the server
+/// does not have to store these values.
 fn without_empty_values(value: &Value) -> Value {
     let is_empty =
         |value: &Value| matches!(value.as_str(), Some("")) || *value == false || *value == 0;
@@ -66,7 +68,7 @@ async fn old_manifests_are_created_and_read_back() {
         let current = format!("{}/{name}", Sample::collection_path(current));
         findings.check_status("get as the current kind", server.get(&current).await, 200);
 
-        // Writing the object as it was read changes nothing.
+        // Writing the object back exactly as it was read must not create a new revision.
         let put = findings.check_status("put", server.put(&object_uri, read.clone()).await, 200);
         let revision = |object: &Value| object["metadata"]["resourceVersion"].clone();
         findings.check_equal("revision after a put", revision(&put), revision(&read));

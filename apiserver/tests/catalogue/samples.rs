@@ -1,26 +1,28 @@
-//! Reads the samples, one for each stored kind.
+//! Reads `samples.yaml`, which contains test data for each kind that the server stores.
 
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::patch::apply_merge;
 
-/// Test data for one kind.
+/// The test data for one kind, from `samples.yaml`.
 pub(crate) struct Sample {
     pub(crate) resource: &'static Resource,
-    /// A valid object.
+    /// A valid object of this kind.
     pub(crate) object: Value,
-    /// A valid patch.
+    /// A merge patch that the server accepts for the object.
     pub(crate) valid_patch: Value,
-    /// A status for the object.
+    /// A status to write through the `status` subresource, or `None` if the kind has no such
+    /// subresource.
     pub(crate) status: Option<Value>,
-    /// Invalid patches.
+    /// Merge patches that the server must reject as invalid.
     pub(crate) invalid_patches: Vec<Value>,
-    /// Names or patches for further objects.
+    /// Names for additional objects of a kind that restricts its names. An entry is a merge patch
+    /// instead if other fields depend on the name.
     additional_names: Vec<Value>,
 }
 
-/// The samples of all stored kinds.
+/// Reads the samples of all stored kinds from `samples.yaml`.
 pub(crate) fn load_samples() -> Vec<Sample> {
     let mut text = serde_yaml::Value::deserialize(serde_yaml::Deserializer::from_str(
         include_str!("samples.yaml"),
@@ -51,12 +53,14 @@ impl Sample {
         }
     }
 
-    /// Path of a kind's collection in the namespace `default`.
+    /// Returns the URL path of the resource's collection, in the namespace `default` if the
+    /// resource is namespaced.
     pub(crate) fn collection_path(resource: &Resource) -> String {
         Self::collection_path_in(resource, "/namespaces/default")
     }
 
-    /// Path of a kind's collection, in all namespaces if `namespace_path` is empty.
+    /// Returns the URL path of the resource's collection. `namespace_path` is a part of a path such
+    /// as `/namespaces/default`, or is empty for all namespaces.
     pub(crate) fn collection_path_in(resource: &Resource, namespace_path: &str) -> String {
         let root = if resource.group.is_empty() { "/api" } else { "/apis" };
         let namespace = if resource.namespaced { namespace_path } else { "" };
@@ -67,7 +71,8 @@ impl Sample {
         self.object["metadata"]["name"].as_str().unwrap()
     }
 
-    /// An additional object, with the `n`th name and a label.
+    /// Builds another object of this kind, with the `n`th additional name. `label` is the value of
+    /// the object's label `part`.
     pub(crate) fn additional_object(&self, n: usize, label: &str) -> Value {
         let mut object = self.object.clone();
         match self.additional_names.get(n) {
@@ -80,7 +85,7 @@ impl Sample {
     }
 }
 
-/// `apps/v1 Deployment`
+/// Returns the resource's API version and kind for use in messages, such as `apps/v1 Deployment`.
 pub(crate) fn version_and_kind(resource: &Resource) -> String {
     format!("{} {}", resource.api_version(), resource.kind)
 }

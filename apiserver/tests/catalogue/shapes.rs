@@ -1,4 +1,5 @@
-//! Tests tables, partial metadata, pages and discovery of every kind.
+//! Tests the other forms in which the server presents every kind: tables, partial metadata,
+//! paginated lists and discovery.
 
 use axum::body::Body;
 use http::Method;
@@ -36,7 +37,7 @@ async fn check_tables(server: &Server, sample: &Sample, collection: &str, findin
     let table = findings.check_status("table", server.get_as(&selected, TABLE).await, 200);
     findings.check_equal("table", table["kind"].clone(), json!("Table"));
     let columns = table["columnDefinitions"].as_array().map_or(0, Vec::len);
-    // Only Events begin with another column, their time.
+    // The first column of a table is `Name`, except for Events, whose first column is a time.
     let mut definitions = table["columnDefinitions"].as_array().into_iter().flatten();
     let Some(name_column) = definitions.position(|column| column["name"] == "Name") else {
         return findings.record_failure("no column Name");
@@ -97,7 +98,8 @@ async fn check_partial_metadata(
     findings.check_equal("bare patch", patched["metadata"]["annotations"]["a"].clone(), json!("b"));
 }
 
-/// Lists three objects in pages of one.
+/// Lists the collection with one object on each page, and checks that the pages together equal the
+/// complete list.
 async fn check_pagination(server: &Server, collection: &str, findings: &mut Findings) {
     let all = server.get(collection).await.body;
     let total = all["items"].as_array().map_or(0, Vec::len);
@@ -162,8 +164,9 @@ async fn reviews_have_no_table() {
     }
 }
 
-/// Verbs in discovery are served, and all others refused. Dropped versions are served but not
-/// advertised.
+/// The server must serve the verbs that discovery lists, and reject all other verbs. API versions
+/// that Kubernetes has dropped are an exception: they are served, but discovery lists no verbs for
+/// them.
 #[tokio::test]
 async fn discovery_matches_the_served_verbs() {
     let server = start().await;

@@ -1,4 +1,5 @@
-//! Tests updates against the stored object, also one that is older than a rule or a default.
+//! Tests how an update is checked against the stored object, including objects that were stored
+//! before a validation rule or a default value was added.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -118,14 +119,15 @@ async fn a_volume_records_its_last_change_of_phase() {
     }
 }
 
-/// A pod specification that reads these ConfigMaps.
+/// Builds a pod spec whose container gets its environment variables from the ConfigMaps `names`.
 fn pod_spec_with_env_from(names: &[&str]) -> Value {
     let sources =
         Value::from_iter(names.iter().map(|name| json!({"configMapRef": {"name": name}})));
     json!({"containers": [{"name": "c", "image": "i", "envFrom": sources}]})
 }
 
-/// Replaces text in the stored object `x`, without validation.
+/// Replaces the text `from` by `to` in the stored object `default/x`. It writes directly to the
+/// store, so the result is not validated.
 async fn replace_in_stored_object(
     server: &Server,
     group: &str,

@@ -1,5 +1,6 @@
-//! HTTPS servers on loopback: webhooks and aggregated API servers, and the agent through
-//! which the API server reaches them as services.
+//! Starts HTTPS servers on the loopback interface, which act as webhooks or extension API servers
+//! in tests. It also provides a fake agent, through which the API server reaches such a server as
+//! the endpoint of a Service.
 
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
@@ -31,13 +32,14 @@ use crate::common::Server;
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-/// A server with a certificate of its own authority.
+/// A running HTTPS server for a test. Each server has its own certificate authority, which issued
+/// the server's certificate.
 pub struct Https {
     pub port: u16,
     pub ca: CertificateAuthority,
-    /// The requests so far, with their bodies.
+    /// The requests that the server has received so far, each with its JSON body.
     pub heard: Arc<Mutex<Vec<(Parts, Value)>>>,
-    /// Number of connections so far.
+    /// The number of TLS connections that the server has accepted so far.
     pub connections: Arc<AtomicUsize>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -53,7 +55,8 @@ fn new_certificate_authority() -> CertificateAuthority {
     CertificateAuthority::from_pem(&generated.certificate_pem, &generated.key_pem).unwrap()
 }
 
-/// TLS with a certificate. Clients may show one of `client_ca_pem`.
+/// Builds a TLS acceptor that presents the certificate `issued`. If `client_ca_pem` is given,
+/// clients must present a certificate from that certificate authority.
 pub fn acceptor(issued: &Issued, client_ca_pem: Option<&str>) -> TlsAcceptor {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
@@ -73,7 +76,8 @@ pub fn acceptor(issued: &Issued, client_ca_pem: Option<&str>) -> TlsAcceptor {
     TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
 }
 
-/// A TLS connection to the API server, anonymous unless it presents `issued`.
+/// Opens a TLS connection to the API server. The client presents the certificate `issued`, or is
+/// anonymous if `issued` is `None`.
 pub async fn connect(
     server: &Server,
     issued: Option<&Issued>,
@@ -90,14 +94,16 @@ pub async fn connect(
     skiff_http::connect_tls(Arc::new(config), name, socket).await
 }
 
-/// Starts a server for the names `hook.default.svc` and `localhost`.
+/// Starts an HTTPS server whose certificate is valid for `hook.default.svc` and `localhost`. The
+/// function `answer` builds the response to each request.
 pub async fn serve(
     answer: impl Fn(Parts, Value) -> ResponseFuture + Send + Sync + 'static,
 ) -> Https {
     serve_to(None, answer).await
 }
 
-/// Starts a server that accepts only clients with a certificate of `client_ca_pem`.
+/// Starts an HTTPS server like `serve`. If `client_ca_pem` is given, the server accepts only
+/// clients with a certificate from that certificate authority.
 pub async fn serve_to(
     client_ca_pem: Option<&str>,
     answer: impl Fn(Parts, Value) -> ResponseFuture + Send + Sync + 'static,
@@ -114,7 +120,8 @@ pub async fn serve_to(
     let count = Arc::clone(&connections);
     let answer = Arc::new(answer);
     let task = tokio::spawn(async move {
-        // They end with the server.
+        // The connections' tasks belong to this set, so that they are aborted when the server
+        // stops.
         let mut connection_tasks = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
             let tls = tls.clone();
@@ -144,21 +151,25 @@ pub async fn serve_to(
 }
 
 impl Https {
-    /// The `clientConfig` of a webhook with a URL.
+    /// Returns a webhook's `clientConfig` that refers to this server by its URL.
     pub fn by_url(&self, path: &str) -> Value {
         json!({ "url": format!("https://localhost:{}{path}", self.port), "caBundle": self.bundle() })
     }
 
-    /// The `clientConfig` of a webhook with the service `default/hook`.
+    /// Returns a webhook's `clientConfig` that refers to this server through the Service
+    /// `default/hook`.
     pub fn by_service(&self, path: &str) -> Value {
         let service = json!({ "namespace": "default", "name": "hook", "path": path });
         json!({ "service": service, "caBundle": self.bundle() })
     }
 
+    /// Returns the certificate of this server's certificate authority in Base64, for a `caBundle`
+    /// field.
     pub fn bundle(&self) -> String {
         base64::engine::general_purpose::STANDARD.encode(self.ca.certificate_pem())
     }
 
+    /// Returns the number of requests that this server has received so far.
     pub fn calls(&self) -> usize {
         self.heard.lock().unwrap().len()
     }
@@ -169,7 +180,8 @@ pub fn json_answer(body: &Value) -> Response<Body> {
     response.body(Body::from(body.to_string())).unwrap()
 }
 
-/// Answers an AdmissionReview.
+/// Builds the HTTP response to an AdmissionReview or ConversionReview. It contains `response` with
+/// the UID of the review's request.
 pub fn reviewed(review: &Value, mut response: Value) -> Response<Body> {
     response["uid"] = review["request"]["uid"].clone();
     let kind = &review["kind"];
@@ -177,8 +189,9 @@ pub fn reviewed(review: &Value, mut response: Value) -> Response<Body> {
     json_answer(&json!({ "kind": kind, "apiVersion": version, "response": response }))
 }
 
-/// Makes `port` of this machine the endpoint of the service `default/hook`: a pod on the
-/// node `n1`, whose agent runs in this task.
+/// Creates the Service `default/hook`, whose only endpoint is a pod on the node `n1`. Starts a fake
+/// agent for that node, which forwards connections for the pod to the local `port`. Returns the
+/// agent's task.
 pub async fn service(server: &Server, port: u16) -> tokio::task::JoinHandle<()> {
     let ca = server.server.pki().ca();
     let leaf = Leaf::server("n1", vec!["n1".to_owned()], vec![]);
@@ -222,7 +235,8 @@ pub async fn service(server: &Server, port: u16) -> tokio::task::JoinHandle<()> 
     })
 }
 
-/// The agent's path `/podConnections/NAMESPACE/POD/PORT`, with loopback for the pod.
+/// Serves the agent's path `/podConnections/NAMESPACE/POD/PORT`. It tunnels the connection to that
+/// port on the loopback interface instead of to a real pod.
 async fn tunnel_to_fake_pod(
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, std::convert::Infallible> {

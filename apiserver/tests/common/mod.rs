@@ -1,4 +1,5 @@
-//! Starts a server with an in-memory store, and sends raw requests to it.
+//! Provides the helpers that all tests share. They start an API server, by default with an
+//! in-memory store, and send HTTP requests to it.
 
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
@@ -22,16 +23,18 @@ pub mod https;
 use etcd::EtcdServer;
 use tower::ServiceExt as _;
 
-/// Time-out of a request. Without optimization, the largest take seconds of CPU time.
+/// The time that a test waits for the response to a request. It is long, because the largest
+/// requests take seconds of CPU time in a build without optimization.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time-out of every other wait in a test.
+/// The time that a test waits for anything other than a response, such as a watch event.
 pub const DEADLINE: Duration = Duration::from_secs(10);
 
-/// The server's advertised address, reserved for documentation and so unreachable.
+/// The address that the test server advertises. It is reserved for documentation, so it is
+/// unreachable.
 pub const ADVERTISED: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 10);
 
-/// A running server with its directory and store.
+/// A running API server for a test, with its store and its temporary data directory.
 pub struct Server {
     pub server: ApiServer,
     pub store: Store,
@@ -39,7 +42,7 @@ pub struct Server {
     _etcd: Option<EtcdServer>,
 }
 
-/// A complete response.
+/// An HTTP response whose body has been read completely.
 #[derive(Debug)]
 pub struct Answer {
     pub code: u16,
@@ -47,12 +50,14 @@ pub struct Answer {
     pub body: Value,
 }
 
+/// Starts a server with the default configuration on a new store.
 pub async fn start() -> Server {
     start_with(|config| config).await
 }
 
+/// Starts a server on a new store. `change` modifies the default configuration.
 pub async fn start_with(change: impl FnOnce(Config) -> Config) -> Server {
-    // With SKIFF_TEST_STORE=etcd the whole suite runs on etcd.
+    // If `SKIFF_TEST_STORE=etcd` is set, the tests use etcd instead of the in-memory store.
     if std::env::var_os("SKIFF_TEST_STORE").is_none_or(|store| store != "etcd") {
         return start_on(Store::memory().await.unwrap(), change).await;
     }
@@ -61,15 +66,16 @@ pub async fn start_with(change: impl FnOnce(Config) -> Config) -> Server {
     Server { _etcd: Some(etcd), ..server }
 }
 
+/// Starts the first server on `store`, and creates the ServiceAccount `default`.
 pub async fn start_on(store: Store, change: impl FnOnce(Config) -> Config) -> Server {
     let server = join_on(store, change).await;
-    // Pods need this ServiceAccount, and there is no controller to create it.
+    // Pods need the ServiceAccount `default`, and no controller runs in these tests to create it.
     let account = json!({"metadata": {"name": "default"}});
     server.post("/api/v1/namespaces/default/serviceaccounts", account).await.expect(201);
     server
 }
 
-/// Starts another server on a shared store.
+/// Starts a server on `store`, which other servers may use or may have used before.
 pub async fn join_on(store: Store, change: impl FnOnce(Config) -> Config) -> Server {
     let dir = tempfile::tempdir().unwrap();
     let bind = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -78,7 +84,8 @@ pub async fn join_on(store: Store, change: impl FnOnce(Config) -> Config) -> Ser
     Server { server, store, _dir: dir, _etcd: None }
 }
 
-/// Starts a server without waiting for a quorum or the first objects.
+/// Starts a server without waiting until the store has a quorum, and without creating the objects
+/// that every cluster starts with.
 pub async fn serve_on(store: Store) -> Server {
     let dir = tempfile::tempdir().unwrap();
     let config = Config::new(dir.path(), (Ipv4Addr::LOCALHOST, 0).into(), ADVERTISED.into());
@@ -88,10 +95,13 @@ pub async fn serve_on(store: Store) -> Server {
 }
 
 impl Server {
+    /// Returns an in-process `kube` client with the permissions of an administrator.
     pub fn admin(&self) -> kube::Client {
         self.server.client(UserInfo::new("admin", ["system:masters"]))
     }
 
+    /// Sends `request` within the process, and returns the response without reading its body. The
+    /// user is an administrator, unless the request has a `UserInfo` extension.
     pub async fn raw(&self, request: Request<Body>) -> Response<Body> {
         let mut request = request;
         if request.extensions().get::<UserInfo>().is_none() {
@@ -104,6 +114,7 @@ impl Server {
             .unwrap()
     }
 
+    /// Sends a request as an administrator, and reads the whole response.
     pub async fn send(
         &self,
         method: Method,
@@ -115,6 +126,8 @@ impl Server {
         self.send_as(admin, method, uri, headers, body).await
     }
 
+    /// Sends a request as `user`, and reads the whole response. A body that is not JSON is returned
+    /// as a JSON string.
     pub async fn send_as(
         &self,
         user: UserInfo,
@@ -139,6 +152,7 @@ impl Server {
         self.send(Method::GET, uri, &[], Body::empty()).await
     }
 
+    /// Sends a GET request with `accept` as its `Accept` header.
     pub async fn get_as(&self, uri: &str, accept: &str) -> Answer {
         self.send(Method::GET, uri, &[("accept", accept)], Body::empty()).await
     }
@@ -152,25 +166,29 @@ impl Server {
         self.send(Method::PUT, uri, &[("content-type", "application/json")], body.to_string()).await
     }
 
+    /// Sends a PATCH request. `kind` is the type of the patch, such as `merge-patch`.
     pub async fn patch(&self, uri: &str, kind: &str, body: Value) -> Answer {
         let media = format!("application/{kind}+json");
         self.send(Method::PATCH, uri, &[("content-type", &media)], body.to_string()).await
     }
 
+    /// Sends a DELETE request. `body` contains the `DeleteOptions`, or is null for an empty body.
     pub async fn delete(&self, uri: &str, body: Value) -> Answer {
         let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
         self.send(Method::DELETE, uri, &[("content-type", "application/json")], body).await
     }
 
-    /// Opens a watch.
+    /// Opens a watch as an administrator.
     pub async fn watch(&self, uri: &str) -> Events {
         self.watch_as(uri, "application/json").await
     }
 
+    /// Opens a watch as `user`.
     pub async fn watch_by(&self, user: UserInfo, uri: &str) -> Events {
         self.open_watch(Request::get(uri).extension(user)).await
     }
 
+    /// Opens a watch with `accept` as its `Accept` header.
     pub async fn watch_as(&self, uri: &str, accept: &str) -> Events {
         self.open_watch(Request::get(uri).header("accept", accept)).await
     }
@@ -185,7 +203,7 @@ impl Server {
 }
 
 impl Answer {
-    /// Checks the code and returns the body.
+    /// Asserts that the response has the status code `code`, and returns its body.
     #[track_caller]
     pub fn expect(self, code: u16) -> Value {
         assert_eq!(self.code, code, "{}", self.body);
@@ -201,14 +219,15 @@ impl Answer {
     }
 }
 
-/// The events of one watch.
+/// An open watch, from which a test reads events.
 pub struct Events {
     body: Body,
+    /// The bytes that were received, but not yet returned as an event.
     buffer: Vec<u8>,
 }
 
 impl Events {
-    /// The next event; `None` when the stream has ended.
+    /// Waits for the next watch event. Returns `None` if the server has closed the watch.
     pub async fn next(&mut self) -> Option<Value> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -222,7 +241,8 @@ impl Events {
         }
     }
 
-    /// The next event as `TYPE name`.
+    /// Waits for the next watch event, and returns its type and the object's name, such as
+    /// `ADDED web`. Returns `END` if the server has closed the watch.
     pub async fn brief(&mut self) -> String {
         let Some(event) = self.next().await else { return "END".to_owned() };
         let name = event["object"]["metadata"]["name"].as_str().unwrap_or_default();
@@ -259,7 +279,7 @@ pub fn deployment(name: &str) -> Value {
     })
 }
 
-/// Reads a watch to its end.
+/// Returns all remaining events of a watch, once the server has closed the watch.
 pub async fn drain(mut events: Events) -> Vec<Value> {
     let mut all = Vec::new();
     while let Some(event) = events.next().await {
@@ -268,7 +288,7 @@ pub async fn drain(mut events: Events) -> Vec<Value> {
     all
 }
 
-/// A stream of bodies that never ends.
+/// Returns a request body that never ends.
 pub fn endless() -> Body {
     Body::from_stream(
         futures::stream::repeat("x".repeat(65536)).map(Ok::<_, std::convert::Infallible>),

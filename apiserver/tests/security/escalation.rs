@@ -1,4 +1,4 @@
-//! Writes that would give a user or a node more than it has.
+//! Tests that users and nodes cannot escalate their privileges by writing objects.
 
 use serde_json::{Value, json};
 use skiff_apiserver::user::UserInfo;
@@ -8,7 +8,7 @@ use crate::common::{self, Server};
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 
-/// Gives the user jane this verb on everything.
+/// Allows the user `jane` to use `verb` on all resources, and returns that user.
 async fn grant_verb_to_jane(server: &Server, verb: &str) -> UserInfo {
     let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": [verb]}]);
     let role = json!({"metadata": {"name": verb}, "rules": rules});
@@ -148,7 +148,7 @@ async fn only_the_control_plane_and_administrators_set_a_pod_range() {
     for patch in ["spec: {podCIDR: 10.9.0.0/24}", "spec: {podCIDRs: [10.9.0.0/24]}"] {
         send_yaml_as(&server, &n1, "PATCH", uri, patch).await.expect(403);
     }
-    // The first range has the master's address.
+    // The first pod range is rejected, because it contains the master's address.
     for (range, code) in [("192.0.0.0/4", 422), ("10.9.0.0/24", 200)] {
         server.patch(uri, "merge-patch", json!({"spec": {"podCIDR": range}})).await.expect(code);
     }

@@ -1,4 +1,5 @@
-//! Reads and writes with the gateway's account, whose token every node can get.
+//! Tests what the gateway's ServiceAccount can read and write. Its permissions must be narrow,
+//! because every node can get its token.
 
 use serde_json::{Value, json};
 use skiff_api::gateway::{GROUP, NGINX_DEFAULTS, POLICY_GROUP, USER};
@@ -12,7 +13,7 @@ const SECRETS: &str = "/api/v1/secrets?fieldSelector=type!%3Dhelm.sh%2Frelease.v
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
 
-/// Group, kind, plural and scope.
+/// The API group, kind, plural name and scope of each CRD that these tests create.
 const GATEWAY_KINDS: [(&str, &str, &str, &str); 4] = [
     (GROUP, "GatewayClass", "gatewayclasses", "Cluster"),
     (GROUP, "Gateway", "gateways", "Namespaced"),
@@ -24,7 +25,8 @@ fn gateway_user() -> UserInfo {
     UserInfo::new(USER, [])
 }
 
-/// A server with the gateway's kinds, the class `skiff`, and the Secrets `a` to `c`.
+/// Starts a server with the gateway's CRDs, the GatewayClass `skiff`, and the Secrets `a`, `b` and
+/// `c`.
 async fn start_with_gateway_crds() -> Server {
     let server = common::start().await;
     for (group, kind, plural, scope) in GATEWAY_KINDS {
@@ -68,6 +70,7 @@ fn ingress_with_tls_secret(class: &str, secret: &str) -> String {
     )
 }
 
+/// Lists `uri` as the gateway, and returns the names of the objects, separated by spaces.
 async fn names_visible_to_gateway(server: &Server, uri: &str) -> String {
     let list = send_yaml_as(server, &gateway_user(), "GET", uri, "").await.expect(200);
     Vec::from_iter(list["items"].as_array().unwrap().iter().map(meta::name)).join(" ")

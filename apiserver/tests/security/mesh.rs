@@ -1,4 +1,5 @@
-//! The mesh's certificates, and the reads of its account.
+//! Tests who can get a certificate for the service mesh, and what the mesh's ServiceAccount can
+//! read.
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
@@ -14,7 +15,8 @@ use crate::common::{self, Server};
 
 const SYSTEM_NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 
-/// Node n1 runs the mesh, the gateway and `web`; n2 runs `db`. Each has an account of its name.
+/// Starts a server with four pods: the mesh proxy, the gateway and `web` on the node `n1`, and `db`
+/// on the node `n2`. Each pod uses a ServiceAccount with the same name as the pod.
 async fn start_with_pods() -> Server {
     let server = common::start().await;
     for (name, node) in [(mesh::NAME, "n1"), (gateway::NAME, "n1"), ("web", "n1"), ("db", "n2")] {
@@ -28,6 +30,7 @@ async fn start_with_pods() -> Server {
     server
 }
 
+/// Returns a client that authenticates with a ServiceAccount token that is bound to the pod `name`.
 async fn client_in_pod(server: &Server, name: &str) -> kube::Client {
     let token_request =
         json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": name}}});
@@ -37,7 +40,8 @@ async fn client_in_pod(server: &Server, name: &str) -> kube::Client {
     tls_client(server, issued.expect(201)["status"]["token"].as_str())
 }
 
-/// A request for more than it may get.
+/// Builds a certificate request for more than the server may grant: a CA certificate with the DNS
+/// name `kubernetes`.
 fn excessive_certificate_request() -> Value {
     let mut params = CertificateParams::new(["kubernetes".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -45,6 +49,8 @@ fn excessive_certificate_request() -> Value {
     json!({"request": request.pem().unwrap()})
 }
 
+/// Requests a mesh certificate for the ServiceAccount `account`. Returns the response, or the
+/// status code if the server rejects the request.
 async fn request_mesh_certificate(
     client: &kube::Client,
     account: &str,

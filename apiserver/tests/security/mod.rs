@@ -1,4 +1,4 @@
-//! Authentication and authorization over TLS, for anonymous clients, users, pods and nodes.
+//! Tests authentication over TLS, and authorization, for anonymous clients, users, pods and nodes.
 
 mod escalation;
 mod gateway;
@@ -26,7 +26,8 @@ fn node_user(name: &str) -> UserInfo {
     UserInfo::new(&format!("system:node:{name}"), ["system:nodes", "system:authenticated"])
 }
 
-/// Sends a request whose body, for PATCH a merge patch, is given in YAML.
+/// Converts `yaml` to JSON, and sends it as the body of a request by `user`. For the method PATCH,
+/// the body is a merge patch.
 async fn send_yaml_as(
     server: &crate::common::Server,
     user: &UserInfo,
@@ -41,7 +42,8 @@ async fn send_yaml_as(
         .await
 }
 
-/// A client over TLS with a bearer token, or none.
+/// Builds a TLS client that authenticates with the bearer token `token`. The client is anonymous if
+/// `token` is `None`.
 fn tls_client(server: &crate::common::Server, token: Option<&str>) -> Client {
     let url = format!("https://127.0.0.1:{}", server.server.local_addr().port());
     let mut config = Config::new(url.parse().unwrap());
@@ -51,6 +53,8 @@ fn tls_client(server: &crate::common::Server, token: Option<&str>) -> Client {
     Client::try_from(config).unwrap()
 }
 
+/// Returns the status code with which the server rejected a request. Panics if the result is not
+/// such a rejection.
 fn refusal_code<T: std::fmt::Debug>(answer: Result<T, kube::Error>) -> u16 {
     match answer {
         Err(kube::Error::Api(status)) => status.code,
@@ -105,8 +109,8 @@ async fn a_foreign_certificate_is_401() {
     let file = Kubeconfig::from_yaml(&kubeconfig_text.unwrap()).unwrap();
     let config = Config::from_custom_kubeconfig(file, &Default::default()).await.unwrap();
     let client = Client::try_from(config).unwrap();
-    // The client may not send a certificate of an authority that the server does not list.
-    // Then it is anonymous.
+    // A TLS client may withhold its certificate if the server does not list the certificate's
+    // authority. The request is then anonymous, and gets 403 instead of 401.
     let refused = refusal_code(get_text(&client, "/api/v1/secrets").await);
     assert!(matches!(refused, 401 | 403), "{refused}");
 }
@@ -210,7 +214,8 @@ async fn nodes_read_only_secrets_of_their_pods() {
         let answer = server.send_as(n1.clone(), http::Method::GET, uri, &[], Body::empty()).await;
         assert_eq!(answer.code, 403, "{uri}");
     }
-    // A second selector must not widen the authorized one.
+    // The request is authorized by its first field selector. A second field selector must not give
+    // access to other Secrets.
     let two_selectors = "fieldSelector=metadata.name%3Dmine&fieldSelector=metadata.name%3Dother";
     let uri = format!("{DEFAULT_NAMESPACE}/secrets?{two_selectors}");
     let list = server.send_as(n1.clone(), http::Method::GET, &uri, &[], Body::empty()).await;
@@ -224,7 +229,7 @@ async fn nodes_read_only_secrets_of_their_pods() {
     let answer = server.send_as(other_node, http::Method::GET, &uri, &[], Body::empty()).await;
     answer.expect(403);
 
-    // An open watch ends with the right.
+    // The server closes an open watch when the node loses its permission to read the Secret.
     let watch = format!("{DEFAULT_NAMESPACE}/secrets?watch=1&fieldSelector=metadata.name%3Dmine");
     let mut events = server.watch_by(node_user("n1"), &watch).await;
     assert_eq!(events.brief().await, "ADDED mine");
@@ -252,7 +257,7 @@ async fn nodes_act_only_for_their_own_pods() {
         server.send_as(node_user(node), http::Method::POST, &uri, &headers, body.to_string()).await
     };
 
-    // A node gets only tokens that are bound to its own pods.
+    // A node can get a ServiceAccount token only if the token is bound to a pod on that node.
     let token = |uid: &str| {
         let bound = json!({"kind": "Pod", "apiVersion": "v1", "name": "p", "uid": uid});
         json!({"spec": {"audiences": [], "boundObjectRef": bound}})
@@ -264,7 +269,8 @@ async fn nodes_act_only_for_their_own_pods() {
     post("n2", account, token(uid)).await.expect(403);
     post("n1", account, token(uid)).await.expect(201);
 
-    // A mirror pod gives a node no permissions.
+    // A node must not be able to gain permissions by creating a mirror pod, for example a mirror
+    // pod that refers to a Secret.
     let mut mirror = crate::common::pod("m");
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
     mirror["spec"]["nodeName"] = json!("n1");
@@ -292,7 +298,8 @@ async fn nodes_act_only_for_their_own_pods() {
         .await;
     answer.expect(422);
 
-    // The eviction of a ready pod writes to its budget.
+    // A node can evict its own ready pod, although the eviction also writes to the status of the
+    // pod's PodDisruptionBudget.
     let ready = "status: {phase: Running, conditions: [{type: Ready, status: 'True'}]}";
     send_yaml_as(
         &server,
@@ -360,7 +367,7 @@ async fn impersonation_needs_a_permission() {
             server.send_as(jane.clone(), http::Method::GET, uri, &headers, Body::empty()).await;
         assert_eq!(answer.code, code, "{headers:?}: {}", answer.body);
     }
-    // An impersonating user has only the permissions of the other user.
+    // An administrator who impersonates Jane has only Jane's permissions.
     let headers = [("impersonate-user", "jane")];
     let as_jane = server.send(http::Method::GET, "/api/v1/secrets", &headers, Body::empty()).await;
     as_jane.expect(403);

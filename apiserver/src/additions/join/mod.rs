@@ -1,12 +1,13 @@
-//! Join tokens: one line of text with which a machine joins the cluster.
+//! Creates, lists and deletes join tokens. A join token is one line of text with which a machine
+//! joins the cluster.
 //!
 //! ```text
 //! skiff1.<SHA-256 of the CA certificate>.<id>.<secret>
 //! ```
 //!
-//! The machine authenticates the server by the hash, and the server the machine by
-//! id and secret. These two are an upstream bootstrap token, stored as the Secret
-//! `kube-system/bootstrap-token-<id>`.
+//! The machine uses the hash to authenticate the server. The server uses the id and the secret to
+//! authenticate the machine. The id and the secret form a Kubernetes bootstrap token, which is
+//! stored in the Secret `kube-system/bootstrap-token-<id>`.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -37,9 +38,9 @@ const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 pub struct JoinToken {
     /// Hash of the CA certificate; see [`crate::pki::pin`].
     pub ca_pin: String,
-    /// The public part.
+    /// The token's id, which is public.
     pub id: String,
-    /// The secret part.
+    /// The secret part of the token.
     pub secret: String,
 }
 
@@ -49,28 +50,29 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// A token without its secret, for lists.
+/// The information about a join token that is shown in lists. It does not include the token's
+/// secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenInfo {
-    /// The public part.
+    /// The token's id, which is public.
     pub id: String,
-    /// Time of expiry; `None` is never.
+    /// The time at which the token expires, or `None` if it never expires.
     pub expires: Option<Timestamp>,
-    /// Purpose in words.
+    /// A human-readable description of the token's purpose.
     pub description: String,
 }
 
-/// Role that a machine can join in.
+/// The role in which a token lets a machine join the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// A node.
+    /// The machine joins as a node.
     Node,
-    /// A master, which gets the cluster's keys.
+    /// The machine joins as a master, and receives the cluster's keys.
     Master,
 }
 
-/// Creates a token for nodes. `ca_pin` is the hash of the cluster's CA certificate;
-/// a `ttl` of zero means no expiry.
+/// Creates a join token for nodes. `ca_pin` is the hash of the cluster's CA certificate. If `ttl`
+/// is zero, the token never expires.
 pub async fn create_token(
     client: &Client,
     ca_pin: &str,
@@ -79,7 +81,7 @@ pub async fn create_token(
     create_token_for(client, ca_pin, Purpose::Node, ttl).await
 }
 
-/// Creates a token for any purpose; see [`create_token`].
+/// Creates a join token for nodes or for masters. See [`create_token`] for the other parameters.
 pub async fn create_token_for(
     client: &Client,
     ca_pin: &str,
@@ -95,8 +97,8 @@ pub async fn create_token_for(
     Ok(token)
 }
 
-/// Makes a chosen token valid, also if it exists already. Machines that are set up
-/// together can so know it beforehand.
+/// Stores a token that the caller has chosen, and replaces an existing token with the same id. With
+/// this function, machines that are set up together can know the token in advance.
 pub async fn save_token(
     client: &Client,
     token: &JoinToken,
@@ -104,7 +106,7 @@ pub async fn save_token(
     ttl: Duration,
 ) -> Result<(), kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    // A token that would expire after the year 9999 never does.
+    // If the expiry time would be after the year 9999, the token never expires.
     let expires = skiff_clock::now().checked_add(ttl).ok().filter(|_| !ttl.is_zero());
     let secret = build_token_secret(token, purpose, expires);
     match secrets.create(&PostParams::default(), &secret).await {
@@ -116,13 +118,14 @@ pub async fn save_token(
     }
 }
 
-/// Reads the parts `ID.SECRET` of a token.
+/// Splits a token of the form `ID.SECRET` into its id and its secret. Returns `None` if the text
+/// has another form.
 pub fn parse_secret(text: &str) -> Option<(String, String)> {
     bootstrap_token::split_id_and_secret(text)
         .map(|(id, secret)| (id.to_owned(), secret.to_owned()))
 }
 
-/// All tokens, expired ones included, by id.
+/// Lists all join tokens, including the expired ones, sorted by id.
 pub async fn list_tokens(client: &Client) -> Result<Vec<TokenInfo>, kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     let fields = format!("type={SECRET_TYPE}");
@@ -133,7 +136,8 @@ pub async fn list_tokens(client: &Client) -> Result<Vec<TokenInfo>, kube::Error>
     Ok(tokens)
 }
 
-/// Deletes a token, given by id or as a whole. Returns whether it existed.
+/// Deletes a join token. `token` is either the token's id or the whole token. Returns whether the
+/// token existed.
 pub async fn delete_token(client: &Client, token: &str) -> Result<bool, kube::Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     let name = format!("{SECRET_NAME_PREFIX}{}", id_of(token));
@@ -144,7 +148,7 @@ pub async fn delete_token(client: &Client, token: &str) -> Result<bool, kube::Er
     }
 }
 
-/// The id of a token that is given by its id, as `ID.SECRET`, or as a whole.
+/// Returns the id of a token. `token` can be the id alone, `ID.SECRET`, or the whole join token.
 pub fn id_of(token: &str) -> &str {
     match token.split('.').collect::<Vec<_>>().as_slice() {
         [_, _, id, _] => id,
@@ -170,7 +174,8 @@ fn build_token_secret(token: &JoinToken, purpose: Purpose, expires: Option<Times
         }
     }
     if let Some(expires) = expires {
-        // Whole seconds, as other readers of these Secrets expect.
+        // Round down to whole seconds, because other software that reads these Secrets expects
+        // whole seconds.
         let expires = Timestamp::from_second(expires.as_second()).unwrap_or(expires);
         put("expiration", &expires.to_string());
     }
@@ -199,7 +204,7 @@ fn token_info_from_secret(secret: &Secret) -> Option<TokenInfo> {
     })
 }
 
-/// Random lower-case letters and digits.
+/// Generates a random string of lower-case letters and digits.
 fn random_alphanumeric(length: usize) -> String {
     let mut rng = rand::rng();
     (0..length).map(|_| char::from(ALPHABET[rng.random_range(0..ALPHABET.len())])).collect()

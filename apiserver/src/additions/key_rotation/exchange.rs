@@ -1,17 +1,19 @@
-//! Passes a new key to one master through the store: X25519, HKDF and AES-256-GCM.
+//! Encrypts a new key for one master, so that the key can be passed through the store. The
+//! algorithms are X25519, HKDF and AES-256-GCM.
 //!
-//! Both private keys serve one message and exist only in memory. So the message in a log or
-//! backup opens with no file of the cluster, neither the former key nor the CA's.
+//! The sender's and the recipient's private keys are used for one message, and exist only in
+//! memory. So if the message remains in a log or a backup, no file of the cluster can decrypt it,
+//! not even the former encryption key or the CA's key.
 //!
-//! Left out: authentication of the public keys. The API cannot write the record, and direct
-//! write access to the store includes every right anyway.
+//! Left out: the public keys are not authenticated. Nobody can write the rotation's record through
+//! the API, and whoever can write directly to the store has all permissions anyway.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
 
-/// A key pair for one message.
+/// An X25519 key pair that is used for only one message.
 pub(super) struct OneTimeKey {
     private: EphemeralPrivateKey,
     pub(super) public: Vec<u8>,
@@ -36,7 +38,7 @@ impl OneTimeKey {
         Some(Self { public: private.compute_public_key().ok()?.as_ref().to_vec(), private })
     }
 
-    /// Decrypts the result of [`wrap`].
+    /// Decrypts a key that [`wrap_key`] has encrypted for this key pair.
     pub(super) fn unwrap_key(self, wrapped: &[u8]) -> Option<[u8; 32]> {
         let (sender, body) = wrapped.split_at_checked(self.public.len())?;
         let parties = Aad::from([sender, &self.public].concat());
@@ -59,7 +61,7 @@ impl OneTimeKey {
     }
 }
 
-/// A constant is unique, because each agreed key encrypts once.
+/// Returns a constant nonce. This is safe, because each derived key encrypts only one message.
 fn constant_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

@@ -1,7 +1,9 @@
-//! One master's part in a key rotation: takes each step that the record allows, and reports it.
+//! Performs one master's steps in a key rotation. The master takes each step that the rotation's
+//! record allows, and then reports the step in the record.
 //!
-//! A step is durable before its report and safe to repeat, so a master continues after a crash.
-//! Only its one-time key is lost then, and that ends an undecided rotation.
+//! The effect of a step is saved on disk before the step is reported, and each step is safe to
+//! repeat. A master can therefore continue after a crash. Only its one-time key is lost in a crash.
+//! That loss aborts a rotation that is not yet decided.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,19 +16,22 @@ use super::exchange::OneTimeKey;
 use super::record::{self, ObservedRotation, Rotation, Step};
 use crate::pki::{self, PkiError, encryption_key};
 
-/// Pause after a failed step. It doubles with each further failure.
+/// The pause before a failed step is tried again. The pause doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);
 
+/// The task on each master that takes part in key rotations.
 pub(crate) struct RotationParticipant {
     store: Store,
-    /// Directory of the keys.
+    /// The directory that contains the key files.
     pki_dir: PathBuf,
     address: SocketAddr,
     one_time_key: Option<OneTimeKey>,
-    /// The last key saved, in case its file is lost before the switch.
+    /// The new key that was saved most recently. This copy in memory is used if the key's file is
+    /// lost before the switch.
     saved_key: Option<[u8; 32]>,
-    /// The last step taken, with its rotation's id. Its report may need several attempts.
+    /// The rotation id and the step that this master took last. Reporting a step may need several
+    /// attempts, and the step is not repeated for each attempt.
     last_step: Option<(u64, Step)>,
 }
 
@@ -52,7 +57,7 @@ impl RotationParticipant {
         }
     }
 
-    /// Follows the record until the store closes.
+    /// Watches the rotation's record, and takes this master's steps, until the store closes.
     pub(crate) async fn run(mut self) {
         let mut members_changed_rx = self.store.members_changed();
         let mut pause = FIRST_PAUSE;
@@ -75,13 +80,15 @@ impl RotationParticipant {
                         return;
                     }
                 }
-                // The rotation may have waited for a member that is removed now.
+                // Also look again when the members change, because the rotation may be waiting for
+                // a member that has now been removed.
                 Ok(()) = members_changed_rx.changed() => {}
             }
         }
     }
 
-    /// Takes and reports one step. Its own write, or the one that wins, causes the next pass.
+    /// Takes one step of the rotation, and reports it in the record. The next pass starts when the
+    /// record changes, either through this report or through the write of a faster master.
     async fn take_next_step(&mut self) -> Result<(), RotationStepError> {
         let store = self.store.clone();
         let observed = ObservedRotation::read_latest(&store).await?;
@@ -107,7 +114,8 @@ impl RotationParticipant {
         Ok(())
     }
 
-    /// Returns false if this master can never take the step.
+    /// Performs one step of the rotation on this master. Returns false if this master can never
+    /// take the step.
     async fn apply_step(
         &mut self,
         step: Step,
@@ -137,7 +145,8 @@ impl RotationParticipant {
         Ok(true)
     }
 
-    /// Encrypts with the key `id` from now on. Fails if it is lost and other masters may use it.
+    /// Switches this master to the encryption key with the fingerprint `id`. Fails if the key is
+    /// lost here while other masters may use it.
     async fn switch_to_key(&mut self, id: &str, masters: usize) -> Result<(), RotationStepError> {
         if let Some(key) = self.saved_key.filter(|key| key_id(key) == id) {
             encryption_key::add_key_to_history(&self.pki_dir, &key)?;
@@ -146,7 +155,8 @@ impl RotationParticipant {
         if let Some(key) = switched {
             self.store.use_key(&key).await?;
         } else if masters == 1 || encryption_key::is_replaced_key(&self.pki_dir, id)? {
-            // A restored backup brings the record of a rotation of its time, which has to end.
+            // A restored backup can contain the record of an old rotation. Keep the current key, so
+            // that this rotation can finish.
             tracing::warn!(id, "the rotation's key is outdated or unknown, the current one stays");
         } else {
             let path = self.pki_dir.join(encryption_key::HISTORY);

@@ -1,21 +1,25 @@
-//! Serves `/skiff/v1/key`: rotates the key that encrypts Secrets, on all masters.
+//! Serves `/skiff/v1/key`, which rotates the key that encrypts Secrets on all masters.
 //!
-//! The masters talk through one `record` in the store, so the same steps work on etcd.
-//! The master that got the request coordinates; each master's own part is in `master`.
+//! The masters communicate through one record in the store (see the module `record`), so the same
+//! steps also work on etcd. The master that receives the request is the coordinator. The module
+//! `master` contains the steps that each master takes.
 //!
-//! 1. The coordinator creates the record. Each master answers with a one-time public key.
-//! 2. The coordinator draws the new key and encrypts it for each master (`exchange`).
-//!    Each saves it beside its current key.
-//! 3. The coordinator decides. Each master makes the new key its current one.
-//! 4. When all have, each encrypts its data again. The last one deletes the record.
+//! 1. The coordinator creates the record. Each master adds a one-time public key to the record.
+//! 2. The coordinator generates the new key, and encrypts it for each master (see the module
+//!    `exchange`). Each master saves the new key next to its current key.
+//! 3. The coordinator decides that the new key is used. Each master makes the new key its current
+//!    key.
+//! 4. When all masters have switched, each master encrypts its data again. The last master deletes
+//!    the record.
 //!
-//! Before the decision nothing uses the new key, so a silent master, a crash or another
-//! request can end the rotation. After it the masters finish without the coordinator.
+//! Before the decision in step 3, nothing uses the new key. So an unresponsive master, a crash or
+//! another request can safely abort the rotation. After the decision, the masters finish the
+//! rotation even without the coordinator.
 //!
-//! | request | does |
+//! | Request | Effect |
 //! |---|---|
-//! | `POST` | rotates, and answers after the decision; on etcd it needs `?masters=N` |
-//! | `GET` | reports the [`KeyStatus`]; with `?wait` it gives a rotation 30 s to finish |
+//! | `POST` | Rotates the key, and responds after the decision. On etcd, it needs `?masters=N`. |
+//! | `GET` | Reports the [`KeyStatus`]. With `?wait`, it waits up to 30 s for a rotation to finish. |
 
 mod exchange;
 pub(crate) mod master;
@@ -33,15 +37,18 @@ use crate::error::ApiError;
 use crate::request::response::json_response;
 use record::{ObservedRotation, Rotation, Step};
 
-/// Path of the key. RBAC allows it as a non-resource URL.
+/// The URL path for rotating the encryption key and reading its status. RBAC treats it as a
+/// non-resource URL.
 pub const PATH: &str = "/skiff/v1/key";
 
-/// Election time-outs within which the next master has to report its step: 10 s on fast disks.
+/// The time that the coordinator waits for the next master to report its step, as a number of
+/// election time-outs. On fast disks, this is 10 seconds.
 const ELECTION_TIMEOUTS_PER_STEP: u32 = 10;
-/// Time for all masters to finish.
+/// The time that a request with `?wait` waits for all masters to finish the rotation.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time for more masters on an etcd to answer than the request has counted.
+/// On etcd, there may be more masters than the request specifies. The coordinator waits this long,
+/// so that those masters can register too.
 const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 
 /// State of the cluster's encryption key.
@@ -51,11 +58,12 @@ const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 pub struct KeyStatus {
     /// Fingerprint of the key.
     pub key: String,
-    /// The masters that have not finished the rotation to this key, in words.
+    /// A text that lists the masters that have not finished the rotation to this key. It is `None`
+    /// if no master is missing.
     pub waiting_for: Option<String>,
 }
 
-/// Answers a request for [`PATH`].
+/// Handles a request to rotate the encryption key or to read its status.
 pub(crate) async fn handle_request(
     method: &Method,
     query: &str,
@@ -76,7 +84,8 @@ pub(crate) async fn handle_request(
     Ok(json_response(StatusCode::OK, Body::from(serde_json::json!(status).to_string())))
 }
 
-/// The status once no decided rotation is left, or after `timeout`.
+/// Returns the status of the encryption key. If a rotation is decided but unfinished, this function
+/// first waits for it to finish, but no longer than `timeout`.
 async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStatus, ApiError> {
     let deadline = skiff_clock::after(Instant::now(), timeout);
     loop {
@@ -92,7 +101,8 @@ async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStat
     }
 }
 
-/// Takes a rotation as far as its decision. `count` is the number of masters on an etcd.
+/// Coordinates a rotation up to the decision to use the new key. `count` is the number of masters,
+/// which is needed only on etcd.
 async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError> {
     let is_on_etcd = store.members().is_empty();
     if is_on_etcd && count == 0 {
@@ -118,8 +128,9 @@ async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError
     .await
 }
 
-/// Creates the record, and returns its id. An undecided rotation is replaced, because its
-/// coordinator may be dead. A decided one has to finish first.
+/// Creates the record of a new rotation, and returns the rotation's id. If an earlier rotation is
+/// undecided, it is replaced, because its coordinator may have crashed. If an earlier rotation is
+/// decided, it must finish first.
 async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiError> {
     let id = rand::random();
     loop {
@@ -133,7 +144,8 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
                     return Ok(id);
                 }
             }
-            // A master on an etcd is gone for good.
+            // The request specifies fewer masters than the earlier rotation did, so a master on
+            // etcd is gone permanently. Stop waiting for that master.
             Some(earlier) if count < earlier.count => {
                 observed.replace_if_unchanged(Some(Rotation { count, ..earlier })).await?;
             }
@@ -151,7 +163,8 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
     }
 }
 
-/// Changes the record once all masters have taken `step`. Ends the rotation if they do not.
+/// Waits until all masters have taken `step`, and then applies `change` to the record. Aborts the
+/// rotation if the masters do not take the step in time.
 async fn update_record_after_step(
     store: &Store,
     id: u64,

@@ -1,38 +1,44 @@
-//! The record of a key rotation in the store. It exists only while one is under way.
+//! The record in the store that tracks a key rotation. The record exists only while a rotation is
+//! in progress.
 //!
-//! Every write requires that the record is unchanged, so all masters see one sequence of states.
+//! Each write succeeds only if the record has not changed since it was read. So all masters see the
+//! same sequence of states.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use skiff_store::{Compare, Draft, KeyRange, Revision, Store, StoreError, Txn, Write};
 
-/// Key of the record. No API group begins with `~`.
+/// The store key of the rotation's record. It cannot collide with an object's key, because no API
+/// group begins with `~`.
 pub(super) const KEY: &str = "/~store/key-rotation";
 
-/// A rotation that is under way.
+/// The record of a key rotation that is in progress.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Rotation {
-    /// A random number, by which the coordinator knows its rotation.
+    /// A random number by which the coordinator recognizes its rotation.
     pub(super) id: u64,
-    /// Number of masters on an etcd, which has no list of them.
+    /// The number of masters, if the cluster uses etcd. It is needed because etcd has no list of
+    /// the masters.
     pub(super) count: usize,
-    /// Fingerprint of the new key, once all masters have saved it.
+    /// The fingerprint of the new key. The coordinator sets it when all masters have saved the key,
+    /// which decides the rotation.
     pub(super) decided: Option<String>,
-    /// By member id; on etcd by address.
+    /// The progress of each master. The map's key is the member id, or the master's address if the
+    /// cluster uses etcd.
     pub(super) masters: BTreeMap<String, Part>,
 }
 
-/// One master's part of the record.
+/// One master's entry in the record of a rotation.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) step: Step,
     pub(super) public_key: Vec<u8>,
-    /// The new key, readable only with the private key to `public_key`.
+    /// The new encryption key, encrypted so that only the owner of `public_key` can read it.
     pub(super) wrapped_key: Option<Vec<u8>>,
 }
 
-/// The last step that a master has taken.
+/// The steps that each master takes in a key rotation, in their order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Step {
     #[default]
@@ -42,11 +48,12 @@ pub(super) enum Step {
     Reencrypted,
 }
 
-/// Names of the store's members by id; empty on etcd.
+/// The names of the Raft group's members, by member id. The map is empty if the cluster uses etcd.
 pub(super) type MemberNames = BTreeMap<String, String>;
 
 impl Rotation {
-    /// The masters that have not taken `step`, in words; `None` if all have.
+    /// Returns a text that lists the masters that have not yet taken `step`, or `None` if all
+    /// masters have taken it.
     pub(super) fn describe_missing_masters(
         &self,
         step: Step,
@@ -63,15 +70,18 @@ impl Rotation {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    /// The step that the master `master_id` can take now.
+    /// Returns the step that the given master can take now, or `None` if that master must wait or
+    /// has finished.
     pub(super) fn plan_step(&self, master_id: &str, members: &MemberNames) -> Option<Step> {
         let part = self.masters.get(master_id);
         match (self.decided.is_some(), part.map(|part| part.step)) {
             (false, None) => Some(Step::Answered),
             (false, Some(Step::Answered)) => part?.wrapped_key.as_ref().map(|_| Step::Saved),
-            // A master without a part got the key when it joined.
+            // A master that has no entry in the record received the new key when it joined the
+            // cluster.
             (true, None | Some(Step::Answered | Step::Saved)) => Some(Step::Switched),
-            // Until all have switched, values under the former key may arrive.
+            // Re-encrypt only after all masters have switched. Until then, values that are
+            // encrypted with the former key may still arrive.
             (true, Some(Step::Switched)) => self
                 .describe_missing_masters(Step::Switched, members)
                 .is_none()
@@ -80,7 +90,8 @@ impl Rotation {
         }
     }
 
-    /// The part of the master `master_id`. An unexpected master counts from now on.
+    /// Returns the given master's entry in the record, and creates it if necessary. On etcd,
+    /// `count` grows if there are more masters than expected.
     pub(super) fn ensure_master_entry(&mut self, master_id: &str) -> &mut Part {
         if self.count > 0 && !self.masters.contains_key(master_id) {
             self.count = self.count.max(self.masters.len() + 1);
@@ -89,7 +100,8 @@ impl Rotation {
     }
 }
 
-/// The newest record, and the members at its time or later.
+/// The newest record of a rotation, as read from the store, together with the members of the Raft
+/// group. The list of members is at least as new as the record.
 pub(super) struct ObservedRotation<'a> {
     pub(super) rotation: Option<Rotation>,
     pub(super) members: MemberNames,
@@ -116,7 +128,8 @@ impl<'a> ObservedRotation<'a> {
         })
     }
 
-    /// Replaces or deletes the record. Returns false if another master was faster.
+    /// Replaces the record, or deletes it if `rotation` is `None`. Returns false if another master
+    /// has changed the record since it was read.
     pub(super) async fn replace_if_unchanged(
         &self,
         rotation: Option<Rotation>,
@@ -137,7 +150,7 @@ impl<'a> ObservedRotation<'a> {
 
     /// Waits until the record may have changed.
     pub(super) async fn wait_for_change(&self) {
-        // The next read reports the error.
+        // Ignore an error here, because the next read of the record reports it.
         let _ = wait_for_record_change(self.store, self.revision).await;
     }
 }

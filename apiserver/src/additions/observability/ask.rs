@@ -1,7 +1,8 @@
-//! Asks the scheduler, the agents and the store for the facts that a trace's objects lack.
+//! Collects the facts that a trace needs but cannot find in its objects. The facts come from the
+//! scheduler, the agents and the store.
 //!
-//! All questions run at once and have the same time-out. An answer that misses it is left
-//! out, and the trace marks its step as not checked.
+//! All requests run concurrently and have the same time-out. If a response is too late, it is left
+//! out, and the trace marks the affected step as not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,21 +26,25 @@ use crate::registry::Registry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
 
-/// Time-out for a user who waits: a diagnosis takes less than a second, even with a dead node.
+/// The time-out while a user waits for the result. It keeps a diagnosis under one second, even if a
+/// node is down.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Time-out for streams and the export, which ask in the background.
+/// The time-out for streams and for the export of spans, which collect their facts in the
+/// background.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3);
-/// Greatest length of an agent's answer in bytes.
+/// The maximum size of an agent's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
-/// Greatest number of pods in one request, whose path has their UIDs.
+/// The maximum number of pods in one request to an agent. The request's URL contains the UID of
+/// each pod.
 const MAX_PODS_PER_REQUEST: usize = 800;
-/// Greatest number of logs for one trace.
+/// The maximum number of container logs that are read for one trace.
 const MAX_LOGS: usize = 10;
-/// Greatest number of namespaces that are searched for a missing object, and that are named.
+/// The maximum number of namespaces that are searched for a missing object.
 const MAX_SEARCHED_NAMESPACES: usize = 2000;
+/// The maximum number of other namespaces that a trace reports for one missing object.
 const MAX_REPORTED_NAMESPACES: usize = 3;
 
-/// The reason why a question to an agent has no answer.
+/// The reason why a request to a node's agent has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AgentRequestError {
     #[error("{0} has no agent of this version of Skiff")]
@@ -55,21 +60,25 @@ pub(super) enum AgentRequestError {
 }
 
 impl AgentRequestError {
-    /// The same reason for another observer.
+    /// Returns an error with the same message, for another observer that shares the failed request.
     fn copy_for_observer(&self) -> Self {
         Self::Refused(self.to_string())
     }
 }
 
+/// Collects the facts for one observer from the scheduler, the agents and the store.
 #[derive(Clone, Copy)]
 pub(super) struct FactCollector<'a> {
     state: &'a Observability,
-    /// `None` for the export, which gets no packet counts, logs or other namespaces.
+    /// The user for whom the facts are collected. It is `None` for the export of spans, which gets
+    /// no packet counts, no logs and no search in other namespaces.
     user: Option<&'a UserInfo>,
     timeout: Duration,
-    /// Only streams share answers. A command gets new ones.
+    /// Whether the facts are for a stream. Streams share their requests to agents, while a one-shot
+    /// request sends its own.
     is_stream: bool,
-    /// Reads logs as the user, so that each read is authorized and audited.
+    /// The client that reads container logs. It acts as the user, so that each read is authorized
+    /// and audited.
     client: Option<&'a kube::Client>,
 }
 
@@ -118,7 +127,8 @@ impl<'a> FactCollector<'a> {
         })
     }
 
-    /// The scheduler's reasons by pod UID, as far as it answers in time.
+    /// Returns the scheduler's explanation for each pod, by pod UID. Explanations that do not
+    /// arrive in time are left out.
     pub(super) async fn scheduler_explanations(
         self,
         namespace: &str,
@@ -130,7 +140,8 @@ impl<'a> FactCollector<'a> {
             for pod in pods {
                 let answer =
                     state.scheduling.explain_pod(&state.registry, namespace, &pod.name, true).await;
-                // The refusals of each node are large, and not part of a trace.
+                // Drop the list of the nodes that refused the pod, because it is large and a trace
+                // does not show it.
                 answers.extend(answer.map(|explanation| {
                     (pod.uid.clone(), Explanation { refused: Vec::new(), ..explanation })
                 }));
@@ -140,7 +151,8 @@ impl<'a> FactCollector<'a> {
         answers
     }
 
-    /// The reports of nodes, which wait a moment for the `wanted` revisions.
+    /// Fetches the report about Service traffic from each node. Each node waits briefly until it
+    /// has reached the `wanted` revisions.
     async fn fetch_traffic_reports(self, nodes: &[String], wanted: Revisions) -> Reports {
         let requests = join_all(nodes.iter().map(|node| async move {
             (
@@ -219,7 +231,8 @@ impl<'a> FactCollector<'a> {
         reads.await.into_iter().flatten().collect()
     }
 
-    /// The end of a log, if the user may read that of this pod.
+    /// Reads the last lines of a container's log. Returns `None` if the read fails, for example
+    /// because the user may not read this pod's log.
     async fn read_log_tail(
         self,
         namespace: &str,
@@ -245,7 +258,8 @@ impl<'a> FactCollector<'a> {
         }
     }
 
-    /// Finds missing objects in the other namespaces in which the user may list their kind.
+    /// Searches other namespaces for the objects that are missing in the trace's namespace. A
+    /// namespace is reported only if the user may list the object's kind there.
     async fn find_in_other_namespaces(
         self,
         trace_namespace: &str,
@@ -296,7 +310,7 @@ impl<'a> FactCollector<'a> {
     }
 }
 
-/// Requests to the agents of nodes.
+/// A client for sending requests to the agents of nodes.
 struct AgentClient {
     registry: Arc<Registry>,
     timeout: Duration,

@@ -1,7 +1,7 @@
-//! Sends the steps of all workloads to an OpenTelemetry collector, over OTLP/HTTP.
+//! Exports the trace steps of all workloads as spans to an OpenTelemetry collector, over OTLP/HTTP.
 //!
-//! Runs on the leading master. Spans that the collector does not take are dropped.
-//! The export keeps a reduced copy of all traced objects in memory.
+//! The export runs on the leading master. It keeps a reduced copy of all traced objects in memory.
+//! If the collector does not accept some spans, they are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -23,19 +23,20 @@ use super::mirror::{ObjectSelection, StoreMirror};
 use super::trace::{MAX_PODS, TraceSubject};
 use crate::error::ApiError;
 
-/// Time between two exports while objects change.
+/// The pause between two exports while objects keep changing.
 const EXPORT_PAUSE: Duration = Duration::from_secs(1);
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of spans at which a request is sent without waiting for more.
+/// When this many spans have been collected, they are sent without waiting for more.
 const BATCH_SIZE: usize = 500;
-/// Number of exported spans that are remembered for a workload besides its current ones.
+/// The export remembers which spans it has sent for a workload. This is the maximum number of
+/// remembered spans that are no longer in the workload's trace.
 const MAX_REMEMBERED_OLD_SPANS: usize = 1000;
 
-/// Number of further traces for rules that nodes have not reported yet. No object
-/// changes when they come into force.
+/// The number of times that a trace is repeated while nodes have not yet reported their network
+/// rules for it. Repeating is needed because no object changes when these rules take effect.
 const RULE_RETRIES: u8 = 10;
 
-/// Exports to the collector at the base URL `endpoint`.
+/// Exports spans to the collector whose base URL is `endpoint`. Restarts the export after an error.
 pub(crate) async fn run(state: Arc<Observability>, endpoint: Uri) {
     let client = match kube::Client::try_from(kube::Config::new(endpoint)) {
         Ok(client) => client,
@@ -53,7 +54,8 @@ async fn export_until_error(
     collector: &mut OtlpClient,
 ) -> Result<(), ApiError> {
     let since = Timestamp::now();
-    // Spans leave the cluster, so they must not tell what Secrets and ConfigMaps contain.
+    // Leave out Secrets and ConfigMaps. Spans leave the cluster, so they must not reveal the
+    // content of these objects.
     let kinds = Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Secret | Kind::ConfigMap));
     let selection = ObjectSelection { kinds: kinds.copied().collect(), namespace: String::new() };
     let mut mirror = StoreMirror::load(&state.registry, selection, 0, None).await?;
@@ -102,7 +104,8 @@ async fn export_until_error(
 
 struct OtlpClient {
     client: kube::Client,
-    /// Only the first failure in a row is logged.
+    /// Whether the previous request has failed. Only the first of several consecutive failures is
+    /// logged.
     is_failing: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Bounds the logs that traces read: their size, and the number of reads for an open trace.
+//! Limits the size of the container logs that traces read, and how often a watched trace reads
+//! them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -7,14 +8,16 @@ use tokio::time::Instant;
 
 use super::PACKET_POLL_PERIOD;
 
-/// The part of a log that an agent sends. Its `limitBytes` cuts off the end, which matters most,
-/// so that limit is high and [`Tail`] drops the rest.
+/// The URL query that selects the part of a log that an agent sends. `limitBytes` would cut off the
+/// end of the log, which matters most. So this limit is high, and [`LogTail`] drops the excess
+/// instead.
 pub(super) const LOG_QUERY: &str = "tailLines=200&limitBytes=4194304";
-/// Bytes that are kept of each line, and of all lines.
+/// The maximum number of bytes that are kept of one log line.
 const MAX_LINE_BYTES: usize = 1000;
+/// The maximum number of bytes that are kept of a whole log.
 const MAX_TAIL_BYTES: usize = 32 << 10;
 
-/// The end of a log, with long lines cut short.
+/// The last part of a container's log, in which long lines are truncated.
 #[derive(Default)]
 pub(super) struct LogTail {
     bytes: Vec<u8>,
@@ -37,20 +40,22 @@ impl LogTail {
     }
 }
 
-/// A pod, a container, and whether the log is that of its previous run.
+/// Identifies a log by the pod's name, the container's name, and whether it is the log of the
+/// container's previous run.
 type LogId = (String, String, bool);
-/// The ends of logs by pod and container.
+/// The last part of each log, by pod name and container name.
 type LogTails = BTreeMap<(String, String), String>;
 
-/// Decides in which of its rounds an open trace reads each log.
+/// Decides when a watched trace reads each container log. The trace collects its facts in rounds.
 ///
-/// It reads a log when its pod changes. No object changes when a waiting container prints more, so
-/// logs that may grow or did not arrive are read again, after a pause that doubles each time.
+/// A log is read when its pod changes. However, no object changes when a waiting container prints
+/// more output. So a log that may still grow, or that did not arrive, is read again after a pause
+/// that doubles each time.
 #[derive(Default)]
 pub(super) struct LogReadSchedule(HashMap<(String, String), LastLogRead>);
 
 struct LastLogRead {
-    /// That of the pod.
+    /// The pod's revision when its log was last read.
     revision: Option<u64>,
     time: Instant,
     pause: Duration,
@@ -58,14 +63,16 @@ struct LastLogRead {
 }
 
 impl LastLogRead {
-    /// Whether this round is the nearest to the end of the pause, or a later one.
+    /// Whether the pause since the last read is over. The end of the pause is rounded to the
+    /// nearest round.
     fn is_pause_over(&self) -> bool {
         self.time.elapsed().saturating_add(PACKET_POLL_PERIOD / 2) >= self.pause
     }
 }
 
 impl LogReadSchedule {
-    /// Begins a round, and chooses the `wanted` logs that it reads. `revision` gives that of a pod.
+    /// Begins a round, and returns the `wanted` logs that must be read in this round. `revision`
+    /// returns the current revision of a pod.
     pub(super) fn begin_round(
         &mut self,
         wanted: &[LogId],
@@ -99,7 +106,8 @@ impl LogReadSchedule {
         chosen
     }
 
-    /// The `known` logs that are still wanted, and that this round has not tried to read.
+    /// Returns the `known` logs that are still wanted, and that the current round has not tried to
+    /// read again.
     pub(super) fn logs_to_carry_over(&self, mut known: LogTails) -> LogTails {
         known.retain(|name, _| self.0.get(name).is_some_and(|last| !last.is_in_this_round));
         known

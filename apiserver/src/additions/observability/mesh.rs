@@ -1,7 +1,9 @@
-//! Serves `/skiff/mesh/stats?namespace=&window=` and `/skiff/mesh/tap?namespace=&…`.
+//! Serves the mesh's traffic statistics at `/skiff/mesh/stats?namespace=&window=`, and a live
+//! stream of its requests (a tap) at `/skiff/mesh/tap?namespace=&…`.
 //!
-//! Both ask the mesh's process on each node, through its agent, and keep nothing. Statistics need
-//! the right to list pods. A tap shows single requests, so it needs `get` on `pods/tap`.
+//! Both routes query the mesh proxy on each node, through the node's agent, and store nothing. For
+//! statistics, the user must be allowed to list pods. A tap shows individual requests, so the user
+//! needs the verb `get` on `pods/tap`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,24 +29,25 @@ use crate::error::{ApiError, internal};
 use crate::request::response::ok_json_response;
 use crate::stored::Objects;
 
-/// Time-out for one process.
+/// The time-out for a request to one mesh proxy.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_NODES: usize = 64;
-/// Period in which an open tap looks for processes that have started.
+/// The interval at which an open tap looks for mesh proxies that have newly started.
 const RESCAN_PERIOD: Duration = Duration::from_secs(2);
 const MAX_LINE_BYTES: usize = 128 << 10;
 
-/// One question to all processes.
+/// One query that is sent to the mesh proxies on all nodes.
 struct MeshProxyQuery {
     state: Arc<Observability>,
     tls: Arc<rustls::ClientConfig>,
     path: String,
 }
 
-/// A pod of the mesh.
+/// The pod that runs the mesh proxy on one node.
 struct MeshProxyPod {
     pod: String,
-    /// It is being deleted and has no successor, so it may have closed its port.
+    /// Whether the pod is terminating and has no replacement yet. Such a pod may already have
+    /// closed its port.
     is_terminating: bool,
 }
 
@@ -95,7 +98,8 @@ pub(super) async fn serve_tap(request: ObservationRequest<'_>) -> Result<Respons
     }))
 }
 
-/// A running pod of the mesh for each node. The pods of one node share its port.
+/// Returns one running pod of the mesh proxy for each node, by node name. One pod is enough,
+/// because the proxy pods on a node share the same port.
 fn mesh_proxy_pods(state: &Observability) -> Result<BTreeMap<String, MeshProxyPod>, ApiError> {
     let mut pods = Objects::new(state.registry.store.clone()).list("", "pods", NAMESPACE);
     pods.retain(|pod| {
@@ -123,7 +127,8 @@ fn missing_traffic_warning(node: &str, error: &ApiError) -> String {
 }
 
 impl MeshProxyQuery {
-    /// Passes the user's query on. The process reads its first namespace, as the check of rights does.
+    /// Creates a query that passes the user's query string on to the mesh proxies. If the string
+    /// has several `namespace` parameters, a proxy uses the first, as the authorization check does.
     fn new(request: ObservationRequest<'_>, path_prefix: &str) -> Result<Self, ApiError> {
         let tls = request.state.pki.mesh_client_config().map_err(internal)?;
         Ok(Self {
@@ -162,7 +167,8 @@ impl MeshProxyQuery {
         }
     }
 
-    /// Relays a process's lines until it stops, and returns its node. Reports each outage once.
+    /// Relays the tap's lines from one mesh proxy until the proxy stops, and then returns the
+    /// node's name. Each outage of the proxy is reported to the client only once.
     async fn tap_node(
         &self,
         node: String,

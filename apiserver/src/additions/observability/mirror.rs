@@ -1,4 +1,5 @@
-//! Keeps one observer's `Cluster` equal to the store.
+//! Keeps a copy of the store's objects up to date for one observer, such as a trace or an open
+//! dashboard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,24 +15,27 @@ use crate::error::{ApiError, internal};
 use crate::registry::Registry;
 use crate::stored::object_keys;
 
-/// Number of recent revisions in which a trace looks for milestones.
+/// The number of recent revisions that a trace replays to find out when each of its steps happened.
 pub(super) const REPLAYED_REVISIONS: u64 = 20_000;
-/// Least time for which changes are collected into one update.
+/// The minimum time during which changes are collected before they are applied as one update.
 const MIN_PAUSE: Duration = Duration::from_millis(25);
-/// An observer pauses this many times as long as its last update took.
+/// Before its next update, an observer pauses for the duration of its last update multiplied by
+/// this factor.
 const PAUSE_FACTOR: u32 = 10;
-/// Number of objects from which their memory is returned to the system.
+/// When a mirror with at least this many objects is dropped, the freed memory is returned to the
+/// operating system.
 const MIN_OBJECTS_FOR_TRIM: usize = 500;
 
-/// The objects that an observer may read.
+/// The kinds and the namespace of the objects that an observer may read.
 pub(super) struct ObjectSelection {
     pub(super) kinds: Vec<Kind>,
-    /// Empty for all namespaces.
+    /// The selected namespace. An empty string selects all namespaces.
     pub(super) namespace: String,
 }
 
 impl ObjectSelection {
-    /// The weight of its mirror among the places.
+    /// Estimates the memory that a mirror of these objects needs, as a weight for the limit on
+    /// observers.
     pub(super) fn mirror_weight(&self, registry: &Registry) -> usize {
         let snapshot = registry.store.snapshot();
         let entries = self.store_key_ranges().into_iter().flat_map(|range| snapshot.range(&range));
@@ -47,17 +51,20 @@ impl ObjectSelection {
     }
 }
 
+/// One observer's copy of the selected objects, which a watch on the store keeps up to date.
 pub(super) struct StoreMirror {
     pub(super) cluster: Cluster,
-    /// Objects that were added, changed or removed; the observer empties it.
+    /// The objects that were added, changed or removed. The observer empties this set when it has
+    /// handled them.
     pub(super) changed: BTreeSet<Key>,
     selection: ObjectSelection,
     registry: Arc<Registry>,
     watch: Watch,
-    /// Events that were received and are not applied yet.
+    /// The watch events that were received but are not yet applied.
     pending: Vec<Arc<Event>>,
     pause: Duration,
-    /// Held here, because loading goes on if the client leaves.
+    /// The observer's permit. The mirror owns the permit, because loading the objects continues
+    /// even if the client disconnects.
     _permit: Option<ObserverPermit>,
 }
 
@@ -70,7 +77,8 @@ impl Drop for StoreMirror {
 }
 
 impl StoreMirror {
-    /// Reads the objects, with their versions in the last `replayed_revisions` revisions.
+    /// Loads the selected objects, including their earlier versions from the last
+    /// `replayed_revisions` revisions.
     pub(super) async fn load(
         registry: &Arc<Registry>,
         selection: ObjectSelection,
@@ -94,7 +102,8 @@ impl StoreMirror {
                 pause: MIN_PAUSE,
                 _permit: permit,
             };
-            // The history may move on meanwhile. Then times come from the objects.
+            // The replay fails if the store discards this part of its history in the meantime. The
+            // trace then uses the timestamps in the objects instead.
             if history
                 .and_then(|history| mirror.replay_history(history, newest.revision()))
                 .is_err()
@@ -109,7 +118,7 @@ impl StoreMirror {
         spawn_blocking(Work::Request, "a trace", load_objects).await.map_err(internal)?
     }
 
-    /// Waits for changes and applies them. Cancel-safe.
+    /// Waits for changes in the store, and applies them to the mirror. This method is cancel-safe.
     pub(super) async fn apply_next_changes(&mut self) -> Result<(), StoreError> {
         if self.pending.is_empty() {
             self.pending = self.watch.next().await?;
@@ -126,7 +135,8 @@ impl StoreMirror {
         Ok(())
     }
 
-    /// Limits the observer's share of a core, given the start of its last update.
+    /// Sets the pause before the next update, so that the observer uses only a limited share of a
+    /// CPU core. `began` is the time at which the last update began.
     pub(super) fn adjust_pause(&mut self, began: Instant) {
         self.pause = began
             .elapsed()
@@ -174,7 +184,8 @@ impl StoreMirror {
         self.changed.insert(key);
     }
 
-    /// The key of an object in the selection.
+    /// Converts a store key into the key of an object in the mirror. Returns `None` if the object
+    /// is not in the selection.
     fn selected_object_key(&self, store_key: &str) -> Option<Key> {
         let (group, plural, namespace, name) = object_keys::split(store_key)?;
         let ObjectSelection { kinds, namespace: wanted } = &self.selection;

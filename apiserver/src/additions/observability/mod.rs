@@ -1,8 +1,11 @@
-//! Serves the dashboard, traces and state metrics, which `skiff_observability` computes.
+//! Serves the dashboard, traces and state metrics. The crate `skiff_observability` computes their
+//! content.
 //!
-//! `/skiff/trace` and `/skiff/picture` are open to all authenticated users, but read
-//! only the kinds that the user may list in the namespace. Each request has its own
-//! `mirror` of these objects, so nothing is kept while nobody looks. `places` limits them.
+//! All authenticated users may request `/skiff/trace` and `/skiff/picture`. However, a request
+//! reads only the kinds that its user may list in the namespace.
+//!
+//! Each request has its own copy of these objects (see the module `mirror`), so no memory is used
+//! while nobody is observing. The module `places` limits the number and the size of these copies.
 
 mod mirror;
 mod places;
@@ -42,17 +45,19 @@ use crate::stored::object_keys;
 use places::{ObserverLimiter, ObserverPermit};
 use shared::SharedQuestions;
 
-/// Time after which a stream ends, so that its user is authorized again.
+/// A stream is closed after this time, so that the client must reconnect and is authorized again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
-/// Period in which a stream reads packet counts; the kernel has no events for them.
+/// The interval at which a stream polls the packet counts. Polling is needed because the kernel
+/// sends no events for these counts.
 const PACKET_POLL_PERIOD: Duration = Duration::from_secs(3);
 
-/// The sources of traces, the dashboard and state metrics.
+/// The state that all requests for traces, the dashboard and state metrics share.
 pub(crate) struct Observability {
     registry: Arc<Registry>,
     scheduling: Arc<SchedulingExplainer>,
     pki: Arc<Pki>,
-    /// Permits for work on much data, shared with requests that have large bodies.
+    /// Limits concurrent work on large amounts of data. Requests with large bodies take permits
+    /// from the same semaphore.
     large_work_permits: Arc<Semaphore>,
     stream_limiter: ObserverLimiter,
     one_shot_limiter: ObserverLimiter,
@@ -93,7 +98,8 @@ impl Observability {
         self.registry.authorizer.require(&Attributes { subresource, ..attributes }).await
     }
 
-    /// Answers an authorized GET request, if its path belongs to this module. `client` acts as `user`.
+    /// Handles an authorized GET request. Returns `None` if the path does not belong to this
+    /// module. `client` creates an API client that acts as `user`.
     pub(crate) async fn handle_request(
         self: &Arc<Self>,
         user: &UserInfo,
@@ -119,7 +125,7 @@ impl Observability {
     }
 }
 
-/// A request for a trace or the picture.
+/// One user's request for a trace, for the dashboard's data or for data from the mesh.
 #[derive(Clone, Copy)]
 struct ObservationRequest<'a> {
     state: &'a Arc<Observability>,
@@ -132,7 +138,8 @@ impl ObservationRequest<'_> {
         param(self.query, name).unwrap_or_default()
     }
 
-    /// Fails unless the user may list a kind, and for a stream also watch it.
+    /// Fails unless the user may list the objects of this kind. If `watch` is true, the user must
+    /// also be allowed to watch them.
     async fn require_read_access(
         &self,
         kind: Kind,
@@ -145,8 +152,9 @@ impl ObservationRequest<'_> {
         Ok(())
     }
 
-    /// Takes a place for a stream or a single answer. Administrators, who may do everything in the
-    /// cluster, need none: they must be able to look when all are taken.
+    /// Takes a permit for a stream or for a single response. Returns `None` for administrators, who
+    /// may do everything in the cluster. They need no permit, so that they can still observe the
+    /// cluster when all permits are taken.
     async fn acquire_permit(
         &self,
         is_stream: bool,
@@ -165,12 +173,14 @@ impl ObservationRequest<'_> {
         limiter.try_acquire(self.user, weight).map(Some)
     }
 
-    /// Responds with the lines that `produce` sends, until the client leaves.
+    /// Returns a response that streams the lines that `produce` sends, until the client
+    /// disconnects.
     fn respond_with_lines(
         &self,
         produce: impl FnOnce(mpsc::Sender<String>) -> BoxFuture<'static, Option<()>>,
     ) -> Response<Body> {
-        // A slow client makes the producer wait, and then gets the newest state.
+        // The channel has room for only one line. A slow client therefore makes the producer wait,
+        // and afterwards gets the newest state.
         let (lines_tx, mut lines_rx) = mpsc::channel(1);
         let work = produce(lines_tx.clone());
         let closing = self.state.registry.closing.clone();
@@ -191,7 +201,7 @@ impl ObservationRequest<'_> {
     }
 }
 
-/// An access to all objects of a kind in a namespace.
+/// Returns the authorization attributes for accessing all objects of a kind in a namespace.
 fn authorization_attributes<'a>(
     user: &'a UserInfo,
     verb: &'a str,

@@ -1,10 +1,15 @@
-//! Serves `/skiff/picture[?namespace=]`, a stream of lines for the dashboard.
+//! Serves `/skiff/picture[?namespace=]`, which streams the dashboard's data as lines of JSON.
 //!
-//! `{"items": {ID: ITEM}}` has all objects at first, and then the changed ones, with
-//! `null` for those that are gone. `{"packets": {ID: COUNT}}` has the counts of Services
-//! and routes. `{"verdicts": {ID: VERDICT}}` has the changes of the causes of trouble.
+//! There are three types of lines:
 //!
-//! Each write sends an item, even an equal one, so that the page reads its open object again.
+//! - `{"items": {ID: ITEM}}` contains all objects in the first line, and only the changed objects
+//!   in later lines. A deleted object is `null`.
+//! - `{"packets": {ID: COUNT}}` contains the packet counts of Services and routes.
+//! - `{"verdicts": {ID: VERDICT}}` contains the verdicts that have changed. A verdict gives the
+//!   cause of an object's problem.
+//!
+//! An item is sent after each write to its object, even if the item is unchanged. The dashboard
+//! then knows that it must reload the object that the user has opened.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +43,8 @@ pub(super) async fn serve_picture(
             kinds.push(kind);
         }
     }
-    // Without their slices, Services would look broken.
+    // Leave out Services if the user may not read EndpointSlices, because the Services would then
+    // look broken.
     if !kinds.contains(&Kind::EndpointSlice) {
         kinds.retain(|kind| *kind != Kind::Service);
     }

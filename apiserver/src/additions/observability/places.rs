@@ -1,7 +1,8 @@
-//! Limits the traces, overviews and questions to the mesh that a master serves at once.
+//! Limits the traces, dashboards and mesh queries that a master serves at the same time.
 //!
-//! Each takes a weight from a common room: about the megabytes of its mirror. Streams and single
-//! answers have a room each, so that open dashboards never keep a command from its answer.
+//! Each of these observers needs a permit. A permit has a weight, which is roughly the size of the
+//! observer's mirror in megabytes, and the total weight is limited. Streams and one-shot requests
+//! have separate limits, so that open dashboards never prevent a command from getting its response.
 
 use std::sync::Arc;
 
@@ -9,27 +10,31 @@ use crate::error::ApiError;
 use crate::limits::in_flight::{CapacityPool, Permit};
 use crate::request::user::UserInfo;
 
-/// Weight of all places in a room. The namespace of a student weighs 1 to 3.
+/// The maximum total weight of all permits of one limiter. For comparison, the namespace of a
+/// student has a weight of 1 to 3.
 const MAX_TOTAL_WEIGHT: usize = 1024;
-/// Greatest weight of one place, so that a cluster of any size can have 32 observers.
+/// The maximum weight of one permit. It is chosen so that a cluster of any size can have 32
+/// observers.
 const MAX_WEIGHT: usize = MAX_TOTAL_WEIGHT / 32;
-/// Weight that one user can take.
+/// The maximum total weight of one user's permits.
 const MAX_WEIGHT_PER_USER: usize = MAX_TOTAL_WEIGHT / 2;
-/// Number of places that one user can take, however light they are.
+/// The maximum number of permits for one user, even if their weights are small.
 const MAX_PERMITS_PER_USER: usize = 64;
-/// Bytes of one unit of weight, and bytes that an object takes in a mirror besides its text.
+/// The number of bytes that one unit of weight stands for.
 const BYTES_PER_WEIGHT_UNIT: usize = 1 << 20;
+/// The bytes that an object needs in a mirror, in addition to its stored text.
 const OVERHEAD_BYTES_PER_OBJECT: usize = 2 << 10;
 
-/// One room.
+/// Limits the total weight of one group of observers: either the streams or the one-shot requests.
 pub(super) struct ObserverLimiter {
-    /// The things that take its places, for messages.
+    /// The plural noun with which error messages describe the limited requests.
     noun: &'static str,
     all_users: Arc<CapacityPool>,
     by_user: Arc<CapacityPool>,
 }
 
-/// A taken place, which is free again when it is dropped.
+/// The permission for one observer to run. Dropping the permit frees its weight for other
+/// observers.
 pub(super) struct ObserverPermit {
     _permits: [Permit; 2],
 }
@@ -43,7 +48,8 @@ impl ObserverLimiter {
         }
     }
 
-    /// Takes a place, or fails with a 429 that says whose limit is reached.
+    /// Takes a permit with the given weight. Fails with status 429 if a limit is reached. The error
+    /// says whether it is the user's limit or the limit for all users.
     pub(super) fn try_acquire(
         &self,
         user: &UserInfo,
@@ -68,7 +74,7 @@ impl ObserverLimiter {
     }
 }
 
-/// The weight of a mirror of objects whose stored texts have these lengths.
+/// Computes the weight of a mirror from the lengths of its objects' stored texts.
 pub(super) fn weight_of_objects(lengths: &mut dyn Iterator<Item = usize>) -> usize {
     let mut bytes = 0;
     for length in lengths {
@@ -84,7 +90,7 @@ pub(super) fn weight_of_objects(lengths: &mut dyn Iterator<Item = usize>) -> usi
 mod tests {
     use super::*;
 
-    /// Takes places until one is refused, and returns them with the refusal.
+    /// Takes permits until the limiter refuses one. Returns the permits and the error message.
     fn acquire_until_refused(
         limiter: &ObserverLimiter,
         user: &str,

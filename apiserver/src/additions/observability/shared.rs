@@ -1,11 +1,12 @@
-//! Lets open traces and overviews share their questions to nodes.
+//! Combines the requests that watched traces and open dashboards send to the agents of nodes.
 //!
-//! Each question is a TLS connection, and work for Docker and `nft`. So all streams ask at the
-//! same moments, and their questions to one node go out as one. The number of questions then does
-//! not grow with the number of observers, and no answer is older than its question.
+//! Each request to an agent needs a TLS connection, and causes work for Docker and `nft`. So all
+//! streams ask their questions at the same moments, and their questions to one node are sent as one
+//! request. The number of requests then does not grow with the number of observers, and no answer
+//! is older than its question.
 //!
-//! The answers do not depend on the user, and an observer shows only the parts about objects in
-//! its own mirror. Logs are never shared.
+//! Sharing is safe, because the answers do not depend on the user. An observer shows only the parts
+//! of an answer that concern the objects in its own mirror. Logs are never shared.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,22 +23,25 @@ use tokio::time::Instant;
 use super::PACKET_POLL_PERIOD;
 use super::ask::AgentRequestError;
 
-/// Period in which streams ask about objects that have changed. It divides [`COUNT_PERIOD`].
+/// The interval at which streams ask the nodes about objects that have changed.
+/// [`PACKET_POLL_PERIOD`] is a multiple of this interval.
 const CHANGE_PERIOD: Duration = Duration::from_millis(500);
-/// Least time between an answer and the next round. The page computes rates from two rounds.
+/// The minimum time between a node's answer and the next round of questions. The dashboard computes
+/// packet rates from the difference between two rounds.
 const MIN_TIME_BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
-/// Time for which a question waits for those of other streams.
+/// The time for which a question is delayed, so that the questions of other streams can join its
+/// batch.
 const BATCHING_DELAY: Duration = Duration::from_millis(25);
 
-/// The common clock of all streams, and the questions that are not sent yet.
+/// The clock that all streams share, and their questions to nodes that are not yet sent.
 pub(super) struct SharedQuestions {
     start: Instant,
     pub(super) reports: QuestionBatches<Revisions, Report>,
-    /// A question has the UIDs of pods.
+    /// The pending questions for facts about pods. Each question lists the UIDs of pods.
     pub(super) facts: QuestionBatches<Vec<String>, NodeFacts>,
 }
 
-/// Questions of one sort, by node.
+/// The pending questions of one type, in one batch for each node.
 pub(super) struct QuestionBatches<Q, A>(Arc<Mutex<HashMap<String, QuestionBatch<Q, A>>>>);
 
 type QuestionBatch<Q, A> = Vec<(Q, oneshot::Sender<SharedAnswer<A>>)>;
@@ -50,17 +54,20 @@ impl SharedQuestions {
         Self { start: Instant::now(), reports, facts }
     }
 
-    /// The time at which a stream that has just got its answers asks again.
+    /// Returns the time of the next round of questions, for a stream that has just received its
+    /// answers.
     pub(super) fn next_round_time(&self) -> Instant {
         self.next_tick(PACKET_POLL_PERIOD, MIN_TIME_BETWEEN_ROUNDS)
     }
 
-    /// The time at which a stream asks about an object that has just changed.
+    /// Returns the time at which a stream should ask the nodes about an object that has just
+    /// changed.
     pub(super) fn next_time_after_change(&self) -> Instant {
         self.next_tick(CHANGE_PERIOD, Duration::ZERO)
     }
 
-    /// The first multiple of `period` on the common clock that is at least `min_delay` away.
+    /// Returns the first multiple of `period` on the shared clock that is at least `min_delay` in
+    /// the future.
     fn next_tick(&self, period: Duration, min_delay: Duration) -> Instant {
         let periods =
             self.start.elapsed().saturating_add(min_delay).div_duration_f64(period).ceil();
@@ -70,7 +77,9 @@ impl SharedQuestions {
 
 impl<Q: Send + 'static, A: Send + Sync + 'static> QuestionBatches<Q, A> {
     /// Adds a question to the next batch for `node`, and returns the answer to the whole batch.
-    /// The `send` of its first question sends it, in a task that no slow client can stall.
+    ///
+    /// The batch is sent by the `send` function that came with its first question. This happens in
+    /// a separate task, so that a slow client cannot stall the other streams.
     pub(super) async fn ask_in_batch(
         &self,
         node: &str,
@@ -103,7 +112,8 @@ impl<Q: Send + 'static, A: Send + Sync + 'static> QuestionBatches<Q, A> {
     }
 }
 
-/// Gives the answer to all streams that still wait, and gives up if none does.
+/// Sends the answer to all streams that still wait for it. Cancels the request to the node if no
+/// stream waits any more.
 async fn deliver_answer<A>(
     answer: BoxFuture<'_, Result<A, AgentRequestError>>,
     mut answer_txs: Vec<oneshot::Sender<SharedAnswer<A>>>,
@@ -113,7 +123,7 @@ async fn deliver_answer<A>(
         _ = join_all(answer_txs.iter_mut().map(oneshot::Sender::closed)) => return,
     };
     for answer_tx in answer_txs {
-        // Fails only if that stream has ended.
+        // Sending fails only if the receiving stream has ended, so the error can be ignored.
         let _ = answer_tx.send(Arc::clone(&answer));
     }
 }

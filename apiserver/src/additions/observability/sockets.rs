@@ -1,5 +1,6 @@
-//! Serves `/skiff/socket?namespace=&name=&protocol=&address=IP:PORT` for `why connect`: tells
-//! whether a pod listens on one address. Like a trace, it needs `list` on pods.
+//! Serves `/skiff/socket?namespace=&name=&protocol=&address=IP:PORT`, which reports whether a pod
+//! listens on an address. The command `why connect` uses this route. As for a trace, the user needs
+//! the verb `list` on pods.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,6 @@
-//! Serves `/skiff/trace?kind=&namespace=&name=[&pods=N][&watch=true]`.
+//! Serves the trace of one object, at `/skiff/trace?kind=&namespace=&name=[&pods=N][&watch=true]`.
 //!
-//! A watch sends the whole trace as one line whenever it changes.
+//! With `watch=true`, the whole trace is sent as one line of JSON each time that it changes.
 
 use std::sync::Arc;
 
@@ -74,7 +74,8 @@ pub(super) async fn serve_trace(
     ok_json_response(&trace)
 }
 
-/// The kinds of a trace. Refuses users without a kind whose absence would mislead.
+/// Selects the kinds of objects that a trace reads. Fails if the user may not read a kind without
+/// which the trace would be misleading.
 async fn select_readable_kinds(
     request: ObservationRequest<'_>,
     key: &Key,
@@ -104,16 +105,16 @@ async fn select_readable_kinds(
     Ok(ObjectSelection { kinds, namespace: key.namespace.clone() })
 }
 
-/// The object to trace, with options.
+/// The object to trace, and the options of the trace.
 pub(super) struct TraceSubject {
     pub(super) key: Key,
     pub(super) max_pods: usize,
-    /// Whether the user may ask the scheduler.
+    /// Whether the user may read the scheduler's explanations.
     pub(super) may_explain: bool,
 }
 
 impl TraceSubject {
-    /// The current trace; `None` if the object does not exist.
+    /// Computes the current trace. Returns `None` if the object does not exist.
     pub(super) async fn trace_once(
         &self,
         fact_collector: FactCollector<'_>,
@@ -125,8 +126,8 @@ impl TraceSubject {
         Some(scope.diagnosis(&answers))
     }
 
-    /// Sends each new trace. Agents answer in the background, so that a silent node
-    /// delays no other step.
+    /// Sends the trace to the client each time that it changes. The agents are queried in the
+    /// background, so that an unresponsive node does not delay the other steps of the trace.
     async fn stream_trace_updates(
         self,
         state: Arc<Observability>,
@@ -149,13 +150,14 @@ impl TraceSubject {
         let mut log_sources_in_flight = LogSources::new();
         let mut log_sources_read = LogSources::new();
         loop {
-            // Find out what the objects leave open.
+            // Find the questions that the objects alone cannot answer.
             mirror.changed.clear();
             let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods);
             let mut wanted =
                 scope.as_ref().map(|scope| self.permitted_questions(scope)).unwrap_or_default();
             let sources = scope.as_ref().map(Scope::log_sources).unwrap_or_default();
-            // A log from before an exit would give that exit a false cause.
+            // Drop a log that was read before its container exited, because it would suggest a
+            // wrong cause for the exit.
             answers.logs.retain(|name, _| sources.get(name) == log_sources_read.get(name));
             let pods = std::mem::take(&mut wanted.pods);
             if pods != explained_pods {
@@ -169,7 +171,7 @@ impl TraceSubject {
                 next_round_at = next_round_at.min(state.shared_questions.next_time_after_change());
             }
 
-            // Send the trace with the answers so far.
+            // Send the trace, using the answers that have arrived so far.
             let began = Instant::now();
             let absent = || Diagnosis::from(Trace::absent(&self.key));
             let trace = scope.map_or_else(absent, |scope| scope.diagnosis(&answers));
@@ -181,7 +183,8 @@ impl TraceSubject {
                 lines_tx.send(line).await.ok()?;
             }
 
-            // Wait for a change or for answers. Asking alone changes nothing in the trace.
+            // Wait until an object changes or answers arrive. Sending the questions does not end
+            // this wait, because it changes nothing in the trace.
             let has_questions = answers.is_pending || wanted != Questions::default();
             loop {
                 let may_ask = has_questions && pending_answers.is_terminated();

@@ -1,7 +1,8 @@
-//! Traces the objects of an open dashboard in rounds, for the verdicts on their cards.
+//! Computes the verdicts that an open dashboard shows on the cards of its objects. For this
+//! purpose, the objects are traced in rounds.
 //!
-//! A round asks each node once for all its objects. In a large cluster it covers only a
-//! part of them, and the next round goes on from there.
+//! A round sends one request to each node, for all of the round's objects. In a large cluster, a
+//! round covers only some of the objects, and the next round continues with the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,9 +12,11 @@ use skiff_observability::picture;
 use skiff_observability::trace::{Answers, DEFAULT_PODS, MAX_NODES, Questions, Scope};
 use skiff_observability::verdicts::{self, Verdict};
 
-/// A round takes no further object after this time, or with this many pods or nodes.
+/// A round stops adding objects after this time. It also stops when it reaches the limit on pods or
+/// on nodes.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(25);
-/// More than one trace asks for, or each object in front of a large Service would fill a round.
+/// The limit on pods in one round. It must exceed the number of pods that one trace asks about.
+/// Otherwise each object that routes to a large Service would fill a round alone.
 const MAX_PODS_PER_ROUND: usize = 400;
 const MAX_NODES_PER_ROUND: usize = 2 * MAX_NODES;
 
@@ -21,14 +24,15 @@ const MAX_NODES_PER_ROUND: usize = 2 * MAX_NODES;
 pub(super) struct VerdictTracker {
     waiting: Vec<Key>,
     round: BTreeSet<Key>,
-    /// The verdicts of the last traces, each after the traced object and the one that it is about.
+    /// The verdicts from the latest traces. Each entry contains the traced object, the object that
+    /// the verdict is about, and the verdict.
     latest_verdicts: Vec<(Key, Key, Verdict)>,
-    /// The verdicts that the page has.
+    /// The verdicts that have been sent to the dashboard.
     sent: BTreeMap<Key, Verdict>,
 }
 
 impl VerdictTracker {
-    /// Chooses the objects of the next round.
+    /// Chooses the objects for the next round, and returns the questions that their traces need.
     pub(super) fn begin_round(&mut self, cluster: &Cluster) -> Questions {
         if self.waiting.is_empty() {
             self.waiting = verdicts::subjects(cluster);
@@ -60,7 +64,8 @@ impl VerdictTracker {
         round_questions
     }
 
-    /// The verdicts that have changed, by id.
+    /// Finishes the round, and returns the verdicts that have changed, by object id. `None` means
+    /// that an object no longer has a verdict.
     pub(super) async fn finish_round(
         &mut self,
         cluster: &Cluster,

@@ -1,7 +1,9 @@
-//! Holds the write of a paused part until its turn, and reports what it has changed.
+//! Delays an API write of a paused component until the user releases it, and then reports what the
+//! write has changed.
 //!
-//! A dry run comes first: a write that changes nothing, or that a newer version of its object
-//! has made stale, is not worth a step. Its sender gets the usual answer, and decides again.
+//! Each write first runs as a dry run. A write does not become a step if it would change nothing,
+//! or if a newer version of its object has made it stale. The component then gets the usual
+//! response, and can make a new decision.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -19,16 +21,18 @@ use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use crate::stored::decode;
 
-/// The result of a dry run.
+/// The result of the dry run of a delayed write.
 enum DryRunResult {
-    /// The write deserves a step. With the object that would result, if the answer has it.
+    /// The write should wait to be released as a step. The value is the resulting object, if the
+    /// dry run's response contains it.
     NeedsStep(Value),
     Unchanged,
     Stale(Response<Body>),
 }
 
 impl SlowMotion {
-    /// The paused part that sends this request, if it has to wait.
+    /// Returns the paused part that has sent this request, if the request must wait. Returns `None`
+    /// if the request may run at once.
     pub(crate) fn paused_sender(
         &self,
         user: &UserInfo,
@@ -41,7 +45,8 @@ impl SlowMotion {
         {
             return None;
         }
-        // Upstream's programs have no term, and a version after their name.
+        // Only Skiff's own components are paused. Kubernetes' components send no leadership term,
+        // and their user agent has a version after the name.
         let is_agent = parts.headers.get(header::USER_AGENT).is_some_and(|name| name == "kubelet");
         let part = match (user.name.as_str(), user.leader_term()) {
             ("system:kube-scheduler", Some(_)) => SCHEDULER,
@@ -49,13 +54,15 @@ impl SlowMotion {
             _ if is_agent && info.resource == "pods" => AGENTS,
             _ => return None,
         };
-        // A node that joins a paused lab cannot become ready without its range.
+        // Never delay the controller that assigns pod address ranges. A node that joins a paused
+        // lab cannot become ready without its range.
         let assigns_address_range =
             || (self.current_pass)().is_some_and(|(name, ..)| name == "node-addresses");
         (self.is_paused(part) && !assigns_address_range()).then_some(part)
     }
 
-    /// Answers a write in its turn. `send` runs it, with `true` as a dry run.
+    /// Delays a write until the user releases it, and then returns the write's response.
+    /// `send(false)` performs the write, and `send(true)` performs a dry run.
     pub(crate) async fn delay_write<F: Future<Output = Response<Body>>>(
         &self,
         part: &'static str,
@@ -85,12 +92,14 @@ impl SlowMotion {
         let ticket = tokio::select! {
             biased;
             ticket = self.wait_for_release(&step) => ticket?,
-            // An agent's write keeps its place: its ticket may be on the way from the leader.
+            // An agent's write remains in the queue even if it becomes stale, because the leader
+            // may already have sent its ticket.
             response = becomes_stale, if part != AGENTS => return Ok(response),
         };
         let Some(ticket) = ticket else { return Ok(send(false).await) };
         let (response, outcome) = self.run_and_observe_write(&write, send(false)).await?;
-        // Without this report the step stays unfinished; the write has happened anyway.
+        // Report the outcome to the leader. If the report fails, the step is shown as unfinished,
+        // but the write has still happened.
         let _ = self.run_on_leader::<()>("finish", json!(Outcome { ticket, ..outcome })).await;
         Ok(response)
     }
@@ -111,7 +120,8 @@ impl SlowMotion {
             outcome.void = indicates_stale_write(response.status());
             outcome.error = Some(text(&result["message"]).to_owned());
         } else if write.creates_object() {
-            // The server's defaults are no part of the decision.
+            // Show the object as the component sent it, because the API server's default values are
+            // not part of the component's decision.
             let mut created = write.body.clone();
             created.put(&["metadata", "name"], result["metadata"]["name"].clone());
             created.put(&["kind"], result["kind"].clone());
@@ -120,7 +130,8 @@ impl SlowMotion {
         } else {
             let mut events = history.try_next().unwrap_or_default();
             if info.verb != "deletecollection" {
-                // Later changes are the reactions of parts that run.
+                // Keep only the first change. Later changes are reactions of the components that
+                // are not paused.
                 events.truncate(1);
             }
             outcome.void = events.is_empty();
@@ -157,7 +168,7 @@ fn indicates_stale_write(code: StatusCode) -> bool {
     matches!(code, StatusCode::CONFLICT | StatusCode::NOT_FOUND)
 }
 
-/// An answer, and a copy of its JSON.
+/// Reads the body of a response. Returns an equal response, and the body parsed as JSON.
 async fn buffer_and_parse_response(
     response: Response<Body>,
 ) -> Result<(Response<Body>, Value), ApiError> {

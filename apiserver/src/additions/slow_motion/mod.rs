@@ -1,12 +1,16 @@
-//! Slow motion of a lab: holds the actions of Skiff's own components, and releases them singly.
+//! Implements slow motion in a lab. It delays the actions of Skiff's own components, and releases
+//! them one at a time.
 //!
-//! A ConfigMap names the paused parts, so a pause outlasts restarts. The writes of these
-//! parts wait in `gate`, and agents ask before they touch a container. All actions share
-//! one `queue` on the leading master, which `operations` serves. The queue is only in memory:
-//! after a change of the leader every component asks again.
+//! A *part* is a group of components that can be paused: the scheduler, the controllers or the
+//! agents. A ConfigMap lists the paused parts, so that a pause survives restarts.
 //!
-//! To a component this is a slow API server. Reads, Leases, Events and the reports of Nodes
-//! pass, so no node is lost.
+//! The API writes of a paused part wait in the module `gate`. Agents also request permission before
+//! they change a container. All actions wait in one `queue` on the leading master, and the module
+//! `operations` serves the requests for that queue. The queue exists only in memory, so after a
+//! change of the leader, every component submits its action again.
+//!
+//! To a component, slow motion looks like a slow API server. Reads, Leases, Events and the status
+//! reports of Nodes are not delayed, so that no node is considered lost.
 
 mod gate;
 mod operations;
@@ -30,15 +34,15 @@ use crate::request::user::{NODES, UserInfo};
 use crate::stored::Objects;
 use crate::stored::object_keys;
 
-/// The ConfigMap that has a key for each paused part.
+/// The namespace of the ConfigMap that has one key for each paused part.
 const CONFIG_MAP_NAMESPACE: &str = "kube-system";
 const CONFIG_MAP_NAME: &str = "skiff-slow-motion";
 
-/// Returns the controller and the key of the pass that runs in the calling task, and a place
-/// for notes that lasts as long as this pass.
+/// A function that describes the reconcile pass that runs in the calling task. It returns the
+/// controller's name, the object's key, and a cell for notes that lives as long as the pass.
 pub type CurrentPass = fn() -> Option<(&'static str, String, Arc<OnceLock<Vec<String>>>)>;
 
-/// Slow motion on one master. It exists only in labs.
+/// The state of slow motion on one master. Only the masters of a lab have it.
 pub(crate) struct SlowMotion {
     registry: Arc<Registry>,
     scheduling: Arc<SchedulingExplainer>,
@@ -55,7 +59,8 @@ impl SlowMotion {
         Self { registry, scheduling, current_pass, queue: queue::ActionQueue::default() }
     }
 
-    /// Whether a lab's machine needs this path. No role has it, so other clusters lack it.
+    /// Whether the request is a slow-motion operation that this node or master needs. No RBAC role
+    /// grants these paths, so they are allowed only in a lab.
     pub(crate) fn is_allowed_for_lab_machine(user: &UserInfo, info: &RequestInfo) -> bool {
         match info.path.strip_prefix(PATH) {
             Some("/act" | "/finish") if user.in_group(NODES) => true,
@@ -64,7 +69,7 @@ impl SlowMotion {
         }
     }
 
-    /// The paused parts.
+    /// Returns the names of the parts that are paused, such as the scheduler.
     pub(crate) fn paused_parts(&self) -> Vec<String> {
         PARTS.into_iter().filter(|part| self.is_paused(part)).map(str::to_owned).collect()
     }
@@ -75,7 +80,7 @@ impl SlowMotion {
         config_map.is_some_and(|config_map| config_map["data"][part].is_string())
     }
 
-    /// Pauses or resumes `parts`, or all if there is none.
+    /// Pauses or resumes the given `parts`. An empty list means all parts.
     pub(crate) async fn set_paused(
         &self,
         client: &kube::Client,
@@ -119,7 +124,8 @@ impl SlowMotion {
         written.map(drop).map_err(|error| ApiError::unavailable(failed(error)))
     }
 
-    /// Waits until a condition on the paused parts is true.
+    /// Waits until `condition` is true. The condition is checked again whenever the set of paused
+    /// parts may have changed.
     async fn wait_for_pause_state(&self, condition: impl Fn() -> bool) {
         let key = object_keys::object("", "configmaps", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
         loop {
@@ -131,12 +137,12 @@ impl SlowMotion {
         }
     }
 
-    /// Waits until an object in `range` may have changed since this call.
+    /// Returns a future that completes when an object in `range` may have changed since this call.
     fn wait_for_store_change(&self, range: KeyRange) -> impl Future<Output = ()> + use<> {
         let watch = self.registry.store.watch(range, self.registry.store.revision());
         async {
             if async { watch?.next().await }.await.is_err() {
-                // A store that has failed must not make the caller spin.
+                // If the watch fails, pause briefly, so that the caller does not enter a busy loop.
                 tokio::time::sleep(operations::RETRY_PAUSE).await;
             }
         }

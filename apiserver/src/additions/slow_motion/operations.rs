@@ -1,11 +1,12 @@
-//! Operations on the queue, at `POST /skiff/slow/OPERATION`. Other masters pass them to the leader.
+//! Serves the operations on the queue of paused actions, at `POST /skiff/slow/OPERATION`. The queue
+//! is on the leading master, so other masters forward the operations to it.
 //!
-//! | operation | sender | input | answer |
+//! | Operation | Sender | Input | Response |
 //! |---|---|---|---|
-//! | `step` | user | | the `Step`, or null |
-//! | `progress` | user | a known version, or null | the next other `Progress` |
-//! | `act` | agent | an `Act` | once it may act, a ticket; null if it is not paused |
-//! | `turn` | master | a `Step` | the same |
+//! | `step` | user | | the released `Step`, or null |
+//! | `progress` | user | a known version, or null | the `Progress`, when its version differs |
+//! | `act` | agent | an `Act` | a ticket when the agent may act, or null if it is not paused |
+//! | `turn` | master | a `Step` | a ticket when the step is released |
 //! | `finish` | agent, master | an `Outcome` | |
 //! | `forget` | master | | |
 
@@ -24,15 +25,16 @@ use crate::masters;
 use crate::request::in_process;
 use crate::request::user::UserInfo;
 
-/// Pause before an action asks again for its turn.
+/// The pause before an action tries again to enter the leader's queue.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Time after which `progress` answers without a change, so that its user is authorized again.
+/// The operation `progress` responds after this time even if nothing has changed, so that its user
+/// is authorized again regularly.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// An agent's work on a pod, which is no write to the API.
+/// An action on a pod that an agent wants to perform, and that is not a write to the API.
 #[derive(Deserialize)]
 struct Act {
-    /// Its word in the table of [`sources`].
+    /// The name under which the table in [`sources`] lists this type of action.
     work: String,
     namespace: String,
     pod: String,
@@ -41,7 +43,7 @@ struct Act {
 }
 
 impl SlowMotion {
-    /// Answers an authorized request for an operation.
+    /// Runs a slow-motion operation, such as `step`. The caller must have authorized the request.
     pub(crate) async fn handle_operation(
         &self,
         user: &UserInfo,
@@ -64,8 +66,8 @@ impl SlowMotion {
         Ok(json!(self.wait_for_release(&step).await?))
     }
 
-    /// Waits until a step releases the action, or with `None` until its part is resumed.
-    /// Fails if this master stops or loses its quorum.
+    /// Waits until the user releases the action, and returns its ticket. Returns `None` if the
+    /// paused part is resumed first. Fails if this master stops or loses its quorum.
     pub(super) async fn wait_for_release(
         &self,
         step: &Step,
@@ -89,7 +91,8 @@ impl SlowMotion {
         }
     }
 
-    /// Runs an operation on the leading master. Fails if the leader changes meanwhile.
+    /// Runs an operation on the leading master. Fails if the leader changes before the operation
+    /// finishes.
     pub(super) async fn run_on_leader<T: DeserializeOwned>(
         &self,
         operation: &str,
@@ -113,7 +116,8 @@ impl SlowMotion {
         }
     }
 
-    /// Fails unless this master leads, so that no operation is forwarded twice.
+    /// Fails unless this master is the leader. This check prevents an operation from being
+    /// forwarded twice.
     pub(crate) fn require_leadership(&self) -> Result<(), ApiError> {
         self.registry
             .store

@@ -1,4 +1,5 @@
-//! The waiting actions in the order of their arrival, and the steps that were taken.
+//! The queue of slow motion. It contains the waiting actions in the order of their arrival, and the
+//! steps that have been taken.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,27 +10,32 @@ use skiff_observability::slow::{Progress, Step};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::timeout;
 
-/// Time that a step waits for an action. The last step needs a moment to cause the next.
+/// The time for which a step waits for an action to arrive in the queue. The previous step may need
+/// a moment to cause the next action.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that a step waits for the end of its action, which may be a long pull or stop.
+/// The time for which a step waits for its action to finish. An action can be slow, for example
+/// when it pulls an image or stops a container.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Numbers of taken steps that are kept, and of waiting actions that are shown.
+/// The maximum number of taken steps that are kept in the history.
 const MAX_KEPT_STEPS: usize = 100;
+/// The maximum number of waiting actions that are shown to the user.
 const MAX_SHOWN_ACTIONS: usize = 20;
 
-/// Names a released action. It is random, so that it means nothing to another leader.
+/// The id of a released action. It is random, so that a new leader does not mistake it for the id
+/// of another action.
 pub(super) type ActionTicket = u64;
 
-/// The end of a released action.
+/// The result of a released action, which its component reports when the action has finished.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Outcome {
     pub(super) ticket: ActionTicket,
-    /// The action had no effect, and counts as no step.
+    /// Whether the action had no effect. Such an action does not count as a step.
     pub(super) void: bool,
-    /// Replaces the step's own, which lacks a generated name.
+    /// A new description of the action. It replaces the step's description, which lacks the
+    /// generated name of a new object.
     pub(super) action: Option<String>,
-    /// Added to the step's own.
+    /// Further lines about what the component saw. They are appended to the step's `saw`.
     pub(super) saw: Vec<String>,
     pub(super) diff: Vec<String>,
     pub(super) error: Option<String>,
@@ -38,7 +44,8 @@ pub(super) struct Outcome {
 #[derive(Default)]
 pub(super) struct ActionQueue {
     state_tx: watch::Sender<QueueState>,
-    /// Held during a step, so that two clients release two actions.
+    /// This lock is held during a step, so that two clients that step at the same time release two
+    /// different actions.
     step_lock: Mutex<()>,
 }
 
@@ -49,7 +56,8 @@ struct QueueState {
     taken: VecDeque<(ActionTicket, Step)>,
 }
 
-/// Leaves the queue when an actor stops waiting.
+/// Removes an action from the queue when it is dropped, that is, when the action's component stops
+/// waiting.
 struct WaitingActionGuard<'a>(&'a ActionQueue, ActionTicket);
 
 impl Drop for WaitingActionGuard<'_> {
@@ -59,7 +67,8 @@ impl Drop for WaitingActionGuard<'_> {
 }
 
 impl ActionQueue {
-    /// Waits until a step releases this action. Cancel-safe.
+    /// Adds an action to the queue, and waits until the user releases it. This method is
+    /// cancel-safe.
     pub(super) async fn wait_for_release(&self, step: Step) -> ActionTicket {
         let ticket = rand::random();
         let released = Arc::new(Notify::new());
@@ -97,7 +106,8 @@ impl ActionQueue {
         });
     }
 
-    /// Releases the oldest actions until one has an effect. `None` if no action comes.
+    /// Releases the waiting actions, oldest first, until one of them has an effect, and returns
+    /// that step. Returns `None` if no action arrives in time.
     pub(super) async fn release_next_step(&self) -> Option<Step> {
         let _step_guard = self.step_lock.lock().await;
         let mut state_rx = self.state_tx.subscribe();
@@ -124,7 +134,7 @@ impl ActionQueue {
         }
     }
 
-    /// Forgets the steps of an earlier pause.
+    /// Clears the history of steps, which belongs to an earlier pause.
     pub(super) fn clear_taken_steps(&self) {
         self.modify_state(|state| state.taken.clear());
     }
@@ -145,7 +155,7 @@ impl ActionQueue {
         }
     }
 
-    /// Waits for the first change after this call.
+    /// Returns a future that completes at the first change of the queue after this call.
     pub(super) fn wait_for_change(&self) -> impl Future<Output = ()> {
         let mut state_rx = self.state_tx.subscribe();
         async move { state_rx.changed().await.unwrap_or_default() }

@@ -1,4 +1,5 @@
-//! Describes a held write as a step: its actor, its action, and the objects that led to it.
+//! Describes a delayed API write as a step of slow motion. The step shows which component writes,
+//! what the write does, and which objects led to the write.
 
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
@@ -11,17 +12,17 @@ use crate::request::user::UserInfo;
 use crate::stored::Objects;
 use crate::stored::object_keys;
 
-/// A request by which a paused part writes.
+/// A write request that a paused component has sent to the API server.
 pub(super) struct DelayedWrite<'a> {
     pub(super) part: &'static str,
     pub(super) info: &'a RequestInfo,
-    /// The request's body.
+    /// The body of the request, parsed as JSON.
     pub(super) body: Value,
     user: &'a UserInfo,
     objects: &'a Objects,
 }
 
-/// The actor's name for a node's user.
+/// Returns the text "agent of NODE" for the user of a node, or `None` for any other user.
 pub(super) fn agent_display_name(user: &UserInfo) -> Option<String> {
     user.name.strip_prefix("system:node:").map(|node| format!("agent of {node}"))
 }
@@ -37,7 +38,8 @@ impl<'a> DelayedWrite<'a> {
         Self { part, info, body: serde_json::from_slice(body).unwrap_or_default(), user, objects }
     }
 
-    /// The step before its turn. `result` is the answer of a dry run.
+    /// Describes the write as a step that is not yet released. `result` is the response to the
+    /// write's dry run.
     pub(super) fn describe_as_step(&self, current_pass: CurrentPass, result: &Value) -> Step {
         let target = self.stored_target_object();
         let mut saw = Vec::from_iter(target.iter().map(seen::summary));
@@ -51,7 +53,8 @@ impl<'a> DelayedWrite<'a> {
                 }
             }
             (_, Some((controller, key, notes))) => {
-                // A pass reads once, so its later writes rest on the state at its first.
+                // A pass reads its objects only once. So all writes of the pass show the objects as
+                // they were at its first write.
                 let inputs = notes.get_or_init(|| self.describe_pass_inputs(controller, &key));
                 if inputs.is_empty() {
                     saw.extend(target.iter().flat_map(|target| self.describe_owners(target)));
@@ -70,7 +73,7 @@ impl<'a> DelayedWrite<'a> {
         Step { part, actor, action, saw, ..sources::decided_by(name, &self.source_table_key()) }
     }
 
-    /// The keys that the write may change.
+    /// Returns the store keys that the write may change.
     pub(super) fn affected_keys(&self) -> KeyRange {
         let RequestInfo { api_group, resource, name, .. } = self.info;
         if self.info.verb == "deletecollection" {
@@ -83,7 +86,8 @@ impl<'a> DelayedWrite<'a> {
         self.info.verb == "create" && self.info.subresource.is_empty()
     }
 
-    /// Whether the scheduler marks or deletes a victim.
+    /// Whether this write is part of a preemption, in which the scheduler marks or deletes a victim
+    /// pod.
     pub(super) fn is_preemption(&self) -> bool {
         let marks_victim = self.body["status"]["conditions"][0]["type"] == "DisruptionTarget";
         self.part == SCHEDULER && (marks_victim || self.info.verb == "delete")
@@ -104,7 +108,8 @@ impl<'a> DelayedWrite<'a> {
         self.body["metadata"]["annotations"].is_object()
     }
 
-    /// The path of a Namespace names it as a namespace, too.
+    /// Returns the namespace of the written object. It is empty for a Namespace object, although
+    /// the request's path gives the object's name as a namespace too.
     fn object_namespace(&self) -> &str {
         if self.info.resource == "namespaces" { "" } else { &self.info.namespace }
     }
@@ -114,15 +119,18 @@ impl<'a> DelayedWrite<'a> {
         self.objects.get(api_group, resource, self.object_namespace(), name)
     }
 
-    /// Names the object that the write creates. A body may lack its kind and namespace, and a
-    /// dry run generates another name than the write will.
+    /// Returns the display name of the object that the write creates. The dry run's `result` is
+    /// preferred, because the request's body may lack the kind and the namespace. However, a
+    /// generated name in `result` is not used, because the real write will generate a different
+    /// name.
     fn created_object_name(&self, result: &Value) -> String {
         let name = &self.body["metadata"]["name"];
         let is_final = name.is_string() && *name == result["metadata"]["name"];
         seen::name(if is_final { result } else { &self.body })
     }
 
-    /// The write in the words of the table of [`sources`].
+    /// Returns the text under which the table in [`sources`] lists this write, such as
+    /// `create pods`.
     fn source_table_key(&self) -> String {
         let RequestInfo { verb, resource, subresource, .. } = self.info;
         let verb = match *verb {
@@ -156,7 +164,8 @@ impl<'a> DelayedWrite<'a> {
         }
     }
 
-    /// The object of a controller's pass with its dependents; nothing if the key names none.
+    /// Describes the object that a controller's pass reconciles, together with its dependent
+    /// objects. Returns no lines if `key` refers to no object.
     fn describe_pass_inputs(&self, controller: &str, key: &str) -> Vec<String> {
         let describe = |[group, resource, namespace, name]: [&str; 4]| {
             let subject = self.objects.get(group, resource, namespace, name)?;
@@ -175,7 +184,8 @@ impl<'a> DelayedWrite<'a> {
         sources::subjects(controller, key).into_iter().find_map(describe).unwrap_or_default()
     }
 
-    /// The owners of an object. Those of built-in kinds are looked up.
+    /// Describes the owners of an object. An owner of a built-in kind is looked up in the store, so
+    /// that its state can be shown.
     fn describe_owners(&self, object: &Value) -> Vec<String> {
         let describe = |owner: &Value| {
             let [version, kind, name] = ["apiVersion", "kind", "name"].map(|key| text(&owner[key]));

@@ -1,10 +1,11 @@
-//! Admission policies: rules in CEL that change or refuse requests.
+//! Admission policies: rules written in CEL that change or reject requests.
 //!
-//! A policy says what to do; a binding applies it to some requests, with parameters that
-//! are objects. `source` finds the policies of a request and their parameters,
-//! `validating` and `mutating` evaluate them. Policies are compiled once, when the first
-//! request after their last change is written. While there are none, a request costs one
-//! look-up.
+//! A policy defines the rules. A binding applies the policy to some requests, and can pass other
+//! objects to the policy as parameters. The module `source` finds the policies for a request and
+//! their parameters. The modules `validating` and `mutating` evaluate the policies.
+//!
+//! A policy is compiled once, during the first write request after the policy has changed. If there
+//! are no policies, a request costs only one look-up in the store.
 
 mod mutating;
 mod param_access;
@@ -29,8 +30,9 @@ use super::reinvocation::ReinvocationState;
 use crate::error::ApiError;
 use crate::extensions::crds::KindRegistry;
 
-/// Completes the status of a ValidatingAdmissionPolicy that is being written: the problems
-/// that its expressions have with the types of the objects it matches.
+/// Type-checks the expressions of a ValidatingAdmissionPolicy that is being written, against the
+/// kinds that the policy matches. Records the problems in the policy's status. Does nothing for
+/// other resources.
 pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, policy: &mut Value) {
     if (resource.group, resource.plural) != (source::GROUP, "validatingadmissionpolicies") {
         return;
@@ -45,7 +47,7 @@ pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, p
     }
 }
 
-/// The policies of both types.
+/// All mutating and validating admission policies.
 pub(crate) struct Policies {
     mutating: PolicySource<Mutations>,
     validating: PolicySource<Validations>,
@@ -67,7 +69,7 @@ impl Policies {
         }
     }
 
-    /// Lets the policies change the object.
+    /// Lets the mutating admission policies change the object.
     pub(super) async fn mutate(
         &self,
         request: &Attributes<'_>,
@@ -80,7 +82,8 @@ impl Policies {
         run_with_time_limit(request.recorder, work).await
     }
 
-    /// Lets the policies refuse the object in its final form; for a deletion there is none.
+    /// Lets the validating admission policies check the final object and reject the request.
+    /// `object` is `None` for a deletion.
     pub(super) async fn validate(
         &self,
         request: &Attributes<'_>,

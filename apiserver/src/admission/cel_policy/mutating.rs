@@ -1,4 +1,4 @@
-//! MutatingAdmissionPolicy: changes objects before validation.
+//! Evaluates MutatingAdmissionPolicies, which change an object before it is validated.
 
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
@@ -19,20 +19,24 @@ use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
 use crate::stored::object::check_depth_and_size;
 
-/// Failed policies that a refusal names.
+/// The maximum number of failed policies that are listed as causes in the error of a rejected
+/// request.
 const MAX_CAUSES: usize = 100;
 
-/// The mutations of a policy.
+/// The compiled mutations of a MutatingAdmissionPolicy.
 pub(super) struct Mutations {
     mutations: Vec<Mutation>,
-    /// The reinvocation policy is `IfNeeded`.
+    /// Whether `reinvocationPolicy` is `IfNeeded`, so that the policy runs again if the object
+    /// changes later.
     allows_reinvocation: bool,
 }
 
 enum Mutation {
-    /// Merges the resulting `Object` into the object, as server-side apply does.
+    /// The expression returns a partial object, which is merged into the request's object as in
+    /// server-side apply.
     Apply(Expression),
-    /// Applies the resulting list of `JSONPatch`.
+    /// The expression returns a list of JSON Patch operations, which are applied to the request's
+    /// object.
     Patch(Expression),
 }
 
@@ -57,7 +61,7 @@ impl PolicyRules for Mutations {
 }
 
 impl Mutation {
-    /// Changes the object of `data`.
+    /// Evaluates the mutation, and returns a changed copy of the object in `data`.
     fn apply(&self, data: Data<'_>, types: Option<Type<'_>>) -> Result<Value, EvaluationError> {
         let object = data.object.cloned().unwrap_or_default();
         let scope = Scope::new(data.clone(), OBJECT_LIMIT);
@@ -72,7 +76,8 @@ impl Mutation {
     }
 }
 
-/// Applies a JSON patch. A `test` operation that fails is a condition that does not hold.
+/// Applies a JSON patch to `object`. If a `test` operation of the patch fails, the object is
+/// returned unchanged, because such an operation is a condition and not an error.
 fn apply_json_patch(object: Value, patch: &Value) -> Result<Value, EvaluationError> {
     let mut changed = object.clone();
     match apply_json(&mut changed, patch) {
@@ -83,7 +88,7 @@ fn apply_json_patch(object: Value, patch: &Value) -> Result<Value, EvaluationErr
 }
 
 impl Invocation<'_, Mutations> {
-    /// Changes the object. Returns whether it is another one now.
+    /// Applies the policy's mutations to `object`. Returns whether the object has changed.
     async fn mutate(
         &self,
         conversions: &WebhookConversions,
@@ -107,7 +112,8 @@ impl Invocation<'_, Mutations> {
         Ok(changed)
     }
 
-    /// The changed object in the policy's version; `None` if the conditions do not hold.
+    /// Returns the mutated object in the API version that the policy uses. Returns `None` if the
+    /// policy's match conditions are not met.
     async fn evaluate_mutations(
         &self,
         request: &Attributes<'_>,
@@ -140,7 +146,8 @@ impl Invocation<'_, Mutations> {
         Ok(input.object.take())
     }
 
-    /// Unique among all evaluations of a request.
+    /// Returns an ID made from the names of the policy, the binding and the parameter object. The
+    /// ID is unique among all policy evaluations for one request.
     fn id(&self) -> String {
         let text = |field: &str| {
             let value = self.params.as_ref().and_then(|params| params["metadata"][field].as_str());
@@ -151,7 +158,8 @@ impl Invocation<'_, Mutations> {
     }
 }
 
-/// The types of the object that is exchanged; `None` if it is neither stored nor a Scale.
+/// Returns the field types of the object that the request sends. Returns `None` if that object is
+/// neither a stored kind nor a Scale.
 fn request_field_types(version: &'static Resource, subresource: &str) -> Option<FieldTypes> {
     match version.subresource(subresource) {
         Some(part) if part.kind != version.kind => {
@@ -162,7 +170,8 @@ fn request_field_types(version: &'static Resource, subresource: &str) -> Option<
     }
 }
 
-/// Lets the policies of a request change its object, one after the other.
+/// Runs the mutating policies that match a request, one after the other. Each policy may change
+/// `object`.
 pub(super) async fn run_mutating_policies(
     current: &CurrentPolicies<Mutations>,
     conversions: &WebhookConversions,

@@ -1,5 +1,7 @@
-//! Access to parameters: whoever writes a policy or binding must be able to read the objects
-//! that it uses. Otherwise the messages of a policy could show any Secret.
+//! Checks that the author of an admission policy or binding may read the objects that the policy
+//! gets as parameters.
+//!
+//! Without this check, a user could write a policy whose messages reveal any Secret.
 
 use serde_json::Value;
 use skiff_api::catalogue::{FieldError, FieldReason};
@@ -87,7 +89,8 @@ fn is_spec_field_unchanged(request: &Attributes<'_>, object: &Value, field: &str
     request.old.is_some_and(|old| old["spec"][field] == object["spec"][field])
 }
 
-/// Group and plural name of a `paramKind`; everything if it is not known.
+/// Returns the API group and the plural resource name of a `paramKind`. If the kind is unknown,
+/// returns `*` for both, so that the user needs the permission for all resources.
 fn param_group_and_resource(request: &Attributes<'_>, kind: &Value) -> (String, String) {
     let text = |field: &str| kind[field].as_str().unwrap_or_default();
     let (group, version) = text("apiVersion").split_once('/').unwrap_or(("", text("apiVersion")));

@@ -1,4 +1,5 @@
-//! Parameters of policies: objects that a binding names or selects.
+//! Finds the parameters of admission policies. Parameters are objects that a binding refers to by
+//! name or selects by label.
 
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
@@ -15,7 +16,8 @@ pub(super) struct ParamRef {
     name: String,
     namespace: String,
     selector: Option<Result<LabelSelector, SelectorError>>,
-    /// Whether requests are refused while no object is found.
+    /// Whether requests are rejected if no parameter object is found
+    /// (`parameterNotFoundAction: Deny`).
     denies_if_not_found: bool,
 }
 
@@ -34,7 +36,8 @@ impl ParamRef {
     }
 }
 
-/// The objects of a kind to which a binding refers. The errors are upstream's.
+/// Returns the parameter objects of the kind `kind` that a binding's `paramRef` refers to. The
+/// error messages are the same as in Kubernetes.
 pub(super) async fn find_param_objects(
     conversions: &WebhookConversions,
     request: &Attributes<'_>,
@@ -91,7 +94,7 @@ pub(super) async fn find_param_objects(
     Ok(params)
 }
 
-/// A stored object in the version of `resource`.
+/// Converts a stored parameter object to the API version of `resource`.
 async fn convert_param_object(
     conversions: &WebhookConversions,
     resource: &'static Resource,

@@ -1,4 +1,5 @@
-//! Policies with their bindings, and those that apply to a request.
+//! Reads admission policies and their bindings from the store, and selects those that apply to a
+//! request.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,59 +21,63 @@ use crate::stored::parsed::ParsedObjects;
 
 pub(super) const GROUP: &str = "admissionregistration.k8s.io";
 
-/// The part of a policy that only its type has.
+/// The rules of an admission policy: the mutations of a mutating policy, or the validations of a
+/// validating policy.
 pub(super) trait PolicyRules {
-    /// Compiles the part of the spec that this type has of its own. `options` has the
-    /// policy's parameters and variables.
+    /// Compiles the rules in a policy's `spec`. `options` declares the parameters and variables
+    /// that the expressions may use.
     fn compile(spec: &Value, options: &Options) -> Self;
 }
 
-/// A compiled policy.
+/// An admission policy whose CEL expressions are compiled. `R` contains its mutations or
+/// validations.
 pub(super) struct Policy<R> {
     pub(super) name: String,
     pub(super) ignores_failure: bool,
     pub(super) conditions: MatchConditions,
-    /// Expressions behind `variables`, by name.
+    /// The policy's `spec.variables`: the name of each variable, and its compiled expression or the
+    /// compilation error.
     pub(super) variables: Vec<(String, Result<Program, String>)>,
     pub(super) rules: R,
     matcher: RequestMatcher,
-    /// API version and kind of its parameters.
+    /// The API version and kind of the policy's parameter objects, if the policy has parameters.
     param_kind: Option<(String, String)>,
 }
 
-/// Applies a policy to some requests.
+/// A policy binding, which applies an admission policy to some requests.
 pub(super) struct Binding {
     pub(super) name: String,
-    /// `Deny`, `Warn` and `Audit` of a ValidatingAdmissionPolicyBinding.
+    /// The `validationActions` of a ValidatingAdmissionPolicyBinding: `Deny`, `Warn` or `Audit`.
     pub(super) actions: Vec<String>,
     policy_name: String,
     matcher: Option<RequestMatcher>,
     param_ref: Option<ParamRef>,
 }
 
-/// One evaluation of a policy.
+/// One evaluation of a policy, for one binding and at most one parameter object.
 pub(super) struct Invocation<'p, R> {
     pub(super) policy: &'p Policy<R>,
     pub(super) binding: &'p Binding,
-    /// The version in which the policy sees the object.
+    /// The API version in which the policy sees the object.
     pub(super) version: &'static Resource,
     pub(super) params: Option<Value>,
 }
 
-/// A policy that cannot be evaluated.
+/// The error of a policy or binding that cannot be evaluated, for example because its parameters
+/// cannot be found.
 pub(super) struct ConfigError<'p, R> {
     pub(super) policy: &'p Policy<R>,
     pub(super) binding: Option<&'p Binding>,
     pub(super) why: String,
 }
 
-/// The policies and bindings of one type in the store.
+/// Reads either the mutating or the validating policies, and their bindings, from the store.
 pub(super) struct PolicySource<R> {
     policies: ParsedObjects<Policy<R>>,
     bindings: ParsedObjects<Binding>,
 }
 
-/// The policies and bindings at the time of a request.
+/// The policies and bindings that existed at the time of a request.
 pub(super) struct CurrentPolicies<R> {
     policies: Vec<Arc<Policy<R>>>,
     bindings: Vec<Arc<Binding>>,
@@ -86,7 +91,8 @@ impl<R: PolicyRules> PolicySource<R> {
         }
     }
 
-    /// Reads what applies to any request of this kind; `None` if there is nothing.
+    /// Reads the current policies and bindings from the store. Returns `None` if the request is
+    /// exempt from policies, or if there are no policies or no bindings.
     pub(super) fn current_policies(&self, request: &Attributes<'_>) -> Option<CurrentPolicies<R>> {
         if request.already_reviewed || is_exempt_from_policies(request) {
             return None;
@@ -102,7 +108,8 @@ impl<R: PolicyRules> PolicySource<R> {
 }
 
 impl<R> CurrentPolicies<R> {
-    /// The evaluations for a request, in the order of the policies' and bindings' names.
+    /// Returns an invocation for each pair of policy and binding that matches the request. They are
+    /// ordered by policy name, and then by binding name.
     pub(super) fn matching_invocations(
         &self,
         request: &Attributes<'_>,
@@ -139,8 +146,10 @@ impl<R> CurrentPolicies<R> {
     }
 }
 
-/// The evaluations that a request has still before it. Parameters are read for one binding
-/// at a time, as those of all may not fit into memory.
+/// The policy invocations that still have to be evaluated for a request.
+///
+/// Parameter objects are read for one binding at a time, because the parameters of all bindings
+/// together may not fit into memory.
 pub(super) struct PendingInvocations<'p, R> {
     queue: VecDeque<Result<Invocation<'p, R>, ConfigError<'p, R>>>,
     time_slice: TimeSlice,
@@ -151,6 +160,8 @@ impl<'p, R> PendingInvocations<'p, R> {
         self.queue.is_empty()
     }
 
+    /// Returns the next invocation, or `None` when all are done. A binding with parameters gives
+    /// one invocation for each parameter object.
     pub(super) async fn next(
         &mut self,
         conversions: &WebhookConversions,
@@ -217,7 +228,8 @@ impl Binding {
         let mut resources = spec["matchResources"].clone();
         let matcher = resources.is_object().then(|| {
             if items(&resources["resourceRules"]).is_empty() {
-                // Without rules a binding applies to everything that the policy matches.
+                // A binding without resource rules applies to every resource that its policy
+                // matches.
                 let all = json!([{
                     "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"],
                     "resources": ["*/*"],

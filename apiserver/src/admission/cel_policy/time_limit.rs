@@ -1,9 +1,11 @@
-//! Limit for all policies of a request together.
+//! Limits the total time that all admission policies may compute for one request.
 //!
-//! One evaluation has a budget, but policies, bindings and parameters multiply evaluations.
-//! Between two of them the work pauses, so that the thread serves other requests and this
-//! one can be ended. It then fails as at its time-out, whatever the failure policies say:
-//! otherwise a costly object could switch the later policies off.
+//! Each evaluation has a cost budget, but many policies, bindings and parameters can cause very
+//! many evaluations. So the work yields between evaluations. The thread can then serve other
+//! requests, and a request that has exceeded the limit can be stopped.
+//!
+//! Such a request fails with a timeout error, even if the `failurePolicy` is `Ignore`. Otherwise a
+//! user could bypass the later policies with an object that is expensive to check.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -12,18 +14,21 @@ use std::time::{Duration, Instant};
 use crate::admission::Recorder;
 use crate::error::ApiError;
 
-/// Time for which the policies of a request may compute. Waiting does not count.
+/// The maximum time that the policies may compute for one request. Time spent waiting does not
+/// count.
 const POLICY_TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// Time after which other requests get the thread.
+/// How long a request may compute before it yields the thread to other requests.
 const TIME_SLICE: Duration = Duration::from_millis(5);
 
-/// Runs `work`, and ends it at a pause if the request has used up its time.
+/// Runs `work`. Whenever `work` yields or finishes, checks whether the request has used up its time
+/// for policies. If so, stops `work` and returns a timeout error.
 pub(super) fn run_with_time_limit(
     recorder: &Recorder,
     work: impl Future<Output = Result<(), ApiError>>,
 ) -> impl Future<Output = Result<(), ApiError>> {
-    // Boxed, so that the futures of requests without policies stay small.
+    // The future is boxed, so that it does not enlarge the futures of requests that no policy
+    // applies to.
     let mut work = Box::pin(work);
     poll_fn(move |context| {
         let start = Instant::now();
@@ -38,7 +43,7 @@ pub(super) fn run_with_time_limit(
     })
 }
 
-/// The time since a loop last paused.
+/// Measures how long a loop has run since it last yielded to other tasks.
 pub(in crate::admission) struct TimeSlice(Instant);
 
 impl TimeSlice {
@@ -46,7 +51,7 @@ impl TimeSlice {
         Self(Instant::now())
     }
 
-    /// Lets other tasks run if the turn is over.
+    /// Lets other tasks run if the time slice is used up, and then starts a new time slice.
     pub(in crate::admission) async fn yield_if_used_up(&mut self) {
         if self.0.elapsed() > TIME_SLICE {
             tokio::task::yield_now().await;

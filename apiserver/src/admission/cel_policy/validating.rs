@@ -1,5 +1,5 @@
-//! ValidatingAdmissionPolicy: refuses requests, warns their clients, or notes failures in
-//! the audit log.
+//! Evaluates ValidatingAdmissionPolicies. If a validation fails, the binding decides whether the
+//! request is rejected, the client is warned, or the failure is recorded in the audit log.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -18,14 +18,15 @@ use crate::admission::expressions::{EvaluationError, Expression, ExpressionInput
 use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
 
-/// Longest message that an expression may produce.
+/// The maximum length in bytes of the message that a `messageExpression` may produce.
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
-/// Longest value of an audit annotation.
+/// The maximum length in bytes of an audit annotation's value. Longer values are truncated.
 const MAX_ANNOTATION_BYTES: usize = 10 * 1024;
-/// Failures or values in one audit annotation.
+/// The maximum number of validation failures, or of different values, that one audit annotation
+/// lists.
 const MAX_ANNOTATION_ENTRIES: usize = 50;
 
-/// The rules of a policy.
+/// The compiled validations and audit annotations of a ValidatingAdmissionPolicy.
 pub(super) struct Validations {
     validations: Vec<Validation>,
     annotations: Vec<(String, Expression)>,
@@ -38,7 +39,7 @@ struct Validation {
     reason: DenialReason,
 }
 
-/// Code and reason of a refusal.
+/// The HTTP status code and the `reason` field of the response that rejects a request.
 type DenialReason = (StatusCode, &'static str);
 
 const INVALID: DenialReason = (StatusCode::UNPROCESSABLE_ENTITY, "Invalid");
@@ -78,7 +79,7 @@ impl PolicyRules for Validations {
     }
 }
 
-/// A rule that did not hold, or failed.
+/// A validation whose expression was false or could not be evaluated.
 #[derive(Debug, PartialEq)]
 struct FailedValidation {
     index: usize,
@@ -90,14 +91,15 @@ struct FailedValidation {
 #[derive(Debug, Default, PartialEq)]
 struct PolicyOutcome {
     failed: Vec<FailedValidation>,
-    /// Errors of audit annotations, which refuse the request whatever the binding's
-    /// actions are.
+    /// Errors from evaluating audit annotations. These errors reject the request, regardless of the
+    /// binding's `validationActions`.
     errors: Vec<String>,
     annotations: Vec<(String, String)>,
 }
 
 impl Policy<Validations> {
-    /// Evaluates all rules.
+    /// Evaluates the policy's match conditions, and if they are met, its validations and audit
+    /// annotations.
     fn evaluate(&self, data: &Data<'_>) -> PolicyOutcome {
         let mut outcome = PolicyOutcome::default();
         let record_error = |outcome: &mut PolicyOutcome, index: usize, message: String| {
@@ -123,7 +125,8 @@ impl Policy<Validations> {
                 }
                 Err(EvaluationError::Expression(error)) => record_error(&mut outcome, index, error),
                 Err(error) => {
-                    // As upstream, this is the only result.
+                    // The cost budget is used up. As in Kubernetes, this error replaces all earlier
+                    // failures of the policy.
                     outcome.failed.clear();
                     record_error(&mut outcome, 0, error.to_string());
                     return outcome;
@@ -149,7 +152,8 @@ impl Policy<Validations> {
 }
 
 impl Validation {
-    /// The message for an object that breaks the rule.
+    /// Returns the message for an object that fails this validation. Uses the result of
+    /// `messageExpression` if it is usable, then `message`, and otherwise a default text.
     fn failure_message<'a>(&'a self, scope: &Scope<'a>) -> String {
         let evaluated =
             self.message_expression.as_ref().and_then(|expression| expression.evaluate(scope).ok());
@@ -164,7 +168,8 @@ impl Validation {
     }
 }
 
-/// Evaluates the policies of a request.
+/// Evaluates the validating policies that match a request. Returns an error if a policy rejects the
+/// request.
 pub(super) async fn run_validating_policies(
     current: &CurrentPolicies<Validations>,
     conversions: &WebhookConversions,
@@ -204,7 +209,8 @@ pub(super) async fn run_validating_policies(
     report.finish(request)
 }
 
-/// The request in each version that a policy has asked for. Most ask for the same.
+/// Caches the input of CEL expressions for each API version that a policy has requested. Most
+/// policies request the same version.
 struct InputsByVersion(Vec<(&'static Resource, ExpressionInput)>);
 
 impl InputsByVersion {
@@ -228,7 +234,7 @@ impl InputsByVersion {
     }
 }
 
-/// The findings of all policies.
+/// Collects the results of all validating policies for one request.
 #[derive(Default)]
 struct ValidationReport {
     denial: Option<ApiError>,
@@ -283,7 +289,7 @@ impl ValidationReport {
         }
     }
 
-    /// Refuses the request, unless another rule has done so.
+    /// Records the error that rejects the request. Only the first such error is kept.
     fn deny(
         &mut self,
         request: &Attributes<'_>,
@@ -307,6 +313,7 @@ impl ValidationReport {
         self.denial = Some(error);
     }
 
+    /// Records the audit annotations, and returns the error if a policy has rejected the request.
     fn finish(self, request: &Attributes<'_>) -> Result<(), ApiError> {
         if !self.audited_failures.is_empty() {
             let key = "validation.policy.admission.k8s.io/validation_failure";
@@ -392,7 +399,8 @@ mod tests {
 
     #[test]
     fn a_policy_without_budget_fails_as_a_whole() {
-        // Each costs 810,000.
+        // Each of these 13 expressions costs 810,000 units, so together they exceed the cost
+        // budget.
         let rules = vec![json!({ "expression": "object.text.contains(object.text)" }); 13];
         let object = json!({ "text": "x".repeat(9_000) });
         let outcome = evaluate(json!({ "validations": rules }), &object);

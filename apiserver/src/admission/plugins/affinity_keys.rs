@@ -1,7 +1,9 @@
-//! Resolves `matchLabelKeys` and `mismatchLabelKeys` of pod affinity and topology spread.
+//! Resolves the fields `matchLabelKeys` and `mismatchLabelKeys` in a new pod's affinity terms and
+//! topology spread constraints.
 //!
-//! The new pod's own label values become part of the term's selector, as
-//! upstream stores them, so the scheduler only needs selectors.
+//! These fields list label keys. The pod's values for these labels are added to the term's label
+//! selector, and are stored there as in Kubernetes. So the scheduler only has to evaluate
+//! selectors.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
@@ -44,8 +46,9 @@ fn list_items_mut<'a>(parent: &'a mut Value, list: &str) -> impl Iterator<Item =
     parent.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// Adds the keys to one term's selector. Keys without a label on the pod are
-/// ignored. A term without a selector selects no pod, with or without keys.
+/// Adds an expression to the term's label selector for each key in `matchLabelKeys` and
+/// `mismatchLabelKeys`. A key is ignored if the pod does not have that label. A term without a
+/// selector is left unchanged, because it selects no pod anyway.
 fn add_label_keys_to_selector(term: &mut Value, labels: &Value) {
     let expressions_for = |list: &str, operator: &'static str| {
         let keys = term[list].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -63,7 +66,8 @@ fn add_label_keys_to_selector(term: &mut Value, labels: &Value) {
     if let Some(expressions) =
         get_or_create_list(term.place(&["labelSelector"]), "matchExpressions")
     {
-        // Admission may run twice, and validation refuses a key that is used twice.
+        // Admission may run twice for one pod. Do not add the expressions again, because validation
+        // rejects a key that is used twice.
         if !expressions.ends_with(&new_expressions) {
             expressions.extend(new_expressions);
         }

@@ -1,7 +1,8 @@
+//! Admission plug-ins for CertificateSigningRequests. They do the work of Kubernetes'
 //! CertificateSubjectRestriction, CertificateApproval and CertificateSigning.
 //!
-//! Also records the requester of a signing request, and validates its X.509 contents, which
-//! the catalogue of kinds cannot read.
+//! They also record who made a signing request, and validate its X.509 contents. The validation in
+//! the catalogue of kinds cannot parse X.509.
 
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -21,8 +22,8 @@ const API_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 const NODE_SIGNERS: [&str; 2] =
     ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 
-/// Records the requester in a new request. The signer trusts these fields, so
-/// they replace whatever the client wrote there.
+/// Records the requesting user in a new CertificateSigningRequest. Signers trust these fields, so
+/// any values that the client has sent are overwritten.
 pub(crate) struct CertificateRequester;
 
 impl Plugin for CertificateRequester {
@@ -36,7 +37,8 @@ impl Plugin for CertificateRequester {
         spec.put(&["uid"], json!(user.uid));
         spec.put(&["groups"], json!(user.groups));
         spec.put(&["extra"], json!(user.extra));
-        // Stored objects have no empty fields; `kubectl apply` would see a change in them.
+        // Remove the fields that are empty. Stored objects have no empty fields, and
+        // `kubectl apply` would see such a field as a change.
         if let Some(spec) = spec.as_object_mut() {
             spec.retain(|name, _| match name.as_str() {
                 "uid" => !user.uid.is_empty(),
@@ -54,7 +56,8 @@ impl Plugin for CertificateRequester {
         let CertificateSigningRequest { spec, .. } = request.decode(object)?;
         let subject = match SigningRequest::from_pem(&spec.request.0) {
             Ok(parsed) => parsed.subject,
-            // Our signers refuse it; another one may not.
+            // The request uses an algorithm that Skiff's signers do not support. Accept the
+            // request, because another signer may support it.
             Err(RequestError::Unsupported) => return Ok(()),
             Err(error) => {
                 return Err(invalid_field_error(
@@ -65,7 +68,8 @@ impl Plugin for CertificateRequester {
                 ));
             }
         };
-        // An administrator who approves for a node sees the requester, not the subject.
+        // An administrator who approves a node's request sees the requester's name, but not the
+        // certificate's subject. So a node may only request a certificate for its own name.
         let user = &request.user.name;
         if node_name(request.user).is_some()
             && NODE_SIGNERS.contains(&spec.signer_name.as_str())
@@ -73,7 +77,8 @@ impl Plugin for CertificateRequester {
         {
             return Err(request.forbidden(format!("a node can only request CN={user}")));
         }
-        // The signer would refuse it too, but only after the client has its 201.
+        // The signer would also refuse a certificate for `system:masters`, but only after the
+        // client has received 201 Created. Rejecting the request here tells the client at once.
         if spec.signer_name == API_CLIENT_SIGNER
             && subject.organizations().iter().any(|group| group == MASTERS)
         {
@@ -95,7 +100,7 @@ fn invalid_field_error(
     ApiError::invalid(GROUP, request.resource.kind, &request.info.name, vec![error])
 }
 
-/// The fault in the certificates that a signer has issued.
+/// The reason why the PEM data in `status.certificate` is invalid.
 #[derive(Debug, thiserror::Error)]
 enum InvalidPem {
     #[error("must contain at least one CERTIFICATE PEM block")]
@@ -108,7 +113,7 @@ enum InvalidPem {
     Label(String),
 }
 
-/// Checks the certificates that a signer has issued.
+/// Checks that `pem`, which a signer has issued, contains only well-formed X.509 certificates.
 fn check_issued_certificates(pem: &[u8]) -> Result<(), InvalidPem> {
     let blocks = x509::read_blocks(pem);
     if blocks.is_empty() && !pem.is_empty() {
@@ -121,7 +126,8 @@ fn check_issued_certificates(pem: &[u8]) -> Result<(), InvalidPem> {
     })
 }
 
-/// Requires `approve` on the signer to approve or deny, and `sign` to change the status.
+/// Checks who may update a CertificateSigningRequest. To approve or deny the request, a user needs
+/// the permission `approve` on its signer. To change its status, a user needs `sign`.
 pub(crate) struct CertificateApproval;
 
 impl Plugin for CertificateApproval {
@@ -174,8 +180,9 @@ impl Plugin for CertificateApproval {
     }
 }
 
-/// Fills in missing times of conditions: `lastUpdateTime` is now, and
-/// `lastTransitionTime` stays as long as the condition's status does.
+/// Fills in the missing timestamps of the conditions. `lastUpdateTime` is set to `now`.
+/// `lastTransitionTime` keeps its old value if the condition's status is unchanged, and is
+/// otherwise set to `now`.
 fn fill_in_condition_times(object: &mut Value, old: &Value, now: &Value) {
     let Some(conditions) = object.place(&["status", "conditions"]).as_array_mut() else { return };
     for condition in conditions {

@@ -1,4 +1,5 @@
-//! Admin access to devices, which only claims in labelled namespaces may have.
+//! Allows a ResourceClaim to request admin access to devices only if its namespace has the label
+//! `resource.kubernetes.io/admin-access: "true"`.
 
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use serde_json::Value;
@@ -44,7 +45,8 @@ impl Plugin for DeviceAdminAccess {
     }
 }
 
-/// The positions of the first request and the first allocated device with admin access.
+/// The indexes of the first device request and of the first allocated device that have
+/// `adminAccess` set in a ResourceClaim.
 struct AdminAccessIndexes {
     request: Option<usize>,
     result: Option<usize>,

@@ -1,4 +1,5 @@
-//! Refuses mistakes in the settings of the cluster DNS, which nodes could only log.
+//! Rejects invalid settings in the ConfigMap of the cluster DNS. Without this check, the user would
+//! not see the error, because the nodes can only log it.
 
 use serde_json::Value;
 use skiff_api::dns::{NAME, NAMESPACE, Settings};

@@ -1,6 +1,7 @@
-//! Drops `deprecatedTopology` from endpoints that are written as `discovery.k8s.io/v1`.
+//! Removes the field `deprecatedTopology` from the endpoints of an EndpointSlice that is written as
+//! `discovery.k8s.io/v1`.
 //!
-//! The field only preserves the `topology` of v1beta1.
+//! The field exists only to preserve the field `topology` of the version `v1beta1`.
 
 use serde_json::Value;
 

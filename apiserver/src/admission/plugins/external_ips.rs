@@ -1,7 +1,8 @@
-//! DenyServiceExternalIPs: refuses new `externalIPs` of Services.
+//! DenyServiceExternalIPs: rejects requests that add `externalIPs` to a Service.
 //!
-//! An external IP intercepts the cluster's connections to that address (CVE-2020-8554).
-//! Existing ones may stay and may be removed. Off by default, as upstream.
+//! A Service with an external IP intercepts all connections from the cluster to that address
+//! (CVE-2020-8554). A Service may keep or remove the external IPs that it already has. As in
+//! Kubernetes, this plug-in is off by default.
 
 use std::collections::BTreeSet;
 

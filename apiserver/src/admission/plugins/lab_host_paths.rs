@@ -1,6 +1,7 @@
-//! Warns in a lab that a volume is on the user's real disk.
+//! Warns the user of a lab if a volume is a directory on the real disk of their computer.
 //!
-//! Courses assume disposable machines, and let pods write to paths such as `/etc/foo`.
+//! Kubernetes courses assume disposable machines, so their exercises let pods write to host paths
+//! such as `/etc/foo`.
 
 use std::path::Path;
 
@@ -12,7 +13,8 @@ use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 use crate::request::user::CONTROLLER_MANAGER;
 
-/// Trees that each node of a lab has for itself, as it has the directory `/var/log`.
+/// The directory trees of which each node of a lab has a private copy, so that they need no
+/// warning. The directory `/var/log` itself is also private.
 const PER_NODE_DIRECTORIES: [&str; 3] =
     ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
 
@@ -38,7 +40,8 @@ impl Plugin for LabHostPaths {
     }
 }
 
-/// The host's paths in a pod, workload or PersistentVolume, each after the name of its field.
+/// Returns the paths on the real host that a pod, a workload or a PersistentVolume uses. Each item
+/// is the volume's type (`hostPath` or `local`) and the path.
 fn host_paths<'a>(group: &str, resource: &str, object: &'a Value) -> Vec<(&'static str, &'a str)> {
     let volumes = match template(group, resource, object) {
         Some(pod) => items(&pod["spec"]["volumes"]),

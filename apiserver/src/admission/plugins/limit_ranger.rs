@@ -1,7 +1,7 @@
-//! LimitRanger: applies a namespace's LimitRanges to pods and claims, as defaults
-//! for their resources and as bounds.
+//! LimitRanger: applies the LimitRanges of a namespace to its pods and PersistentVolumeClaims. It
+//! fills in default requests and limits, and enforces the minimums, maximums and ratios.
 //!
-//! Unlike Kubernetes, it fills in no defaults when a pod is resized.
+//! Unlike in Kubernetes, no defaults are filled in when a pod is resized.
 
 use serde_json::{Value, json};
 use skiff_api::messages::{RATIO_PER, USAGE_PER};
@@ -12,14 +12,18 @@ use skiff_api::{meta, quota};
 use crate::admission::{Attributes, Operation, Plugin, containers_mut};
 use crate::error::ApiError;
 
-/// Lists on a pod the resources that were filled in, as upstream.
+/// The pod annotation that lists the requests and limits that were filled in with defaults, as in
+/// Kubernetes.
 const DEFAULTS_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
+/// The fields of a pod's spec that list containers, each with the word that the annotation uses for
+/// such a container.
 const CONTAINER_LISTS: [(&str, &str); 2] =
     [("containers", "container"), ("initContainers", "init container")];
 
-/// Field of a container's resources, field of its defaults in a LimitRange, and
-/// name in the annotation.
+/// The names that belong to requests and to limits. Each tuple has the field in a container's
+/// `resources`, the LimitRange field that contains the defaults, and the word that the pod's
+/// annotation uses.
 const REQUEST_AND_LIMIT_FIELDS: [(&str, &str, &str); 2] =
     [("requests", "defaultRequest", "request"), ("limits", "default", "limit")];
 
@@ -64,7 +68,8 @@ impl Plugin for LimitRanger {
         if !is_claim && !is_resize && !request.creates("", "pods") {
             return Ok(());
         }
-        // A claim that is older than the range must be able to lose its finalizers.
+        // Do not check a terminating object. A claim that was created before the LimitRange may
+        // violate it, but its finalizers must still be removable.
         if request.old.is_some_and(meta::is_deleting) {
             return Ok(());
         }
@@ -97,8 +102,9 @@ impl Plugin for LimitRanger {
     }
 }
 
-/// Fills in defaults for resources that a container does not set. Returns the
-/// names of these resources.
+/// Fills in defaults for the resources that a container does not set in `resources.requests` or
+/// `resources.limits`, as selected by `field`. Returns the sorted names of the resources that were
+/// filled in.
 fn fill_in_default_resources(container: &mut Value, field: &str, defaults: &Value) -> Vec<String> {
     let Some(defaults) = defaults.as_object().filter(|defaults| !defaults.is_empty()) else {
         return Vec::new();
@@ -120,7 +126,7 @@ fn fill_in_default_resources(container: &mut Value, field: &str, defaults: &Valu
     filled
 }
 
-/// Requests and limits of a pod as a whole.
+/// Returns the total resource requests and limits of a pod.
 fn total_pod_resources(pod: &Value) -> Value {
     let total = |field: &str| quota::render(&quota::amounts(pod, field, false));
     json!({ "requests": total("requests"), "limits": total("limits") })
@@ -134,6 +140,7 @@ fn parse_quantities(resources: &Value) -> impl Iterator<Item = (String, Quantity
         .filter_map(|(resource, value)| Some((resource.clone(), value.as_str()?.parse().ok()?)))
 }
 
+/// Returns a message for each bound in `limit`, an item of a LimitRange, that `resources` violates.
 fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
     let kind = text(&limit["type"]);
     // A claim has only requests, no limits.
@@ -175,7 +182,8 @@ fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
     }
     for (resource, ratio) in parse_quantities(&limit["maxLimitRequestRatio"]).filter(|_| !is_claim)
     {
-        // Whole numbers, because 2.1 / 0.7 is more than 3 in floating point.
+        // Compare the ratio with integers, because in floating point 2.1 / 0.7 is slightly more
+        // than 3.
         let millis =
             |field| amount(field, &resource).map_or(0, |quantity| i128::from(quantity.millis()));
         let why = match (millis("requests"), millis("limits")) {

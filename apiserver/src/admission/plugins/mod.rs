@@ -1,4 +1,5 @@
-//! The built-in admission plug-ins. `PLUGINS` in the parent module has their order.
+//! The built-in admission plug-ins. The list `PLUGINS` in the parent module defines the order in
+//! which they run.
 
 pub(crate) mod affinity_keys;
 pub(crate) mod certificates;

@@ -1,5 +1,6 @@
-//! NamespaceLifecycle: refuses new objects in missing or terminating namespaces,
-//! and the deletion of the cluster's own namespaces.
+//! NamespaceLifecycle: rejects the creation of objects in a namespace that is missing or
+//! terminating. Also rejects the deletion of the namespaces `default`, `kube-system` and
+//! `kube-public`.
 //!
 //! Unlike in Kubernetes, tokens and evictions can be requested in a terminating namespace.
 
@@ -39,8 +40,11 @@ impl Plugin for NamespaceLifecycle {
     }
 }
 
-/// The condition of a creation on its namespace at `key`. The namespace's deletion may have
-/// begun since admission, and its controller would miss an object that comes after its list.
+/// Returns the transaction condition which ensures that the namespace at `key` is still active when
+/// a new object is committed. Fails if the namespace is already terminating.
+///
+/// The deletion of the namespace may begin after admission. The namespace controller lists the
+/// objects to delete, and would miss an object that is created after that list.
 pub(crate) fn active_namespace_condition(
     state: &Snapshot,
     request: &Attributes<'_>,

@@ -1,6 +1,7 @@
-//! NodeRestriction: limits a node's writes to its own objects and its pods'.
+//! NodeRestriction: allows a node to write only its own objects and the objects of its pods.
 //!
-//! The Node authorizer decides by kind; this plug-in checks the contents.
+//! The Node authorizer decides which kinds a node may write. This plug-in checks the contents of
+//! the objects.
 
 use k8s_openapi::api::authentication::v1::TokenRequestSpec;
 use k8s_openapi::api::core::v1::{NodeSpec, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
@@ -65,8 +66,10 @@ impl Plugin for NodeRestriction {
     }
 }
 
-/// Refuses a node's change of another node's pod before a patch is applied to it. The errors of
-/// a patch and of validation quote the stored object.
+/// Rejects a node's request to change a pod that is not bound to that node.
+///
+/// This check runs before a patch is applied to the pod. Errors from patching and from validation
+/// quote the stored object, so they could reveal the pod's contents.
 pub(crate) fn check_pod_belongs_to_node(
     user: &UserInfo,
     name: &str,
@@ -83,8 +86,10 @@ fn other_nodes_pod_message(node: &str) -> String {
     format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself")
 }
 
-/// Gives a mirror pod its Node as the owner. A ReplicaSet would adopt one without an owner,
-/// and the node could so displace real pods until one of them is scheduled to it.
+/// Makes the Node the owner of a mirror pod that has no owner.
+///
+/// A ReplicaSet would adopt a mirror pod without an owner, and then delete a real pod. A node could
+/// repeat this trick until one of the real pods is scheduled to it.
 fn set_mirror_pod_owner(
     request: &Attributes<'_>,
     name: &str,
@@ -102,8 +107,12 @@ fn set_mirror_pod_owner(
     Ok(())
 }
 
-/// Turns the ranges that a registering node names into a preference, because all nodes route
-/// them to it. A refusal would lock out the agents of the second release, which name theirs.
+/// Moves the pod CIDRs that a node specifies when it registers from its spec to an annotation,
+/// where they are only a preference.
+///
+/// A node must not choose its CIDRs freely, because all other nodes route these ranges to it. But
+/// rejecting the request would lock out the agents of Skiff's second release, which specify their
+/// CIDRs.
 fn turn_pod_cidrs_into_preference(request: &Attributes<'_>, node: &mut Value) {
     let requested = Vec::from_iter(pod_cidrs(node).iter().map(ToString::to_string)).join(",");
     if let Some(spec) = node.get_mut("spec").and_then(Value::as_object_mut) {
@@ -163,7 +172,8 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
     request.forbid_unless(spec.node_name.as_deref() == Some(node), || {
         format!("node {node:?} can only create pods with spec.nodeName set to itself")
     })?;
-    // Controllers know their pods by the uid alone.
+    // Each owner reference must refer to this Node. The UID must match too, because controllers
+    // recognize their pods only by the UID in the owner reference.
     let stored_node = request.objects.get("", "nodes", "", node);
     let owners = metadata.owner_references.as_deref().unwrap_or_default();
     for owner in owners {
@@ -180,11 +190,13 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
         metadata.namespace.as_deref() == Some(namespace)
             && label(&metadata, gateway::POD_LABEL) == Some(name)
     };
-    // The gateway's pods send their admin token to each other.
+    // A mirror pod must not pretend to be a gateway pod, because the gateway's pods send their
+    // admin token to each other.
     request.forbid_unless(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
         format!("node {node:?} can not create pods with the gateway's label")
     })?;
-    // The oldest of the mesh's pods writes the statuses, and they share rate limits.
+    // A mirror pod must not pretend to be a mesh pod, because the oldest mesh pod writes the
+    // statuses, and the mesh pods share rate limits.
     request.forbid_unless(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
         format!("node {node:?} can not create pods with the mesh's label")
     })?;
@@ -230,7 +242,8 @@ fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Resu
     request.forbid_unless(old.taints.iter().flatten().eq(new.taints.iter().flatten()), || {
         format!("node {node:?} is not allowed to modify taints")
     })?;
-    // Validation keeps a range that is set.
+    // Only the first assignment of `podCIDR` is checked here, because validation already rejects a
+    // change of an assigned `podCIDR`.
     let has_pod_cidr =
         |spec: &NodeSpec| spec.pod_cidr.as_ref().is_some_and(|cidr| !cidr.is_empty());
     request.forbid_unless(has_pod_cidr(&old) || !has_pod_cidr(&new), || {
@@ -242,7 +255,8 @@ fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Resu
         })
 }
 
-/// Whether a label's new value brings the node pods, and so Secrets, that were kept off it.
+/// Whether setting this label to `value` could bring pods to the node that would otherwise not run
+/// there. With these pods, the node would also gain access to their Secrets.
 fn label_change_attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> bool {
     match label {
         gateway::NODE_LABEL => request.old.is_some() && value != Some("false"),
@@ -270,8 +284,10 @@ fn changed_labels<'a>(old: &'a ObjectMeta, new: &'a ObjectMeta) -> Vec<&'a str> 
     changed
 }
 
-/// Whether a node may set this label itself. Labels in Kubernetes' domains influence
-/// scheduling, so a node can only set those that describe the machine, and no role.
+/// Whether a node may set this label on its own Node object.
+///
+/// Labels in the domains `kubernetes.io` and `k8s.io` influence scheduling. In these domains, a
+/// node may only set labels that describe the machine, and no role labels.
 fn node_may_set_label(label: &str) -> bool {
     let Some((prefix, _)) = label.split_once('/') else { return true };
     let is_under = |domain: &str| prefix == domain || prefix.ends_with(&format!(".{domain}"));
@@ -297,9 +313,11 @@ fn node_may_set_label(label: &str) -> bool {
         )
 }
 
-/// Allows a node only to report the expansion of a claim's volume.
+/// Checks a node's update of a PersistentVolumeClaim. A node may only change the status fields that
+/// report the expansion of the claim's volume.
 fn check_claim_update(request: &Attributes<'_>, node: &str, claim: &Value) -> Result<(), ApiError> {
-    // The parts that must stay. The status subresource keeps the spec.
+    // Returns the parts of a claim that the node must not change. The spec is left out, because an
+    // update of the status subresource cannot change it.
     let protected_parts = |claim: &Value| -> Result<_, ApiError> {
         let PersistentVolumeClaim { mut metadata, status, .. } = request.decode(claim)?;
         metadata.resource_version = None;
@@ -323,7 +341,8 @@ fn check_claim_update(request: &Attributes<'_>, node: &str, claim: &Value) -> Re
     )
 }
 
-/// Allows a node only tokens for its own pods' ServiceAccounts, bound to the pod.
+/// Checks a node's TokenRequest. The token must be bound to a pod on this node, and must be for
+/// that pod's ServiceAccount.
 fn check_token_request(
     request: &Attributes<'_>,
     node: &str,
@@ -350,7 +369,7 @@ fn check_token_request(
         format!("node {node:?} requested token bound to a pod that is not its own")
     })?;
     let volumes = spec.volumes.unwrap_or_default();
-    // Without an audience the token is for the API server.
+    // A request without audiences is for the API server, for which the empty string stands here.
     let audiences = if audiences.is_empty() { vec![String::new()] } else { audiences };
     for audience in audiences {
         let verb = "request-serviceaccounts-token-audience";
@@ -363,7 +382,8 @@ fn check_token_request(
     Ok(())
 }
 
-/// Whether a volume of the pod projects a token for this audience, or its driver asks for one.
+/// Whether one of the pod's volumes needs a token for `audience`. That is the case if the volume
+/// projects such a token, or if the volume's CSI driver requests one.
 fn volumes_need_audience(
     request: &Attributes<'_>,
     pod: &str,
@@ -388,7 +408,8 @@ fn volumes_need_audience(
     Ok(false)
 }
 
-/// The name of the CSI driver of a pod's volume, inline or behind a claim.
+/// Returns the name of the CSI driver of a pod's volume, if it has one. The driver is specified
+/// either in the volume itself, or in the PersistentVolume that the volume's claim is bound to.
 fn csi_driver_name(
     request: &Attributes<'_>,
     pod: &str,

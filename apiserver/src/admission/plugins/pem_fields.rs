@@ -1,4 +1,5 @@
-//! Checks certificates and keys in TLS Secrets and in conversion webhooks, with Go's messages.
+//! Checks the PEM certificates and keys in TLS Secrets, and the CA bundles of conversion webhooks.
+//! The messages are the same as those of Go's libraries.
 
 use serde_json::Value;
 use skiff_api::custom::{ESTABLISHED, conditions};
@@ -32,7 +33,8 @@ impl Plugin for PemFields {
     }
 }
 
-/// The reason that no server can use the data of a TLS Secret. It never quotes the data.
+/// Returns the reason why no server could use the certificate and key in a TLS Secret, or `None` if
+/// no problem is found. The reason never quotes the secret data.
 fn tls_key_pair_problem(data: &Value) -> Option<&'static str> {
     Some(
         match read_identity(
@@ -49,14 +51,14 @@ fn tls_key_pair_problem(data: &Value) -> Option<&'static str> {
             PemError::Unusable(rustls::Error::InvalidCertificate(_)) => {
                 "x509: malformed certificate"
             }
-            // Other servers know more types of keys than ours.
+            // Do not warn, because other TLS servers support more key types than Skiff does.
             PemError::Unusable(_) => return None,
         },
     )
 }
 
-/// Whether an update gives a working definition an unreadable `caBundle`. A new definition
-/// may have a placeholder that an injector replaces.
+/// Whether an update replaces the readable `caBundle` of an established CRD with an unreadable one.
+/// A new CRD is allowed to have a placeholder there, which a CA injector replaces later.
 fn update_breaks_ca_bundle(new: &Value, old: &Value) -> bool {
     let is_readable = |crd: &Value| {
         let pem = decode_base64_or_empty(

@@ -1,10 +1,12 @@
-//! UniquePodCidrs: refuses a pod CIDR that overlaps that of another Node, or hides a master.
+//! UniquePodCidrs: rejects a Node's pod CIDR if it overlaps the pod CIDR of another Node, or if it
+//! contains the address of a master.
 //!
-//! Both nodes would hand out the same addresses, and the field cannot be changed. Only
-//! new CIDRs are checked, so that a Node with an overlap can still be updated.
+//! With overlapping CIDRs, two nodes would give the same addresses to their pods, and the field
+//! cannot be changed afterwards. Only new CIDRs are checked, so that a Node that already has an
+//! overlap can still be updated.
 //!
-//! Left out: two writes at the same moment do not see each other. Within Skiff only the
-//! node IPAM controller assigns parts of the cluster CIDR, one at a time.
+//! Left out: an overlap between two concurrent writes is not detected. Within Skiff, only the node
+//! IPAM controller assigns parts of the cluster CIDR, and it assigns them one at a time.
 
 use std::net::IpAddr;
 
@@ -48,8 +50,11 @@ impl Plugin for UniquePodCidrs {
     }
 }
 
-/// Whether agents that route the range would lose the API, and so never learn of a correction.
-/// The controller is exempt: it would offer a refused part of the cluster CIDR again and again.
+/// Whether the pod CIDR `range` contains the address of a master. Agents that route such a range
+/// would lose their connection to the API server, and so would never learn of a correction.
+///
+/// Always returns `false` for requests of the controller manager, because its IPAM controller would
+/// offer a rejected part of the cluster CIDR again and again.
 fn contains_master_address(request: &Attributes<'_>, range: IpNet) -> bool {
     let masters = request.objects.get("", "endpoints", "default", "kubernetes").unwrap_or_default();
     let addresses = items(&masters["subsets"][0]["addresses"]).iter();

@@ -1,5 +1,5 @@
-//! DefaultTolerationSeconds and TaintNodesByCondition: how long a pod stays on a
-//! lost node, and the taint of a new node.
+//! Two plug-ins that deal with nodes that are not ready. DefaultTolerationSeconds sets how long a
+//! pod may remain on such a node. TaintNodesByCondition taints every new node as not ready.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items};
@@ -11,11 +11,11 @@ const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
-/// Lets pods stay on a node that is not ready or unreachable for five minutes,
-/// unless they have tolerations of their own for these taints.
+/// Adds tolerations that let a pod remain for five minutes on a node that is not ready or
+/// unreachable. A pod that already tolerates one of these taints keeps its own toleration.
 ///
-/// Updates are completed too: a client that applies its own list again omits
-/// these two, and removing tolerations is not allowed.
+/// The tolerations are also added on updates. A client that applies its manifest again omits them,
+/// and an update is not allowed to remove tolerations.
 pub(crate) struct DefaultTolerationSeconds;
 
 impl Plugin for DefaultTolerationSeconds {
@@ -43,15 +43,15 @@ impl Plugin for DefaultTolerationSeconds {
     }
 }
 
-/// Whether a toleration covers this taint with effect NoExecute.
+/// Whether a toleration matches the taint that has the key `taint` and the effect `NoExecute`.
 fn tolerates_no_execute(toleration: &Value, taint: &str) -> bool {
     let text = |key: &str| toleration[key].as_str().unwrap_or_default();
     (text("key") == taint || text("key").is_empty())
         && (text("effect") == "NoExecute" || text("effect").is_empty())
 }
 
-/// Taints a new node `not-ready`, so that it gets no pods before the node
-/// controller has seen it ready.
+/// Adds the `not-ready` taint to a new node, so that no pods are scheduled there until the node
+/// controller has seen that the node is ready.
 pub(crate) struct TaintNodesByCondition;
 
 impl Plugin for TaintNodesByCondition {

@@ -1,9 +1,8 @@
-//! PodSecurity: applies the Pod Security Standards that a namespace's labels set.
+//! PodSecurity: applies the Pod Security Standards that the labels of a namespace select.
 //!
-//! A pod that violates the `enforce` level is refused. A pod, or a workload with
-//! such a template, that violates the `warn` level gets a warning, and the `audit`
-//! level an annotation in the audit log. The checks are in
-//! [`skiff_api::pod_security`].
+//! A pod that violates the `enforce` level is rejected. If a pod or a workload's pod template
+//! violates the `warn` level, the client gets a warning. If it violates the `audit` level, an
+//! annotation is added to the audit log. The checks are in [`skiff_api::pod_security`].
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,8 @@ use skiff_api::untyped::items;
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 
-/// Most existing pods that a stricter level is checked against, as upstream.
+/// The maximum number of existing pods that are checked when a namespace gets a stricter `enforce`
+/// level. Kubernetes has the same limit.
 const MAX_CHECKED_PODS: usize = 3000;
 
 const ENFORCE_POLICY_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
@@ -67,8 +67,8 @@ fn violation_message(policy: Policy, pod: &Value) -> Option<String> {
         .then(|| format!("{POD_SECURITY} \"{policy}\": {}", describe(&violations, true)))
 }
 
-/// Whether an update changes the names or images of a pod's containers. All
-/// other fields that the checks read are immutable.
+/// Whether an update changes the names or images of a pod's containers. Only such an update needs a
+/// new check, because all other fields that the security checks read are immutable.
 fn changes_containers(old: &Value, new: &Value) -> bool {
     let lists = ["containers", "initContainers", "ephemeralContainers"];
     lists.iter().any(|list| {
@@ -83,8 +83,9 @@ fn changes_containers(old: &Value, new: &Value) -> bool {
     })
 }
 
-/// Refuses invalid labels, unless the namespace has the same ones already. Warns
-/// of existing pods that violate a stricter level.
+/// Checks the Pod Security labels of a Namespace that is being written. Invalid labels are
+/// rejected, unless the Namespace already had the same errors. If the `enforce` level becomes
+/// stricter, warns about the existing pods that violate it.
 fn check_namespace_labels(request: &Attributes<'_>, namespace: &Value) -> Result<(), ApiError> {
     let (new, errors) = Policies::of(namespace);
     let Some((old, old_errors)) = request.old.map(Policies::of) else {
@@ -108,7 +109,7 @@ fn check_namespace_labels(request: &Attributes<'_>, namespace: &Value) -> Result
             pods.len()
         ));
     }
-    // Pods of one workload have the same violations and share a line.
+    // Group the pods by their violations, so that the pods of one workload share one warning.
     let mut pods_by_violation: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for pod in pods.iter().take(MAX_CHECKED_PODS) {
         let violations = violations(new, pod);

@@ -1,4 +1,5 @@
-//! PodTopologyLabels: gives a pod the zone and region of its node, for the downward API.
+//! PodTopologyLabels: copies the zone and region labels of a node to its pods, so that containers
+//! can read them through the downward API.
 
 use serde_json::Value;
 use skiff_api::untyped::Place as _;
@@ -10,7 +11,8 @@ use crate::stored::{Objects, object};
 
 const TOPOLOGY_LABEL_PREFIX: &str = "topology.kubernetes.io/";
 
-/// Labels a pod that is created with a node. Other pods get the labels with their Binding.
+/// Adds the topology labels to a pod that already has `spec.nodeName` when it is created. Other
+/// pods get the labels when they are bound to a node.
 pub(crate) struct PodTopologyLabels;
 
 impl Plugin for PodTopologyLabels {
@@ -24,9 +26,11 @@ impl Plugin for PodTopologyLabels {
     }
 }
 
-/// Copies the labels of a node, if it exists, to a pod or a Binding.
+/// Copies the zone and region labels of a node to `target`, which is a pod or a Binding. Does
+/// nothing if the node does not exist.
 pub(crate) fn copy_topology_labels(objects: &Objects, node: &str, target: &mut Value) {
-    // A node without these labels is not parsed.
+    // Search the stored bytes first, so that a Node without topology labels does not have to be
+    // parsed.
     let entry = objects.entry("", "nodes", "", node);
     let entry = entry.filter(|entry| {
         memchr::memmem::find(&entry.value, TOPOLOGY_LABEL_PREFIX.as_bytes()).is_some()

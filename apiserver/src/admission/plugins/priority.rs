@@ -1,7 +1,8 @@
-//! Priority: sets a pod's priority from its PriorityClass, never from the client.
+//! Priority: sets a pod's priority from its PriorityClass. A client cannot set the priority
+//! directly.
 //!
-//! Unlike Kubernetes, it refuses the system classes in the namespaces of `skiff user`: such a pod
-//! would preempt the pods of other users.
+//! Unlike in Kubernetes, the system PriorityClasses are rejected in namespaces that `skiff user`
+//! has created. A pod with such a class would preempt the pods of other users.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::admission::{Attributes, Operation, Plugin};
 use crate::error::ApiError;
 
 const GROUP: &str = "scheduling.k8s.io";
-/// Label of a namespace that `skiff user` has made.
+/// The label that marks a namespace as created by the command `skiff user`.
 const USER_LABEL: &str = "skiff.dev/user";
 
 pub(crate) struct Priority;
@@ -21,7 +22,8 @@ pub(crate) struct Priority;
 impl Plugin for Priority {
     fn mutate(&self, request: &Attributes<'_>, pod: &mut Value) -> Result<(), ApiError> {
         if let Some(old) = request.old.filter(|_| request.is_for("", "pods")) {
-            // A client that sends its manifest again omits these immutable fields.
+            // Keep the old values of these immutable fields if they are missing, because a client
+            // that sends its manifest again omits them.
             for field in ["priority", "preemptionPolicy"] {
                 if pod["spec"][field].is_null() && !old["spec"][field].is_null() {
                     pod.put(&["spec", field], old["spec"][field].clone());
@@ -117,7 +119,8 @@ fn is_in_user_namespace(request: &Attributes<'_>) -> bool {
     namespace.is_some_and(|namespace| namespace["metadata"]["labels"][USER_LABEL].is_string())
 }
 
-/// The two classes that every cluster has, even before their objects exist.
+/// Returns the system PriorityClass with this name, or `None` for any other name. Pods can use the
+/// two system classes even before their objects exist in the store.
 fn system_priority_class(name: &str) -> Option<Value> {
     let value = match name {
         "system-cluster-critical" => 2_000_000_000,

@@ -1,5 +1,5 @@
-//! RBAC privilege escalation: refuses roles and bindings that grant permissions
-//! which their author does not hold.
+//! Prevents privilege escalation through RBAC. Rejects roles and bindings that grant permissions
+//! which the requesting user does not have.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding};
 use serde_json::Value;
@@ -18,7 +18,9 @@ impl Plugin for RbacEscalation {
         if !needs_escalation_check(request) {
             return Ok(());
         }
-        // The garbage collector holds few permissions, and must release any role or binding.
+        // Allow an update that changes only bookkeeping fields, such as owner references. The
+        // garbage collector has few permissions, but it must be able to release any role or
+        // binding.
         let old = request.old_or_null();
         if without_bookkeeping_fields(old) == without_bookkeeping_fields(object) {
             return Ok(());
@@ -37,7 +39,8 @@ impl Plugin for RbacEscalation {
                 ) {
                     return Ok(());
                 }
-                // An aggregation rule can select any role.
+                // An aggregation rule can select any ClusterRole, so only a user who has all
+                // permissions may use one.
                 let has_aggregation_rule = |role| {
                     request.decode(role).map(|role: ClusterRole| role.aggregation_rule.is_some())
                 };
@@ -60,7 +63,8 @@ impl Plugin for RbacEscalation {
                     _ => request.decode::<ClusterRoleBinding>(object)?.role_ref,
                 };
                 let name = &reference.name;
-                // Validation has refused all other kinds.
+                // Validation has already rejected a `roleRef` of any kind other than Role or
+                // ClusterRole.
                 let (kind, role) = match reference.kind.as_str() {
                     "Role" => ("roles", RoleRef::Namespaced(name.clone())),
                     _ => ("clusterroles", RoleRef::Cluster(name.clone())),
@@ -73,7 +77,8 @@ impl Plugin for RbacEscalation {
                     .policy(|policy| policy.role(&role, &info.namespace).map(<[Rule]>::to_vec));
                 match rules {
                     Some(rules) => check_user_has_permissions(request, &rules),
-                    // A role created later could grant anything.
+                    // Reject a binding to a missing role, because a role that is created later
+                    // could grant anything.
                     None => Err(ApiError::not_found(GROUP, kind, name)),
                 }
             }
@@ -82,7 +87,8 @@ impl Plugin for RbacEscalation {
     }
 }
 
-/// Waits for the newest roles before a check: a binding usually follows its role at once.
+/// Waits until the RBAC cache contains the newest roles, if the request needs an escalation check.
+/// Clients usually create a binding immediately after its role.
 pub(crate) async fn wait_for_newest_roles(request: &Attributes<'_>) -> Result<(), ApiError> {
     if needs_escalation_check(request) {
         request.objects.store().snapshot_latest().await?;
@@ -95,7 +101,8 @@ fn needs_escalation_check(request: &Attributes<'_>) -> bool {
     request.is_write() && request.info.api_group == GROUP && !request.user.in_group(MASTERS)
 }
 
-/// An object without the fields that cannot grant anything. Labels can, through aggregation.
+/// Returns a copy of a role or binding without the metadata fields that cannot grant permissions.
+/// Labels are kept, because they can grant permissions through ClusterRole aggregation.
 fn without_bookkeeping_fields(object: &Value) -> Value {
     let mut object = object.clone();
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -106,6 +113,7 @@ fn without_bookkeeping_fields(object: &Value) -> Value {
     object
 }
 
+/// Rejects the request unless the user already has all the permissions in `rules`.
 fn check_user_has_permissions(request: &Attributes<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     let user = request.user;
     let owned =

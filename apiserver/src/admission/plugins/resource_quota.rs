@@ -1,17 +1,17 @@
-//! ResourceQuota: limits what the objects of a namespace use in total.
+//! ResourceQuota: limits the total resources that the objects of a namespace may use.
 //!
-//! This is no plug-in but part of the commit. The transaction that writes an
-//! object also adds its usage to `status.used` of the quotas, on the condition
-//! that they are unchanged since the check. So two concurrent writes cannot both
-//! take the last of a quota, even through different masters, and a failed write
-//! uses nothing. The quota controller subtracts the usage of deleted objects.
+//! This check is not a plug-in, but part of the commit. The transaction that writes an object also
+//! adds the object's usage to `status.used` of each quota. The transaction succeeds only if the
+//! quotas have not changed since the check. So two concurrent writes cannot both use the last free
+//! part of a quota, even through different masters, and a failed write uses no quota. The quota
+//! controller subtracts the usage of deleted objects.
 //!
-//! Usage is read from the quota's status. It is counted again from the objects if
-//! the status is still missing, and before a write is refused, since the quota
-//! controller may lag.
+//! The current usage is read from the quota's status. The quota controller may lag behind, so the
+//! usage is recounted from the objects in two cases: if the status is still missing, and before a
+//! write is rejected.
 //!
-//! The quotas that one request charges get the same `resourceVersion`. A watch that breaks
-//! between their events misses the later ones.
+//! All quotas that one request updates get the same `resourceVersion`. If a watch is interrupted
+//! between the events of these quotas, it misses the remaining events.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -30,12 +30,13 @@ use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object_keys;
 
-/// Number of locks. Namespaces that share a lock wait for each other.
+/// The number of quota locks. Each namespace is hashed to one lock, so namespaces that share a lock
+/// wait for each other.
 const LOCK_COUNT: usize = 64;
 
-/// Locks that serialize the creations in a namespace with quotas. Without them
-/// concurrent creations would all prepare a transaction, and all but one would
-/// conflict.
+/// Locks that make the creations in a namespace with quotas run one at a time. Without the locks,
+/// concurrent creations would all update the same quota, and all but one of their transactions
+/// would fail with a conflict.
 pub(crate) struct QuotaLocks([Mutex<()>; LOCK_COUNT]);
 
 impl Default for QuotaLocks {
@@ -64,8 +65,8 @@ impl QuotaLocks {
     }
 }
 
-/// Plans the quota updates that belong to the write of `new`. Fails if the write
-/// exceeds a quota.
+/// Plans the updates of ResourceQuotas that must be committed together with the object `new`. Fails
+/// if writing the object would exceed a quota.
 pub(crate) fn plan_quota_updates(
     snapshot: &Snapshot,
     request: &Attributes<'_>,
@@ -108,6 +109,8 @@ pub(crate) fn plan_quota_updates(
         };
         let recorded = quota::parse(&quota["status"]["used"]);
         let mut used = recorded.clone();
+        // The recorded usage may be incomplete or outdated. Recount if a value is missing, or
+        // before the request is rejected.
         if hard.keys().any(|key| !recorded.contains_key(key))
             || quota::exceeded(&name, &hard, &recorded, &requested).is_some()
         {
@@ -131,8 +134,8 @@ pub(crate) fn plan_quota_updates(
     Ok(plan)
 }
 
-/// Whether a request can increase usage: a creation, or an update of a Service, a
-/// claim or a pod's resources.
+/// Whether a request can increase the usage of a quota. That is true if it creates a namespaced
+/// object, updates a Service or a PersistentVolumeClaim, or resizes a pod.
 fn can_increase_usage(request: &Attributes<'_>) -> bool {
     let info = request.info;
     if info.namespace.is_empty() {
@@ -149,14 +152,16 @@ fn can_increase_usage(request: &Attributes<'_>) -> bool {
     }
 }
 
-/// Whether an update moves a pod from the scope `NotTerminating` to `Terminating`.
+/// Whether an update moves a pod from the quota scope `NotTerminating` to the scope `Terminating`,
+/// by setting `activeDeadlineSeconds`.
 fn changes_quota_scope(request: &Attributes<'_>, new: &Value) -> bool {
     let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
     request.is_for("", "pods")
         && request.old.is_some_and(|old| has_deadline(old) != has_deadline(new))
 }
 
-/// Usage of the new object beyond that of the old one.
+/// Returns how much more the new object uses than the old object, for each resource that `hard`
+/// limits. Resources whose usage does not grow are left out.
 fn usage_increase(request: &Attributes<'_>, new: &Value, hard: &Usage, now: Timestamp) -> Usage {
     let usage =
         |object: &Value| quota::usage(&request.info.api_group, &request.info.resource, object, now);
@@ -169,10 +174,13 @@ fn usage_increase(request: &Attributes<'_>, new: &Value, hard: &Usage, now: Time
     increase
 }
 
-/// The quotas that may count the request's kind. An Event so waits for no pod's quota.
+/// Returns the store entries of the namespace's quotas that may count the request's kind. Other
+/// quotas are left out so that, for example, writing an Event does not wait for the lock of a quota
+/// on pods.
 fn relevant_quota_entries(snapshot: &Snapshot, request: &Attributes<'_>) -> Vec<Arc<Entry>> {
     let info = request.info;
-    // The limits of other kinds have the plural in their names.
+    // Any quota may count pods, Services and claims. A quota can count another kind only if the
+    // name of one of its limits contains the kind's plural name.
     let may_count = |quota: &&Arc<Entry>| {
         quota::reads_content(&info.api_group, &info.resource)
             || memchr::memmem::find(&quota.value, info.resource.as_bytes()).is_some()

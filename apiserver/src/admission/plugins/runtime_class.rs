@@ -1,6 +1,7 @@
-//! RuntimeClass: adds the class's overhead, node selector and tolerations to pods.
+//! RuntimeClass: adds the overhead, node selector and tolerations of a pod's RuntimeClass to the
+//! pod.
 //!
-//! Unlike Kubernetes, it adds the tolerations even to a pod that has wider ones.
+//! Unlike in Kubernetes, the tolerations are added even if the pod already has broader tolerations.
 
 use serde_json::{Map, Value, json};
 use skiff_api::messages::{NOT_FOUND, RUNTIME_CLASS};
@@ -64,7 +65,7 @@ fn runtime_class_of_pod(request: &Attributes<'_>, pod: &Value) -> Result<Option<
     class.map(Some).ok_or_else(missing)
 }
 
-/// Refuses a pod whose overhead differs from its class's.
+/// Rejects a pod whose `spec.overhead` differs from the overhead of its RuntimeClass.
 fn check_overhead_matches(
     request: &Attributes<'_>,
     class_overhead: &Value,
@@ -78,7 +79,8 @@ fn check_overhead_matches(
     )))
 }
 
-/// Adds the class's node selector. Refuses a pod whose own selector contradicts it.
+/// Adds the node selector of the RuntimeClass to the pod. Rejects the pod if its own node selector
+/// has a different value for the same key.
 fn merge_node_selector(
     request: &Attributes<'_>,
     selector: &Value,

@@ -1,5 +1,6 @@
-//! ServiceAccount: gives every pod a ServiceAccount, and mounts its token, the
-//! cluster's CA and the namespace at the well-known path.
+//! ServiceAccount: gives every pod a ServiceAccount. Also mounts the ServiceAccount's token, the
+//! cluster's CA certificate and the namespace's name into the pod's containers, at the path where
+//! clients expect them.
 
 use rand::Rng;
 use serde_json::{Value, json};
@@ -10,16 +11,17 @@ use skiff_api::untyped::{Place as _, items};
 use crate::admission::{Attributes, Plugin, containers_mut, get_or_create_list};
 use crate::error::ApiError;
 
-/// Mount path of the token, the CA and the namespace.
+/// The directory in each container that contains the ServiceAccount token, the CA certificate and
+/// the namespace's name.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
-/// One hour and seven seconds, as upstream: no other default, so these tokens can
-/// be told apart.
+/// The requested lifetime of a mounted token: one hour and seven seconds, as in Kubernetes. No
+/// other token has this unusual default, so the API server can recognize mounted tokens by it.
 const TOKEN_LIFETIME_SECONDS: u32 = 3607;
 
 pub(crate) struct ServiceAccount;
 
-/// The name of a pod's ServiceAccount, with its default.
+/// Returns the name of a pod's ServiceAccount, or `default` if the pod specifies none.
 pub(crate) fn service_account_name(pod: &Value) -> &str {
     pod["spec"]["serviceAccountName"].as_str().filter(|name| !name.is_empty()).unwrap_or("default")
 }
@@ -61,9 +63,11 @@ impl Plugin for ServiceAccount {
     }
 }
 
-/// Checks a mirror pod. A node creates it, and must not get access to a
-/// ServiceAccount or to Secrets through it. Unlike in Kubernetes, this check does not cover
-/// Secrets in variables, projected volumes and pull secrets.
+/// Rejects a mirror pod that refers to a ServiceAccount, or has a volume with a Secret or a token.
+/// A node creates mirror pods itself, and must not gain access to credentials that way.
+///
+/// Unlike in Kubernetes, this check does not cover Secrets in environment variables, projected
+/// volumes and image pull secrets.
 fn check_mirror_pod(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
     if pod["spec"]["serviceAccountName"].as_str().is_some_and(|name| !name.is_empty()) {
         return Err(request.forbidden("a mirror pod may not reference service accounts"));
@@ -89,10 +93,11 @@ fn should_mount_token(pod: &Value, account: &Value) -> bool {
         .unwrap_or(true)
 }
 
-/// Adds the volume, and mounts it in each container that has no other mount at the
-/// path.
+/// Adds the volume with the ServiceAccount token to the pod. Mounts the volume in each container
+/// that does not already have a mount at `MOUNT_PATH`.
 fn mount_token_volume(pod: &mut Value) {
-    // A sidecar that a webhook has added shares the volume of the first round.
+    // Reuse the token volume if the first round of admission has already added it. A sidecar that a
+    // webhook has added since then shares that volume.
     let mut names =
         items(&pod["spec"]["volumes"]).iter().filter_map(|volume| volume["name"].as_str());
     let existing_name = names.find(|name| name.starts_with(TOKEN_VOLUME_PREFIX)).map(str::to_owned);
@@ -141,7 +146,8 @@ fn mount_token_volume(pod: &mut Value) {
     }
 }
 
-/// Five random letters and digits, without vowels so that they form no words.
+/// Returns five random letters and digits. There are no vowels, so that the characters cannot form
+/// a word.
 fn random_name_suffix() -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut random = rand::rng();

@@ -1,5 +1,5 @@
-//! DefaultStorageClass, StorageObjectInUseProtection and
-//! PersistentVolumeClaimResize.
+//! Admission plug-ins for PersistentVolumeClaims and PersistentVolumes: DefaultStorageClass,
+//! StorageObjectInUseProtection and PersistentVolumeClaimResize.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
@@ -15,7 +15,8 @@ use crate::error::ApiError;
 
 const GROUP: &str = "storage.k8s.io";
 
-/// Gives a claim without a class the default StorageClass, or `shared` if only that can serve it.
+/// Assigns the default StorageClass to a new PersistentVolumeClaim that specifies no class. If only
+/// the StorageClass `shared` can serve the claim, assigns `shared` instead.
 pub(crate) struct DefaultStorageClass;
 
 impl Plugin for DefaultStorageClass {
@@ -40,8 +41,11 @@ impl Plugin for DefaultStorageClass {
     }
 }
 
-/// Whether the claim is for several nodes, and the default class has only directories on one.
-/// A volume that the user has prepared in that class goes first.
+/// Whether the claim should get the StorageClass `shared` instead of the default class.
+///
+/// That is the case if several nodes must mount the claim's volume, but the default class only
+/// provides directories on a single node. The claim still gets the default class if the user has
+/// prepared a volume for it in that class.
 fn needs_shared_class(request: &Attributes<'_>, claim: &Value, default_class_name: &str) -> bool {
     let is_for_many_nodes = |object: &Value| {
         let modes = items(&object["spec"]["accessModes"]);
@@ -63,7 +67,8 @@ fn needs_shared_class(request: &Attributes<'_>, claim: &Value, default_class_nam
             && volume["spec"]["storageClassName"] == default_class_name
             && size(&volume["spec"]["capacity"]) >= size(&spec["resources"]["requests"])
     };
-    // A named or selected volume may be created after its claim.
+    // If the claim specifies a volume by name or by selector, that volume may not exist yet,
+    // because the user may create it after the claim.
     let expects_prepared_volume = || match spec["volumeName"].as_str().unwrap_or_default() {
         "" => {
             spec["selector"].is_object()
@@ -79,8 +84,9 @@ fn needs_shared_class(request: &Attributes<'_>, claim: &Value, default_class_nam
         && !expects_prepared_volume()
 }
 
-/// Adds a finalizer to new claims and volumes. A controller removes it once a
-/// deleted one is no longer in use.
+/// Adds a finalizer to new PersistentVolumeClaims and PersistentVolumes, so that they cannot be
+/// removed while they are in use. A controller removes the finalizer when a deleted claim or volume
+/// is no longer in use.
 pub(crate) struct StorageObjectInUseProtection;
 
 impl Plugin for StorageObjectInUseProtection {

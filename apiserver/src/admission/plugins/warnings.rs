@@ -1,9 +1,8 @@
-//! Warns clients of probable mistakes in an object, and of kinds that no
-//! controller acts on.
+//! Warns clients about probable mistakes in an object, and about kinds that no controller acts on.
 //!
-//! Changes of the status are skipped: they cause no new warnings, and controllers make
-//! many of them. So are the controllers' pods, because the author of their template has
-//! had the same warnings.
+//! Status updates are skipped, because they cause no new warnings and controllers make many of
+//! them. Pods that controllers create are skipped too, because the author of their pod template has
+//! already received the same warnings.
 
 use serde_json::Value;
 use skiff_api::catalogue;

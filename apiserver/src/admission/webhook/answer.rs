@@ -1,4 +1,5 @@
-//! Answers of webhooks: `AdmissionReview` with a response.
+//! Parses and checks the response of an admission webhook, which is an `AdmissionReview` with the
+//! field `response`.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +10,13 @@ use skiff_api::messages::DENIED;
 use super::hook::ReviewVersion;
 use crate::extensions::service_client::InvalidWebhookResponse::{self, Rule};
 
-/// A checked response.
+/// A webhook's response, after it has been parsed and checked.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct WebhookResponse {
     pub(super) allowed: bool,
-    /// The `Status` of a refusal.
+    /// The `Status` object with which the webhook explains why it rejects the request.
     pub(super) status: Option<Value>,
-    /// A JSON patch with operations.
+    /// The JSON patch of a mutating webhook. `None` if there are no patch operations to apply.
     pub(super) patch: Option<Value>,
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) warnings: Vec<String>,
@@ -43,8 +44,9 @@ struct Response {
 }
 
 impl WebhookResponse {
-    /// Reads and checks the answer to the review `uid`. Answers in `v1beta1` are checked
-    /// less strictly, as upstream. The error's text is upstream's.
+    /// Parses and checks a webhook's response to the `AdmissionReview` with the UID `uid`. As in
+    /// Kubernetes, responses in the version `v1beta1` are checked less strictly. The error messages
+    /// are the same as in Kubernetes.
     pub(super) fn parse(
         body: Value,
         version: ReviewVersion,
@@ -74,12 +76,14 @@ impl WebhookResponse {
             check_patch_fields(patch.is_some(), patch_type, mutating, allowed)?;
         }
         let patch = match patch.filter(|_| mutating) {
-            // A broken patch must not turn a refusal into a failure, which may be ignored.
+            // Do not parse the patch if the webhook rejects the request. An invalid patch would
+            // turn the rejection into a failed call, which the `failurePolicy` may ignore.
             Some(_) if !allowed => None,
             Some(bytes) => Some(parse_json_patch(&bytes)?).filter(|patch| *patch != json!([])),
             None => None,
         };
-        // Header values have one line.
+        // Warnings are sent to the client in HTTP headers, and a header value must be a single
+        // line.
         let one_line = |text: String| text.replace(|c: char| c.is_control(), " ");
         let annotations = response.audit_annotations.into_iter().flatten();
         Ok(Self {
@@ -123,7 +127,8 @@ fn parse_json_patch(bytes: &[u8]) -> Result<Value, InvalidWebhookResponse> {
     }
 }
 
-/// The `Status` of a refusal, completed from what the webhook has sent.
+/// Builds the `Status` object for a request that a webhook has rejected. `sent` is the possibly
+/// incomplete `Status` from the webhook's response.
 pub(super) fn rejection_status(webhook: &str, sent: Option<Value>) -> Value {
     let mut status = match sent {
         Some(Value::Object(status)) => status,
@@ -136,7 +141,8 @@ pub(super) fn rejection_status(webhook: &str, sent: Option<Value>) -> Value {
         ("", reason) => format!("{denied}: {reason}"),
         (message, _) => format!("{denied}: {message}"),
     };
-    // A refusal is never a success, and codes beyond HTTP's do not exist.
+    // Use the webhook's code only if it is an HTTP error code, so that a rejection never looks like
+    // a success.
     let code = status.get("code").and_then(Value::as_u64).unwrap_or(0);
     let code = if (400..600).contains(&code) { code } else { 400 };
     for (field, value) in [
@@ -198,7 +204,7 @@ mod tests {
                 .unwrap_or_default();
             assert_eq!(got, expected, "{response}");
         }
-        // The older version is not checked.
+        // A response in the version `v1beta1` needs neither `uid` nor `patchType`.
         let verdict =
             parse_response(json!({"allowed": true, "patch": patch}), ReviewVersion::V1Beta1, true)
                 .unwrap();

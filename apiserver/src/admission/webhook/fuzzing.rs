@@ -1,4 +1,4 @@
-//! Part of the fuzz target `admission_answer`; no part of the product.
+//! Helper for the fuzz target `admission_answer`. This code is not part of the product.
 
 use serde_json::Value;
 
@@ -6,7 +6,9 @@ use super::answer::{WebhookResponse, rejection_status};
 use super::hook::ReviewVersion;
 use crate::error::ApiError;
 
-/// Reads an answer to the review `u` in every role, and returns its patch.
+/// Parses `answer` as a webhook's response to the review with the UID `u`. Tries both
+/// `AdmissionReview` versions, for a validating and for a mutating webhook. Returns the response's
+/// patch, if it has one.
 pub(crate) fn parse_response_in_all_modes(answer: &Value) -> Option<Value> {
     let mut patch = None;
     for version in [ReviewVersion::V1, ReviewVersion::V1Beta1] {

@@ -1,4 +1,4 @@
-//! One webhook of a configuration.
+//! Parses the configuration of a single admission webhook, and sends requests to that webhook.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -15,8 +15,9 @@ use crate::extensions::service_client::{
     parse_client_config,
 };
 
-/// Calls of one webhook at the same time. A webhook that writes objects for which it is
-/// called again would otherwise fill the server with its own requests.
+/// The maximum number of concurrent calls to one webhook. A webhook may write objects for which it
+/// is called again. Without this limit, such a webhook could fill the API server with its own
+/// requests.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// A version of `AdmissionReview`.
@@ -35,7 +36,8 @@ impl ReviewVersion {
     }
 }
 
-/// A call of a webhook that has brought no verdict. The failure policy decides what follows.
+/// The reason why a call to a webhook gave no valid response. The webhook's `failurePolicy` decides
+/// whether the request is then rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HookError {
     #[error(transparent)]
@@ -52,27 +54,30 @@ pub(super) enum HookError {
     Answer(InvalidWebhookResponse),
 }
 
+/// One webhook of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
 pub(super) struct Webhook {
     pub(super) configuration: String,
     pub(super) name: String,
-    /// Unique among all webhooks.
+    /// An ID that is unique among all webhooks. It consists of the configuration's name, the
+    /// webhook's name and a counter.
     pub(super) uid: String,
     pub(super) matcher: RequestMatcher,
     pub(super) conditions: MatchConditions,
     pub(super) ignores_failure: bool,
     pub(super) allows_dry_run: bool,
-    /// The reinvocation policy is `IfNeeded`.
+    /// Whether `reinvocationPolicy` is `IfNeeded`, so that the webhook is called again if the
+    /// object changes later.
     pub(super) allows_reinvocation: bool,
     pub(super) review_version: ReviewVersion,
     timeout: Duration,
-    /// Server and path, or the reason why there is none.
+    /// The server and URL path to call, or the error if the webhook's `clientConfig` is invalid.
     target: Result<(ServerConfig, String), ServerConfigError>,
     client: OnceLock<Result<Arc<HttpsClient>, ServerConfigError>>,
     call_permits: Semaphore,
 }
 
 impl Webhook {
-    /// The webhooks of a configuration.
+    /// Parses all webhooks of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
     pub(super) fn parse_all(configuration: &Value) -> Vec<Self> {
         let name = text(&configuration["metadata"]["name"]);
         let mut count_by_name = HashMap::new();
@@ -89,7 +94,7 @@ impl Webhook {
     fn parse(configuration: &str, hook: &Value) -> Self {
         let versions: Vec<&str> =
             items(&hook["admissionReviewVersions"]).iter().filter_map(Value::as_str).collect();
-        // The first one that is known counts.
+        // Use the first version in `admissionReviewVersions` that Skiff supports.
         let supported_version =
             versions.iter().find(|version| matches!(**version, "v1" | "v1beta1"));
         Self {
@@ -112,7 +117,7 @@ impl Webhook {
         }
     }
 
-    /// Sends an `AdmissionRequest`, and returns the answer.
+    /// Sends an `AdmissionRequest` to the webhook, and returns the body of the response.
     pub(super) async fn send_review(
         &self,
         services: &ServiceClient,

@@ -1,9 +1,11 @@
-//! Admission webhooks: HTTPS servers that change or refuse requests.
+//! Calls admission webhooks, which are HTTPS servers that change or reject requests.
 //!
-//! `hook` reads a webhook's configuration, `answer` the server's response, and this file
-//! calls the webhooks of a request: mutating ones one after the other, validating ones at
-//! once. Configurations are read from the newest snapshot for each request; while there
-//! are none, that is all that happens.
+//! The module `hook` parses a webhook's configuration, and `answer` parses the webhook's response.
+//! This file calls the webhooks that match a request: the mutating webhooks one after the other,
+//! and the validating webhooks in parallel.
+//!
+//! For each request, the configurations are read from the newest snapshot of the store. If there
+//! are no configurations, no further work is done.
 
 mod answer;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -32,7 +34,8 @@ use hook::{HookError, Webhook};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// Calls the webhooks of all configurations.
+/// Calls the admission webhooks of all MutatingWebhookConfigurations and
+/// ValidatingWebhookConfigurations.
 pub(crate) struct Webhooks {
     mutating: ParsedObjects<Vec<Webhook>>,
     validating: ParsedObjects<Vec<Webhook>>,
@@ -40,11 +43,11 @@ pub(crate) struct Webhooks {
     services: Arc<ServiceClient>,
 }
 
-/// The reason why a webhook gave no verdict.
+/// The reason why a call of a webhook did not admit the request.
 enum WebhookFailure {
-    /// The call failed; the webhook's failure policy decides.
+    /// The call failed. The webhook's `failurePolicy` decides whether the request is rejected.
     Call(HookError),
-    /// The request is refused.
+    /// The request is rejected, regardless of the webhook's `failurePolicy`.
     Refusal(ApiError),
 }
 
@@ -124,8 +127,9 @@ impl Webhooks {
         Ok(())
     }
 
-    /// Calls a mutating webhook and applies its patch to `shown`, the object in `version`.
-    /// Returns whether the object has changed, and the patch.
+    /// Calls one mutating webhook with `shown`, which is the object in the API version `version`.
+    /// Applies the webhook's patch and writes the result to `object`. Returns whether the object
+    /// has changed, and the patch.
     async fn call_mutating_webhook(
         &self,
         hook: &Webhook,
@@ -155,7 +159,7 @@ impl Webhooks {
         Ok((changed, patch))
     }
 
-    /// Asks all matching validating webhooks at once. `object` is `None` for a deletion.
+    /// Calls all matching validating webhooks in parallel. `object` is `None` for a deletion.
     pub(super) async fn validate(
         &self,
         request: &Attributes<'_>,
@@ -200,7 +204,8 @@ impl Webhooks {
         results.await.into_iter().collect()
     }
 
-    /// Calls a webhook, and returns its verdict if that is to admit the request.
+    /// Calls one webhook. Returns the webhook's response if it admits the request, and otherwise an
+    /// error.
     async fn call_webhook(
         &self,
         hook: &Webhook,
@@ -217,7 +222,8 @@ impl Webhooks {
         let mut admission_request = review::admission_request(request, version);
         admission_request.put(&["uid"], uid.as_str());
         if mutating && review::has_generated_name(request) {
-            // The name is generated after the mutating webhooks, as far as they can see.
+            // Hide a generated name, so that for mutating webhooks the name appears to be generated
+            // only after their call.
             admission_request.as_object_mut().map(|fields| fields.remove("name"));
         }
         admission_request.put(&["object"], object.cloned().unwrap_or_default());
@@ -247,7 +253,8 @@ impl Webhooks {
     }
 }
 
-/// The configurations that apply to a request.
+/// Returns the webhooks of each configuration in `source`. Returns an empty list if the request is
+/// exempt from webhooks or was already reviewed.
 fn read_configurations(
     source: &ParsedObjects<Vec<Webhook>>,
     request: &Attributes<'_>,
@@ -258,7 +265,8 @@ fn read_configurations(
     source.read(&request.objects.store().snapshot())
 }
 
-/// Whether the webhook's match conditions hold. If they fail, its failure policy decides.
+/// Whether the request meets the webhook's match conditions. If the conditions cannot be evaluated,
+/// the webhook's `failurePolicy` decides whether the webhook is skipped or the request is rejected.
 fn meets_match_conditions(
     hook: &Webhook,
     request: &Attributes<'_>,
@@ -272,8 +280,9 @@ fn meets_match_conditions(
     }
 }
 
-/// Ends a call without admission: in an error, or in nothing if the webhook's failure
-/// policy ignores it.
+/// Handles a webhook call that did not admit the request. Returns the error that rejects the
+/// request. If the call itself failed and the webhook's `failurePolicy` is `Ignore`, records an
+/// audit annotation and returns `Ok` instead.
 fn apply_failure_policy(
     request: &Attributes<'_>,
     hook: &Webhook,
@@ -293,7 +302,8 @@ fn apply_failure_policy(
     Ok(())
 }
 
-/// The end of an audit annotation's key.
+/// Returns the last part of an audit annotation's key, which identifies the round and the webhook's
+/// position, such as `round_0_index_2`.
 fn annotation_key_suffix(is_second_round: bool, index: usize) -> String {
     format!("round_{}_index_{index}", usize::from(is_second_round))
 }

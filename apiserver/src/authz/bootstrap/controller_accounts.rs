@@ -1,6 +1,7 @@
-//! Roles of upstream's single controllers, each bound to its ServiceAccount.
+//! Defines the roles of Kubernetes' individual controllers. Each role is bound to the controller's
+//! ServiceAccount.
 //!
-//! Skiff's controllers do not use them; kube-controller-manager and add-ons do.
+//! Skiff's controllers do not use these roles, but kube-controller-manager and add-ons do.
 
 use super::spec::{
     BindingSpec, READ, RoleSpec, Subject, bind, events_rule, named_rule, role, rule,
@@ -25,7 +26,8 @@ fn controller_role_name(name: &str) -> String {
     format!("system:controller:{name}")
 }
 
-/// Controllers by the name of their ServiceAccount in kube-system.
+/// Returns the rules of each controller, together with the name of the controller's ServiceAccount
+/// in `kube-system`.
 #[rustfmt::skip]
 fn rules_by_controller() -> Vec<(&'static str, Vec<Rule>)> {
     vec![

@@ -1,7 +1,8 @@
-//! Roles of the control plane: the scheduler, the controller manager and approvers.
+//! Defines the roles of the control plane: the scheduler, the controller manager and the approvers
+//! of certificates.
 //!
-//! Upstream's controllers each have their own ServiceAccount. Skiff's controllers
-//! share the user `system:kube-controller-manager`, and `skiff:controllers` has their rules.
+//! In Kubernetes, each controller has its own ServiceAccount. Skiff's controllers share the user
+//! `system:kube-controller-manager`, and their rules are in the role `skiff:controllers`.
 
 use super::spec::{READ, RoleSpec, events_rule, named_rule, role, rule};
 use crate::authz::rbac::Rule;
@@ -131,7 +132,7 @@ pub(super) fn skiff_controller_rules() -> Vec<Rule> {
     ]
 }
 
-/// Roles for requesting and approving certificates.
+/// Returns the roles for requesting and approving certificates.
 fn certificate_roles() -> Vec<RoleSpec> {
     let group = "certificates.k8s.io";
     let mut roles: Vec<RoleSpec> = ["nodeclient", "selfnodeclient", "selfnodeserver"]

@@ -1,4 +1,4 @@
-//! Creates the default roles and bindings, and repairs changed ones.
+//! Creates the default roles and bindings, and repairs those that have been changed.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -21,7 +21,8 @@ pub async fn ensure(client: &Client) -> Result<(), kube::Error> {
     ensure_for_mode(client, ServerMode::Cluster).await
 }
 
-/// Like [`ensure`]; a server that runs alone gets only upstream's roles and bindings.
+/// Like [`ensure`], but if the API server runs without a cluster (`Mode::Alone`), Skiff's own
+/// `skiff:…` roles and bindings are left out.
 pub(crate) async fn ensure_for_mode(client: &Client, mode: ServerMode) -> Result<(), kube::Error> {
     let (roles, bindings) = policy();
     let mut desired = Vec::from_iter(roles.iter().map(RoleSpec::to_value));
@@ -55,12 +56,14 @@ pub(crate) async fn ensure_for_mode(client: &Client, mode: ServerMode) -> Result
             }
         }
     }
-    // Creations come first: a repair may remove a rule that a new role has instead.
+    // Create the missing objects first, because a repair may remove a rule that has moved to a new
+    // role.
     write_all(client, Method::POST, missing).await?;
     write_all(client, Method::PUT, changed).await
 }
 
-/// Sends objects to their paths at once, so that the store syncs them together.
+/// Sends each object in `writes` to its URL path. The requests run concurrently, so that the store
+/// can sync them to disk together.
 async fn write_all(
     client: &Client,
     method: Method,
@@ -72,13 +75,14 @@ async fn write_all(
             .map(|(path, object)| send_json_request(client, method.clone(), path, Some(object))),
     );
     join_all(sent).await.into_iter().try_for_each(|written| match written {
-        // Another master was first. After a conflict, however, the caller tries again.
+        // Another master has created the object first, which is fine. A conflict during an update
+        // is returned as an error, so that the caller tries again.
         Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
         written => written.map(drop),
     })
 }
 
-/// The path of an object's collection.
+/// Returns the URL path of the collection that contains a role or binding.
 fn collection_path(object: &Value) -> String {
     let kind = text(&object["kind"]).to_ascii_lowercase();
     match meta::namespace(object) {
@@ -87,7 +91,8 @@ fn collection_path(object: &Value) -> String {
     }
 }
 
-/// The repaired object, with its missing labels and annotations; `None` if it is complete.
+/// Returns a repaired copy of the `observed` role or binding, including any missing labels and
+/// annotations. Returns `None` if the object needs no repair.
 fn plan_repair(desired: &Value, observed: &Value) -> Option<Value> {
     let plan_kind =
         if desired["roleRef"].is_object() { plan_binding_repair } else { plan_role_repair };
@@ -107,9 +112,11 @@ fn is_autoupdate_disabled(observed: &Value) -> bool {
     observed["metadata"]["annotations"][AUTOUPDATE_ANNOTATION] == "false"
 }
 
-/// The observed role with its missing rules and without retired ones; `None` if it is complete.
+/// Returns a copy of the `observed` role in which missing rules are added and retired rules are
+/// removed. Returns `None` if the role needs no repair.
 fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
-    // Every node can act with these roles, so they keep no rule beyond the desired ones.
+    // Every node can get the tokens of the gateway and the mesh. So their roles are reset to
+    // exactly the desired rules, and added rules are removed.
     if [gateway::ROLE, mesh::ROLE].contains(&meta::name(desired)) {
         let mut repaired = observed.clone();
         repaired.put(&["rules"], desired["rules"].clone());
@@ -118,7 +125,8 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
     if is_autoupdate_disabled(observed) {
         return None;
     }
-    // The rules of an aggregated role come from the roles that it selects.
+    // The rules of an aggregated role come from the roles that it selects, so only its selectors
+    // are repaired.
     if desired["aggregationRule"].is_object() {
         let mut repaired = observed.clone();
         let selectors_of =
@@ -154,10 +162,11 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
     Some(repaired)
 }
 
-/// The observed binding with its missing subjects added; `None` if it is complete.
+/// Returns a copy of the `observed` binding in which the missing subjects are added. Returns `None`
+/// if the binding needs no repair.
 fn plan_binding_repair(desired: &Value, observed: &Value) -> Option<Value> {
-    // A role reference is immutable, so a different one means that a user has
-    // replaced the binding.
+    // The field `roleRef` is immutable. If it differs, a user has replaced the binding, so the
+    // binding is left unchanged.
     if is_autoupdate_disabled(observed) || observed["roleRef"] != desired["roleRef"] {
         return None;
     }

@@ -1,5 +1,6 @@
-//! Role of the gateway's pods. Every node can get their token, so `authz::gateway` narrows
-//! their reads and the plug-in GatewayRestriction their writes.
+//! Defines the role of the gateway's pods. Every node can get the token of these pods, so their
+//! permissions are restricted further. The module `authz::gateway` restricts their reads, and the
+//! admission plug-in GatewayRestriction restricts their writes.
 
 use skiff_api::gateway::{GROUP, NAME, POLICY_GROUP};
 
@@ -17,17 +18,20 @@ pub(super) fn cluster_role() -> RoleSpec {
         rule(read, "core", "namespaces"),
         rule("list watch", "core", "configmaps/gateway pods/gateway secrets/gateway"),
         rule(read, "networking.k8s.io", "ingressclasses ingresses"),
-        // The cluster's own addresses, to which a route may not lead without a grant.
+        // The gateway reads Nodes to learn the cluster's own addresses. A route may not forward to
+        // these addresses without a grant.
         rule("list watch", "core", "nodes"),
         rule("patch", "networking.k8s.io", "ingresses/status"),
         rule(read, &groups, "*"),
         rule("patch", &groups, "*/status"),
-        // Each Gateway has a Service that leads to the pods.
+        // The gateway manages a Service for each Gateway object. That Service sends traffic to the
+        // gateway's pods.
         rule(write, "core", "services"),
         rule(write, "discovery.k8s.io", "endpointslices"),
-        // Deployments that sleep until a request comes.
+        // The gateway scales idle Deployments to zero, and scales them up again when a request
+        // arrives.
         rule("get patch", "apps", "deployments/scale"),
-        // The gateway is a member of the mesh.
+        // The gateway is a mesh member, so it needs a mesh certificate and the identities of pods.
         named_rule("create", "core", "serviceaccounts/meshcertificate", NAME),
         rule("list watch", pod_identity::GROUP, pod_identity::RESOURCE),
     ];

@@ -1,4 +1,5 @@
-//! Role of the mesh's pods. Every node can get their token, so it is narrowed like the gateway's.
+//! Defines the role of the mesh's pods. Every node can get the token of these pods, so their
+//! permissions are restricted in the same way as the gateway's.
 
 use skiff_api::gateway::{GROUP, POLICY_GROUP};
 use skiff_api::mesh::NAME;
@@ -22,7 +23,8 @@ pub(super) fn cluster_role() -> RoleSpec {
         rule(READ, &format!("{GROUP} {POLICY_GROUP}"), "*"),
         rule("patch", GROUP, "grpcroutes/status httproutes/status tcproutes/status"),
         rule("patch", POLICY_GROUP, "trafficpolicies/status"),
-        // A label on the definitions tells Skiff's from those of a real Istio.
+        // The mesh reads CRDs, because a label on them distinguishes Skiff's Istio CRDs from those
+        // of a real Istio installation.
         rule(READ, "apiextensions.k8s.io", "customresourcedefinitions"),
         rule(READ, "networking.istio.io", "destinationrules virtualservices"),
         rule(READ, "security.istio.io", "authorizationpolicies peerauthentications"),
@@ -31,7 +33,8 @@ pub(super) fn cluster_role() -> RoleSpec {
     role(ROLE, rules)
 }
 
-/// The Role in the mesh's namespace.
+/// Returns the Role that lets the mesh read the ConfigMap with its settings, in the mesh's
+/// namespace.
 pub(super) fn settings_role() -> RoleSpec {
     role(ROLE, vec![named_rule(READ, "core", "configmaps", NAME)])
 }

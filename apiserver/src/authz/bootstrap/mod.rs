@@ -1,11 +1,14 @@
-//! Default RBAC roles and bindings.
+//! Defines the default RBAC roles and bindings, and keeps them installed in the cluster.
 //!
-//! [`policy`] and `namespaced` are the tables. Names, permissions and subjects are upstream's,
-//! so that manifests which refer to them work; `make compare` checks that. Skiff's own
-//! permissions are in roles named `skiff:…`. [`ensure`] creates missing objects, and
-//! restores missing rules of roles and missing subjects of bindings; additions stay.
-//! Objects with `rbac.authorization.kubernetes.io/autoupdate: "false"` are not
-//! changed. The roles of the gateway and the mesh are the exception: they are always reset.
+//! [`policy`] lists the ClusterRoles and their bindings, and the module `namespaced` lists the
+//! Roles and their bindings. The names, permissions and subjects are the same as in Kubernetes, so
+//! that manifests which refer to them work. `make compare` checks this. Skiff's additional
+//! permissions are in roles named `skiff:…`.
+//!
+//! [`ensure`] creates the missing objects. It also restores the missing rules of roles and the
+//! missing subjects of bindings, and keeps whatever users have added. It does not change objects
+//! that have the annotation `rbac.authorization.kubernetes.io/autoupdate: "false"`. The roles of
+//! the gateway and the mesh are an exception: they are always reset.
 
 mod controller_accounts;
 mod controllers;
@@ -44,7 +47,8 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
         role("system:public-info-viewer", vec![path_rule("get", health)]),
-        // These paths check the user's rights to each kind themselves.
+        // All users may request these paths, because their handlers check the user's permissions
+        // for each kind themselves.
         role(
             "skiff:dashboard",
             vec![path_rule(
@@ -55,7 +59,8 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         ),
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![path_rule("post", crate::masters::JOIN_PATH)]),
-        // Masters ask the leading one for its scheduler's reasons.
+        // With this role, a master can request from the leading master the scheduler's explanation
+        // for a pod.
         role(
             "skiff:master",
             vec![

@@ -1,4 +1,4 @@
-//! Roles and RoleBindings in `kube-system` and `kube-public`.
+//! Defines the default Roles and RoleBindings in the namespaces `kube-system` and `kube-public`.
 
 use serde_json::Value;
 use skiff_api::gateway::authority;
@@ -7,7 +7,7 @@ use skiff_api::untyped::Place as _;
 use super::spec::Subject::{Account, Group, User};
 use super::spec::{BindingSpec, READ, RoleSpec, bind, events_rule, named_rule, role, rule};
 
-/// Each Role, followed by its binding.
+/// Returns the default Roles as API objects. Each Role is followed by its RoleBinding.
 pub(super) fn role_and_binding_objects() -> impl Iterator<Item = Value> {
     namespaced_roles_and_bindings().into_iter().flat_map(|(namespace, role, binding)| {
         let mut binding = binding.to_value();
@@ -39,7 +39,8 @@ fn namespaced_roles_and_bindings() -> Vec<(&'static str, RoleSpec, BindingSpec)>
             ),
             bind("skiff:dns-reader", &[Group("system:nodes")]),
         ),
-        // The agents of a lab follow its pause.
+        // The agents of a lab read this ConfigMap to find out whether slow motion has paused the
+        // lab.
         (
             "kube-system",
             role(

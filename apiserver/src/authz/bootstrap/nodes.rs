@@ -1,5 +1,7 @@
-//! Roles of nodes and of the components that run on them. Nodes get their permissions
-//! from the Node authorizer; `system:node` is only for reference and manual bindings.
+//! Defines the roles of nodes and of the components that run on nodes.
+//!
+//! Nodes get their permissions from the Node authorizer. The role `system:node` exists only for
+//! reference, and for bindings that users create themselves.
 
 use super::spec::{READ, RoleSpec, events_rule, role, rule};
 

@@ -1,12 +1,14 @@
-//! Rules that earlier releases wrote into upstream's roles, and that upstream lacks.
+//! Lists the retired rules: rules that earlier releases of Skiff added to Kubernetes' default
+//! roles, but that Kubernetes does not have.
 //!
-//! A start removes a rule only if it is exactly one of these, so users' additions stay.
+//! When a master starts, it removes a rule only if the rule is exactly equal to a retired rule. So
+//! rules that users have added are kept.
 
 use super::spec::rule;
 use super::{controllers, user_roles};
 use crate::authz::rbac::Rule;
 
-/// Role, verbs, groups and resources.
+/// The retired rules. Each row has the role's name, the verbs, the API groups and the resources.
 #[rustfmt::skip]
 const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:controller:attachdetach-controller", "create delete get list patch watch", "storage.k8s.io", "volumeattachments"],
@@ -19,10 +21,10 @@ const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:persistent-volume-provisioner", "create list patch update watch", "core", "events"],
 ];
 
-/// The retired rules of a role.
+/// Returns the rules that earlier releases added to `role` and that must now be removed from it.
 pub(super) fn retired_rules_of(role: &str) -> Vec<Rule> {
     match role {
-        // Roles named `skiff:…` have these.
+        // The retired rules of these three roles are now in separate roles named `skiff:…`.
         "system:kube-controller-manager" => controllers::skiff_controller_rules(),
         "system:aggregate-to-edit" => user_roles::skiff_edit_rules(),
         "system:aggregate-to-view" => user_roles::skiff_view_rules(),

@@ -1,49 +1,52 @@
-//! Short notation for roles and bindings, and its conversion to API objects.
+//! Provides a short notation for the default roles and bindings, and converts it to API objects.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
 use crate::authz::rbac::Rule;
 
-/// Annotation that excludes an object from automatic repair with the value `false`.
+/// If a default role or binding has this annotation with the value `false`, it is not repaired
+/// automatically.
 pub(super) const AUTOUPDATE_ANNOTATION: &str = "rbac.authorization.kubernetes.io/autoupdate";
 pub(super) const GROUP: &str = "rbac.authorization.k8s.io";
 pub(super) const READ: &str = "get list watch";
 
-/// One ClusterRole of the table.
+/// The definition of one default ClusterRole.
 #[derive(Debug, Clone)]
 pub struct RoleSpec {
     /// Name of the role.
     pub name: String,
     /// The role's rules.
     pub rules: Vec<Rule>,
-    /// Labels by which aggregated roles select this one.
+    /// The keys of this role's labels, by which aggregated roles select it. Each label has the
+    /// value `true`.
     pub labels: Vec<&'static str>,
-    /// Label of the roles that this one aggregates.
+    /// If this role is aggregated, the label by which it selects the roles whose rules it collects.
     pub aggregates: Option<&'static str>,
 }
 
-/// One ClusterRoleBinding of the table.
+/// The definition of one default ClusterRoleBinding.
 #[derive(Debug, Clone)]
 pub struct BindingSpec {
-    /// Name of the binding and of its role.
+    /// The name of the binding, which is also the name of the role that it grants.
     pub name: String,
     /// Users and groups that get the role.
     pub subjects: Vec<Subject>,
 }
 
-/// Subject of a binding.
+/// A user, group or ServiceAccount to which a binding grants its role.
 #[derive(Debug, Clone)]
 pub enum Subject {
-    /// A user.
+    /// The user with this name.
     User(&'static str),
-    /// A group.
+    /// The group with this name.
     Group(&'static str),
-    /// A ServiceAccount in kube-system.
+    /// The ServiceAccount with this name in the namespace `kube-system`.
     Account(&'static str),
 }
 
-/// A rule for resources. Lists are separated by spaces; `core` is the core group.
+/// Builds an RBAC rule for API resources. Each argument is a list of words separated by spaces. The
+/// word `core` stands for the core API group.
 pub(super) fn rule(verbs: &str, groups: &str, resources: &str) -> Rule {
     Rule {
         verbs: split_words(verbs),
@@ -56,17 +59,17 @@ pub(super) fn rule(verbs: &str, groups: &str, resources: &str) -> Rule {
     }
 }
 
-/// A rule for objects with these names.
+/// Builds an RBAC rule that applies only to the objects whose names are listed in `names`.
 pub(super) fn named_rule(verbs: &str, groups: &str, resources: &str, names: &str) -> Rule {
     Rule { resource_names: split_words(names), ..rule(verbs, groups, resources) }
 }
 
-/// A rule for non-resource paths.
+/// Builds an RBAC rule for URL paths that are not API resources, such as `/healthz`.
 pub(super) fn path_rule(verbs: &str, paths: &str) -> Rule {
     Rule { verbs: split_words(verbs), non_resource_urls: split_words(paths), ..Rule::default() }
 }
 
-/// The rule that lets components write events.
+/// Returns the RBAC rule that lets a component write Events.
 pub(super) fn events_rule() -> Rule {
     rule("create patch update", "core events.k8s.io", "events")
 }
@@ -75,12 +78,12 @@ fn split_words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// A role without aggregation.
+/// Builds an ordinary role, which takes no part in aggregation.
 pub(super) fn role(name: &str, rules: Vec<Rule>) -> RoleSpec {
     RoleSpec { name: name.to_owned(), rules, labels: Vec::new(), aggregates: None }
 }
 
-/// A binding with the name of its role.
+/// Builds a binding that grants `role` to `subjects`. The binding has the same name as the role.
 pub(super) fn bind(role: &str, subjects: &[Subject]) -> BindingSpec {
     BindingSpec { name: role.to_owned(), subjects: subjects.to_vec() }
 }

@@ -1,5 +1,5 @@
-//! The user-facing roles `admin`, `edit` and `view`. Each aggregates the rules of all
-//! roles with its label, so that add-ons can extend them.
+//! Defines the user-facing roles `admin`, `edit` and `view`. Each of them aggregates the rules of
+//! all roles that have its `aggregate-to-…` label, so that add-ons can extend it.
 
 use super::spec::{READ, RoleSpec, role, rule};
 use crate::authz::rbac::Rule;
@@ -8,8 +8,8 @@ const TO_ADMIN: &str = "rbac.authorization.k8s.io/aggregate-to-admin";
 const TO_EDIT: &str = "rbac.authorization.k8s.io/aggregate-to-edit";
 const TO_VIEW: &str = "rbac.authorization.k8s.io/aggregate-to-view";
 
-/// The three roles, and the roles that they aggregate at first. By their labels,
-/// `admin` includes `edit`, and `edit` includes `view`.
+/// Returns the roles `admin`, `edit` and `view`, and the default roles that they aggregate. The
+/// labels make `admin` include `edit`, and `edit` include `view`.
 pub(super) fn roles() -> Vec<RoleSpec> {
     let aggregate = |name: &str, label, labels: &[&'static str]| RoleSpec {
         aggregates: Some(label),
@@ -29,8 +29,9 @@ pub(super) fn roles() -> Vec<RoleSpec> {
     ]
 }
 
-/// The initial rules, in the order of [`crate::authz::aggregation`]. That saves its writes at
-/// the first start.
+/// Returns the initial rules of the aggregated role that selects `label`. The rules are in the
+/// order that [`crate::authz::aggregation`] would produce, so that aggregation has nothing to write
+/// when the cluster first starts.
 fn initial_aggregated_rules(label: &str) -> Vec<Rule> {
     match label {
         TO_ADMIN => [initial_aggregated_rules(TO_EDIT), admin_rules()].concat(),
@@ -52,9 +53,11 @@ fn admin_rules() -> Vec<Rule> {
     ]
 }
 
-/// The rules of `edit`, without writes to Endpoints and EndpointSlices, as upstream
-/// since 1.22: with them a user could direct a Service to pods of other namespaces
-/// (CVE-2021-25740). Existing clusters with this permission keep it.
+/// Returns the rules of the role `edit`.
+///
+/// As in Kubernetes since 1.22, the role cannot write Endpoints and EndpointSlices. With that
+/// permission, a user could direct a Service to pods of other namespaces (CVE-2021-25740). Existing
+/// clusters in which the role has this permission keep it.
 fn edit_rules() -> Vec<Rule> {
     let streams = "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy";
     vec![
@@ -132,10 +135,10 @@ fn view_rules() -> Vec<Rule> {
     ]
 }
 
-/// Writes to the kinds that Skiff adds.
+/// Returns the rules that let the role `edit` write the kinds that Skiff adds to Kubernetes.
 pub(super) fn skiff_edit_rules() -> Vec<Rule> {
     vec![
-        // Not Gateways and ListenerSets: they take ports of the nodes.
+        // Gateways and ListenerSets are left out, because they occupy ports on the nodes.
         rule(
             WRITE,
             "gateway.networking.k8s.io",
@@ -145,11 +148,12 @@ pub(super) fn skiff_edit_rules() -> Vec<Rule> {
     ]
 }
 
-/// Reads of the kinds that Skiff adds.
+/// Returns the rules that let the role `view` read the kinds that Skiff adds to Kubernetes.
 pub(super) fn skiff_view_rules() -> Vec<Rule> {
     vec![
         rule("get list", "metrics.k8s.io", "nodes pods"),
-        // Tells why a pod has its node, or none.
+        // The subresource `pods/scheduling` explains why a pod was placed on its node, or why it
+        // has no node.
         rule("get", "core", "pods/scheduling"),
         rule(READ, "gateway.networking.k8s.io gateway.skiff.dev", "*"),
     ]

@@ -1,5 +1,5 @@
-//! The ConfigMap `kube-system/extension-apiserver-authentication`, from which aggregated API
-//! servers learn whom to trust.
+//! Builds the ConfigMap `kube-system/extension-apiserver-authentication`. It tells aggregated API
+//! servers which certificates and headers to trust.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,8 @@ use crate::pki::front_proxy::FRONT_PROXY_CLIENT;
 
 const NAME: &str = "extension-apiserver-authentication";
 
-/// The objects, each with the path of its collection.
+/// Returns the objects to create for aggregated API servers. Each object comes with the URL path of
+/// its collection.
 pub(crate) fn objects_to_install(pki: &Pki) -> Vec<(&'static str, Value)> {
     let list = |items: &[&str]| json!(items).to_string();
     let trust = json!({

@@ -1,9 +1,10 @@
-//! The condition `Available` of APIServices, with upstream's reasons.
+//! Maintains the condition `Available` of APIServices. The condition's reasons are the same as in
+//! Kubernetes.
 //!
-//! The leading master checks the servers after every change of an APIService or of the
-//! services behind them, and twice a minute while there are any: a server that hangs changes
-//! no object. A failed check is repeated sooner. Without such servers this only waits for
-//! the next APIService.
+//! The leading master checks the aggregated API servers after every change of an APIService or of
+//! the Service behind it. It also checks them twice a minute, because no object changes when a
+//! server hangs. A failed check is repeated sooner. If there are no aggregated servers, the task
+//! only waits for the next change of an APIService.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -27,19 +28,20 @@ use crate::stored::Objects;
 use crate::stored::object::timestamp;
 use crate::stored::object_keys;
 
-/// Time between checks of available servers, as upstream.
+/// The time between two checks of an available server. Kubernetes uses the same value.
 const CHECK_PERIOD: Duration = Duration::from_secs(30);
 
-/// Time after the first failed check; it doubles up to [`PERIOD`].
+/// The delay before a failed check is repeated. It doubles with each further failure, up to
+/// [`CHECK_PERIOD`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Time between a change and the checks that follow it.
+/// The delay between a change of an object and the checks that this change triggers.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
-/// Time-out of one check.
+/// The time-out for checking one aggregated API server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Status, reason and message of the condition.
+/// The status, the reason and the message of an APIService's condition `Available`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Availability {
     available: bool,
@@ -47,12 +49,14 @@ struct Availability {
     message: String,
 }
 
-/// Keeps the conditions of all APIServices, through `client`.
+/// Keeps the condition `Available` of all APIServices up to date. The conditions are written
+/// through `client`.
 pub(crate) async fn maintain_available_conditions(aggregation: &Aggregation, client: Client) {
     let store = aggregation.objects.store().clone();
     let mut retry_delay = FIRST_RETRY_DELAY;
     loop {
-        // Changes during the checks must trigger others.
+        // Record the revision before the checks, so that a change during the checks triggers new
+        // checks.
         let seen_revision = store.revision();
         let (remotes, failed) = check_all_api_services(aggregation, &client).await;
         let pause = match (remotes.is_empty(), failed) {
@@ -66,20 +70,21 @@ pub(crate) async fn maintain_available_conditions(aggregation: &Aggregation, cli
             changed = wait_for_relevant_change(&store, seen_revision, &remotes) => match changed {
                 Ok(()) => {
                     retry_delay = FIRST_RETRY_DELAY;
-                    // Most changes come with others: a manifest, the endpoints of a pod.
+                    // Wait briefly for related changes. For example, a manifest or a pod's
+                    // endpoints usually change several objects at once.
                     tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
-                // The server's shutdown cancels this task.
+                // The store has stopped. Wait until the server's shutdown cancels this task.
                 Err(StoreError::Closed | StoreError::Removed) => std::future::pending().await,
-                // The watch has lagged too far, so changes are possible.
+                // The watch has fallen too far behind and may have missed changes, so check again.
                 Err(_) => {}
             },
         }
     }
 }
 
-/// Checks every APIService and writes the conditions that differ. Returns the services
-/// behind them, and whether a check or a write has failed.
+/// Checks every APIService, and writes its condition if that has changed. Returns the addresses of
+/// the aggregated servers, and whether any check or write has failed.
 async fn check_all_api_services(
     aggregation: &Aggregation,
     client: &Client,
@@ -103,10 +108,13 @@ async fn check_all_api_services(
     (results.into_iter().filter_map(|(address, _)| address).collect(), failed)
 }
 
+/// Writes the status of an APIService. Returns false if the write has failed and should be
+/// repeated.
 async fn write_api_service_status(client: &Client, service: &Value) -> bool {
     let name = text(&service["metadata"]["name"]);
     let path = format!("/apis/{GROUP}/v1/apiservices/{name}/status");
-    // An APIService that has changed or gone triggers another check.
+    // If the APIService has been changed or deleted meanwhile, this is no failure. That change
+    // triggers another check.
     match ignore_lost_race(send_json_request(client, Method::PUT, &path, Some(service)).await) {
         Ok(()) => true,
         Err(error) => {
@@ -121,7 +129,7 @@ fn local_availability() -> Availability {
     Availability { available: true, reason: "Local", message }
 }
 
-/// Checks the service of a remote, its endpoints, and whether the server answers.
+/// Checks that an aggregated API has a Service with endpoints, and that its server responds.
 async fn check_availability(aggregation: &Aggregation, remote: &AggregatedApi) -> Availability {
     let fail = |reason, message| Availability { available: false, reason, message };
     if let Some((reason, message)) =
@@ -156,12 +164,13 @@ async fn probe_server(
     Ok(response.status())
 }
 
-/// The user of requests that the aggregator sends on its own.
+/// Returns the user as which the aggregator sends its own requests, such as availability checks.
 pub(super) fn aggregator_user() -> UserInfo {
     UserInfo::new("system:kube-aggregator", ["system:masters"])
 }
 
-/// Reason and message if the service has no endpoint.
+/// Returns the condition's reason and message if the server's Service has no usable endpoint.
+/// Returns `None` if nothing is missing.
 fn missing_endpoints_reason(
     objects: &Objects,
     address: &ServerAddress,
@@ -201,7 +210,8 @@ fn missing_endpoints_reason(
     Some(("MissingEndpoints", message))
 }
 
-/// The APIService with a new condition; `None` if it has it already.
+/// Returns the APIService with its updated condition `Available`, or `None` if the condition is
+/// already up to date.
 fn plan_status(service: &Value, observed: &Availability, now: &str) -> Option<Value> {
     let old = conditions::find(conditions::of(&service["status"]), "Available");
     let status = conditions::status(observed.available);
@@ -224,7 +234,8 @@ fn plan_status(service: &Value, observed: &Availability, now: &str) -> Option<Va
     Some(new)
 }
 
-/// Waits until an APIService, or an object behind one, changes after `seen`.
+/// Waits until an APIService, or one of the Services or EndpointSlices behind it, changes after the
+/// revision `seen`.
 async fn wait_for_relevant_change(
     store: &Store,
     seen: Revision,
@@ -234,7 +245,8 @@ async fn wait_for_relevant_change(
     for address in addresses {
         let ServerAddress::Service { namespace, name, .. } = address else { continue };
         ranges.push(KeyRange::one(&object_keys::object("", "services", namespace, name)));
-        // Slices have names of their own, and the service's in a label.
+        // Watch all EndpointSlices of the namespace. A slice does not have the name of its Service,
+        // which appears only in a label.
         ranges.push(object_keys::range("discovery.k8s.io", "endpointslices", namespace));
     }
     let mut watches = Vec::new();
@@ -255,7 +267,7 @@ async fn wait_for_relevant_change(
     futures::future::select_all(next).await.0
 }
 
-/// Waits for an event that `is_relevant` accepts by key and value.
+/// Waits for a watch event for whose key and value `is_relevant` returns true.
 async fn wait_for_matching_event(
     watch: &mut Watch,
     is_relevant: &(impl Fn(&str, &[u8]) -> bool + Sync),

@@ -1,14 +1,20 @@
-//! Aggregated APIs: group versions that other servers in the cluster serve.
+//! Implements aggregated APIs, which are API group versions that other servers in the cluster
+//! serve.
 //!
-//! An APIService that names a service registers such a server. Requests for its group
-//! version are authenticated and authorized here, and then forwarded with the user's name in
-//! `X-Remote-…` headers (`proxy`). The server trusts them because of our client certificate,
-//! whose authority it reads from the ConfigMap `extension-apiserver-authentication`
-//! (`authentication`). `availability` checks the servers, and `documents` adds their kinds to
-//! discovery and OpenAPI.
+//! An APIService that refers to a Service registers such a server. This API server authenticates
+//! and authorizes each request for the group version. It then forwards the request, with the user's
+//! name in `X-Remote-…` headers (see the module `proxy`).
 //!
-//! Group versions of this server are never forwarded, whatever an APIService says. The
-//! exception are requests for resource metrics while metrics-server is available.
+//! The aggregated server trusts these headers because of this API server's client certificate. It
+//! reads the CA of that certificate from the ConfigMap `extension-apiserver-authentication` (see
+//! the module `authentication`).
+//!
+//! The module `availability` checks the aggregated servers. The module `documents` adds their kinds
+//! to discovery and OpenAPI.
+//!
+//! Requests for built-in group versions are never forwarded, even if an APIService specifies this.
+//! The only exception is the resource metrics API, which is forwarded while metrics-server is
+//! available.
 
 mod authentication;
 mod availability;
@@ -39,12 +45,13 @@ pub(crate) const GROUP: &str = "apiregistration.k8s.io";
 pub(crate) struct Aggregation {
     objects: Objects,
     services: Arc<ServiceClient>,
-    /// `None` for group versions of this server.
+    /// The parsed APIServices. An entry is `None` if this API server serves the group version
+    /// itself.
     registered: ParsedObjects<Option<AggregatedApi>>,
     document_cache: documents::DocumentCache,
 }
 
-/// A group version that another server serves.
+/// An API group version that an aggregated API server serves, as its APIService describes it.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct AggregatedApi {
     group: String,
@@ -61,12 +68,14 @@ impl Aggregation {
         Self { objects, services, registered, document_cache: documents::DocumentCache::default() }
     }
 
-    /// The group versions of other servers, in order of preference.
+    /// Returns the group versions that aggregated API servers serve, with the highest priority
+    /// first.
     fn aggregated_apis(&self) -> Vec<AggregatedApi> {
         let registered = self.registered.read(&self.objects.store().snapshot());
         let remotes = registered.iter().filter_map(|service| service.as_ref().as_ref());
         let mut remotes: Vec<AggregatedApi> = remotes.cloned().collect();
-        // Our own documents have the metrics, whoever answers for them.
+        // Leave out the resource metrics API. This server's own discovery documents always include
+        // it, no matter which server handles its requests.
         let metrics = (resource_metrics::GROUP, resource_metrics::VERSION);
         remotes.retain(|remote| (&*remote.group, &*remote.version) != metrics);
         remotes.sort_by(|a, b| {
@@ -77,7 +86,7 @@ impl Aggregation {
         remotes
     }
 
-    /// The metric that says which of the other servers do not answer.
+    /// Returns the metric that shows which aggregated API servers are unavailable.
     pub(crate) fn unavailable_servers_metric(&self) -> skiff_metrics::Family {
         let help = "1 if the server of an APIService is unavailable.";
         let mut family = skiff_metrics::Family::gauge("aggregator_unavailable_apiservice", help);
@@ -87,7 +96,8 @@ impl Aggregation {
         family
     }
 
-    /// The server of a group version, if it is another one.
+    /// Returns the aggregated API for a group version, or `None` if no other server serves this
+    /// group version.
     pub(crate) fn find_aggregated_api(&self, group: &str, version: &str) -> Option<AggregatedApi> {
         let name = format!("{version}.{group}");
         let service = self.objects.get(GROUP, "apiservices", "", &name)?;
@@ -102,7 +112,7 @@ impl Aggregation {
     }
 }
 
-/// A failed request that the aggregator has sent on its own.
+/// The failure of a request that the aggregator has sent for its own needs, and not for a user.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
@@ -118,7 +128,8 @@ enum FetchError {
 }
 
 impl AggregatedApi {
-    /// Reads an APIService.
+    /// Parses an APIService. Returns `None` unless it refers to a Service and its group version is
+    /// not built in.
     fn from_api_service(service: &Value) -> Option<Self> {
         let spec = &service["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -148,13 +159,13 @@ impl AggregatedApi {
         })
     }
 
-    /// `GROUP/VERSION`
+    /// Returns the group and the version in the form `GROUP/VERSION`.
     fn group_version(&self) -> String {
         format!("{}/{}", self.group, self.version)
     }
 }
 
-/// Whether a group version is one of this server's own.
+/// Whether the group version is built into this API server.
 fn is_served_here(group: &str, version: &str) -> bool {
     let mut groups = catalogue::groups().iter();
     groups.any(|(name, versions)| *name == group && versions.contains(&version))

@@ -13,8 +13,8 @@ use crate::request::user::UserInfo;
 use crate::stream::proxy::{forwarded_request, forwarded_response, remove_headers_with_prefix};
 use crate::stream::{Streams, is_upgrade};
 
-/// Time-out for the headers of a response. Only watches and streams reach it: other requests
-/// have a shorter one.
+/// The time-out for receiving the headers of a response. It matters only for watches and streams,
+/// because other requests have a shorter time-out.
 const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(120);
 
 const USER_HEADER: HeaderName = HeaderName::from_static("x-remote-user");
@@ -22,7 +22,7 @@ const UID_HEADER: HeaderName = HeaderName::from_static("x-remote-uid");
 const GROUP_HEADER: HeaderName = HeaderName::from_static("x-remote-group");
 const EXTRA_HEADER_PREFIX: &str = "x-remote-extra-";
 
-/// Characters that are escaped in the name of an extra header.
+/// The characters that are percent-encoded in the name of an `X-Remote-Extra-…` header.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'!')
     .remove(b'#')
@@ -40,7 +40,8 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 impl Aggregation {
-    /// Forwards an authorized request of `user`.
+    /// Forwards a request of `user` to an aggregated API server. The caller must have authorized
+    /// the request.
     pub(crate) async fn forward_request(
         &self,
         remote: &AggregatedApi,
@@ -73,7 +74,8 @@ impl Aggregation {
             return Ok(streams.join_upgraded_connections(upgraded, &mut response));
         }
         if status.is_redirection() && response.headers().contains_key(header::LOCATION) {
-            // The client would send its credentials wherever the server wants.
+            // Refuse redirects. Otherwise the aggregated server could make the client send its
+            // credentials to any address.
             return Err(ApiError::bad_gateway(
                 "the backend attempted to redirect this request, which is not permitted",
             ));
@@ -82,8 +84,8 @@ impl Aggregation {
     }
 }
 
-/// Names the user in the headers that aggregated API servers read. Headers with these names
-/// from the client are removed.
+/// Sets the `X-Remote-…` headers that tell an aggregated API server who the user is. If the client
+/// has sent such headers itself, they are removed first.
 pub(super) fn set_identity_headers(
     headers: &mut HeaderMap,
     user: &UserInfo,

@@ -1,8 +1,8 @@
-//! Controller of CustomResourceDefinitions on the leading master.
+//! The controller for CustomResourceDefinitions (CRDs), which runs on the leading master.
 //!
-//! The names of a definition are accepted with its creation. This controller gives them
-//! to those that had to wait, when others release them, and deletes the objects of a
-//! kind whose definition is being deleted.
+//! Normally the names of a CRD are accepted when the CRD is created. If another CRD already uses
+//! these names, the new CRD must wait, and this controller accepts its names when they become free.
+//! The controller also deletes the custom resources of a CRD that is being deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,16 +23,17 @@ use crate::stored::decode;
 use crate::stored::object::timestamp;
 use crate::stored::object_keys;
 
-/// Pause after a failed write.
+/// The pause before a failed write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Number of objects that one transaction deletes.
+/// The maximum number of objects that one transaction deletes.
 const DELETE_BATCH_SIZE: usize = 500;
 
-/// Serves all definitions until the store closes.
+/// Reconciles all CRDs until the store closes.
 pub(crate) async fn run(kinds: Arc<KindRegistry>, client: Client) {
     let mut changes = kinds.subscribe_to_changes();
-    // Definitions by uid whose objects are deleted. Each is cleaned up once.
+    // The UIDs of the CRDs whose clean-up has been started. This set ensures that each CRD is
+    // cleaned up only once.
     let mut cleaning: BTreeSet<String> = BTreeSet::new();
     let mut running = FuturesUnordered::new();
     loop {
@@ -61,7 +62,8 @@ pub(crate) async fn run(kinds: Arc<KindRegistry>, client: Client) {
     }
 }
 
-/// An error that a later attempt may not meet.
+/// An error during the clean-up of a CRD. The error may be temporary, so the clean-up is tried
+/// again.
 #[derive(Debug, thiserror::Error)]
 enum CleanUpError {
     #[error(transparent)]
@@ -70,7 +72,7 @@ enum CleanUpError {
     Store(#[from] StoreError),
 }
 
-/// Gives a definition the names that are free now.
+/// Accepts the requested names of a CRD that have become free, and writes the CRD's new status.
 async fn accept_free_names(
     kinds: &KindRegistry,
     client: &Client,
@@ -85,7 +87,8 @@ async fn accept_free_names(
     write_crd_status(client, &stored, status).await
 }
 
-/// Writes the status of exactly the definition that was read.
+/// Writes the status of a CRD. The write takes effect only if the CRD has not changed since
+/// `stored` was read.
 async fn write_crd_status(
     client: &Client,
     stored: &Value,
@@ -96,7 +99,8 @@ async fn write_crd_status(
         map.insert("status".to_owned(), status);
     }
     let path = format!("{}/status", crd_url_path(skiff_api::meta::name(stored)));
-    // A definition that is gone or was changed is looked at again when that is seen.
+    // If the CRD has been changed or deleted meanwhile, this is no failure. The controller runs
+    // again when it sees that change.
     ignore_lost_race(send_json_request(client, Method::PUT, &path, Some(&new)).await)
 }
 
@@ -104,7 +108,8 @@ fn crd_url_path(name: &str) -> String {
     format!("/apis/{GROUP}/v1/{PLURAL}/{name}")
 }
 
-/// Deletes the objects of a kind, waits for their end, and releases the definition.
+/// Deletes all custom resources of a CRD, waits until they are gone, and then removes the CRD's
+/// finalizer. Retries until it succeeds.
 async fn clean_up_crd(
     kinds: &KindRegistry,
     client: &Client,
@@ -123,7 +128,8 @@ async fn clean_up_crd(
     }
 }
 
-/// Shows a failure in the definition's condition, if that can be written.
+/// Records a failed clean-up in the CRD's condition `Terminating`. If that write fails too, the
+/// failure is ignored.
 async fn report_clean_up_failure(
     kinds: &KindRegistry,
     client: &Client,
@@ -168,16 +174,18 @@ async fn try_clean_up_crd(
         "metadata": {"finalizers": finalizers, "resourceVersion": version},
         "status": status,
     });
-    // The main resource keeps the status, the subresource may remove finalizers.
+    // Patch the `status` subresource, because it can change both the status and the finalizers. The
+    // main resource would ignore the new status.
     let path = format!("{}/status", crd_url_path(&definition.name));
     match send_json_request(client, Method::PATCH, &path, Some(&patch)).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-        // After a conflict nobody else would try again.
+        // Return a conflict as an error too, so that the clean-up is retried. Nothing else would
+        // retry it.
         written => Ok(written.map(drop)?),
     }
 }
 
-/// Deletes the objects of a kind in all namespaces, and waits until none is left.
+/// Deletes the custom resources of a CRD in all namespaces, and waits until none is left.
 async fn delete_custom_resources(
     kinds: &KindRegistry,
     client: &Client,
@@ -186,7 +194,8 @@ async fn delete_custom_resources(
     let group = definition.group.as_str();
     let plural = definition.names.plural.as_str();
     let range = object_keys::range(group, plural, "");
-    // The stored version needs no conversion webhook, which may be gone already.
+    // Prefer the storage version, because it needs no conversion webhook. The webhook may already
+    // have been deleted.
     let served_versions = definition.versions.iter().filter(|version| version.served);
     let served_version =
         served_versions.max_by_key(|version| version.name == definition.storage().name);
@@ -198,7 +207,8 @@ async fn delete_custom_resources(
             return Ok(());
         }
         let Some(version) = served_version else {
-            // No request can name these objects, and nobody can release them.
+            // The CRD serves no version, so no request can delete these objects or remove their
+            // finalizers. Delete them directly in the store.
             for keys in keys.chunks(DELETE_BATCH_SIZE) {
                 let writes = keys.iter().cloned().map(Write::Delete).collect();
                 kinds.store.commit(Txn { writes, ..Txn::default() }).await?;
@@ -215,11 +225,13 @@ async fn delete_custom_resources(
                 namespace => format!("/namespaces/{namespace}"),
             };
             let path = format!("/apis/{group}/{}{namespace_path}/{plural}", version.name);
-            // As upstream, no webhook can hold up the deletion.
+            // Skip the admission webhooks, so that they cannot block the deletion. Kubernetes does
+            // the same.
             let request = Request::delete(path).extension(SkipWebhooks).body(Vec::new());
             client.request_text(request.map_err(kube::Error::HttpError)?).await?;
         }
-        // Finalizers may hold objects for any time.
+        // Wait without a time-out, because finalizers may delay the deletion of objects
+        // indefinitely.
         let mut watch = kinds.store.watch(range.clone(), snapshot.revision())?;
         watch.next().await?;
     }

@@ -1,11 +1,13 @@
-//! Custom kinds: follows the CustomResourceDefinitions in the store.
+//! Watches the CustomResourceDefinitions (CRDs) in the store, and keeps the list of served kinds up
+//! to date.
 //!
-//! Every master reads the definitions from its own copy of the store, so each serves a
-//! kind whichever master created it. A request for an unknown kind looks at the newest
-//! state before it is refused: its client may have heard of the kind from a master that
-//! is ahead of this one.
+//! Every master reads the CRDs from its own copy of the store. So each master serves a custom kind,
+//! no matter on which master the CRD was created.
 //!
-//! Built-in kinds are looked up first and need nothing of this.
+//! Before a request for an unknown kind is refused, the master reads the newest state of the store.
+//! The client may have learned about the kind from a master that is ahead of this one.
+//!
+//! Built-in kinds are looked up first, and do not depend on the CRDs.
 
 mod controller;
 
@@ -27,24 +29,25 @@ use crate::stored::object_keys;
 
 pub(crate) use controller::run as control;
 
-/// Group and plural name of definitions.
+/// The API group of CustomResourceDefinitions.
 pub(crate) const GROUP: &str = "apiextensions.k8s.io";
-/// Plural name of definitions.
+/// The plural resource name of CustomResourceDefinitions.
 pub(crate) const PLURAL: &str = "customresourcedefinitions";
 
-/// The served kinds.
+/// The built-in and custom kinds that this master serves. The custom kinds follow the CRDs in the
+/// store.
 pub(crate) struct KindRegistry {
     store: Store,
     state: Mutex<RefreshState>,
     current: watch::Sender<ServedKinds>,
 }
 
-/// The kinds at one time. Cheap to clone.
+/// The kinds that are served at one point in time. This value is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ServedKinds {
-    /// Built-in and custom kinds.
+    /// The catalogue of all built-in and custom kinds.
     pub(crate) catalogue: Arc<Catalogue>,
-    /// All definitions by their store keys.
+    /// All CRDs, by their store keys.
     pub(crate) definitions: Arc<BTreeMap<Key, Arc<Definition>>>,
 }
 
@@ -55,7 +58,8 @@ struct RefreshState {
 }
 
 impl KindRegistry {
-    /// Reads the definitions in the store; [`Kinds::follow`] applies later changes.
+    /// Reads the CRDs that are in the store now. [`KindRegistry::follow_store`] applies later
+    /// changes.
     pub(crate) fn new(store: Store) -> Self {
         let served = ServedKinds {
             catalogue: Arc::new(Catalogue::with_custom([])),
@@ -72,18 +76,19 @@ impl KindRegistry {
         self.current.borrow().clone()
     }
 
-    /// The kinds by this master's newest state, which a client may know already.
+    /// Returns the kinds after reading this master's newest state of the store. A client may
+    /// already know the CRDs in that state.
     pub(crate) fn newest(&self) -> ServedKinds {
         self.refresh(&self.store.snapshot());
         self.current()
     }
 
-    /// Wakes when a definition has changed.
+    /// Returns a receiver that is notified whenever a CRD has changed.
     pub(crate) fn subscribe_to_changes(&self) -> watch::Receiver<ServedKinds> {
         self.current.subscribe()
     }
 
-    /// The entry of a resource by group, version and plural name.
+    /// Finds the catalogue entry of a resource by its group, version and plural name.
     pub(crate) fn find(
         &self,
         group: &str,
@@ -94,7 +99,7 @@ impl KindRegistry {
             .or_else(|| self.current.borrow().catalogue.find(group, version, plural))
     }
 
-    /// The entry of a kind by group, version and kind.
+    /// Finds the catalogue entry of a resource by its group, version and kind.
     pub(crate) fn find_kind(
         &self,
         group: &str,
@@ -105,14 +110,16 @@ impl KindRegistry {
             .or_else(|| self.current.borrow().catalogue.find_kind(group, version, kind))
     }
 
-    /// Applies the definitions of a state, unless a newer one is known.
-    /// After a panic the known kinds stay, and a later state is tried again.
+    /// Updates the served kinds from the CRDs in `snapshot`, unless a newer snapshot has already
+    /// been applied. If the update panics, the current kinds are kept, and the next snapshot is
+    /// tried again.
     pub(crate) fn refresh(&self, snapshot: &Snapshot) {
         let _ =
             catch(Work::Controller, || "custom kinds".to_owned(), || self.apply_snapshot(snapshot));
     }
 
-    /// A definition that causes a panic is left out, so that the others are served.
+    /// Rebuilds the served kinds from the CRDs in `snapshot`. A CRD that causes a panic is left
+    /// out, so that the other CRDs are still served.
     fn apply_snapshot(&self, snapshot: &Snapshot) {
         let mut state = self.state.lock();
         if snapshot.revision() <= state.seen_revision {
@@ -146,7 +153,8 @@ impl KindRegistry {
             let crd_entries = catch(Work::Controller, name, || state.entries.of(definition));
             entries.extend(crd_entries.unwrap_or_default());
         }
-        // Discovery shows groups and versions in this order, and clients prefer the first.
+        // Sort the entries, because discovery lists groups and versions in this order, and clients
+        // prefer the first version.
         entries.sort_by(|a, b| {
             a.group.cmp(b.group).then_with(|| version::compare(a.version, b.version))
         });
@@ -157,7 +165,8 @@ impl KindRegistry {
         state.entries.retain(self.current().definitions.values());
     }
 
-    /// Follows the store until cancelled or the store has ended.
+    /// Applies each change of the CRDs in the store, until `cancel` is triggered or the store has
+    /// stopped.
     pub(crate) async fn follow_store(&self, cancel: CancellationToken) {
         let follow = async {
             loop {
@@ -190,7 +199,7 @@ impl KindRegistry {
         }
     }
 
-    /// Sets the accepted names and conditions of a definition that is being written.
+    /// Sets the accepted names and the conditions in the status of a CRD that is being written.
     pub(crate) fn set_crd_status(&self, definition: &mut Value, now: &str) {
         self.refresh(&self.store.snapshot());
         if let Some(status) = self.plan_crd_status(definition, now)
@@ -200,7 +209,7 @@ impl KindRegistry {
         }
     }
 
-    /// The new status of a definition, if it changes.
+    /// Returns the new status of a CRD, or `None` if the status does not change.
     fn plan_crd_status(&self, definition: &Value, now: &str) -> Option<Value> {
         let name = skiff_api::meta::name(definition);
         let group = definition.pointer("/spec/group").and_then(Value::as_str).unwrap_or_default();
@@ -221,17 +230,17 @@ impl KindRegistry {
     }
 }
 
-/// The keys of all definitions.
+/// Returns the range of store keys that contains all CRDs.
 fn crd_key_range() -> KeyRange {
     object_keys::range(GROUP, PLURAL, "")
 }
 
-/// Whether an entry is that of definitions.
+/// Whether this catalogue entry is the resource `customresourcedefinitions`.
 pub(crate) fn is_crd_resource(resource: &Resource) -> bool {
     resource.group == GROUP && resource.plural == PLURAL
 }
 
-/// The key of a definition by its name.
+/// Returns the store key of the CRD with the given name.
 pub(crate) fn crd_store_key(name: &str) -> Key {
     Arc::from(object_keys::object(GROUP, PLURAL, "", name))
 }

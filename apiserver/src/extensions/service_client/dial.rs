@@ -1,4 +1,5 @@
-//! Connections to the endpoints of services, and to hosts.
+//! Opens connections to webhooks and aggregated API servers, either to an endpoint of a Service or
+//! directly to a host.
 
 use std::future::Future;
 use std::io;
@@ -25,19 +26,21 @@ use crate::stored::Objects;
 use crate::stream::MayForwardPorts;
 use crate::stream::proxy::{DialError, ProxyTarget, is_proxyable, service_targets};
 
-/// Time-out for one endpoint while others are left, and for the last one.
+/// The time-out for connecting to an endpoint if there are further endpoints to try.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time-out for connecting to the last endpoint or to a host, and for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of endpoints that are tried for one connection.
+/// The maximum number of endpoints that are tried for one connection.
 const MAX_ENDPOINT_ATTEMPTS: usize = 3;
 
-/// The reason why a connection could not be made, with the name of the hop.
+/// The reason why a connection could not be opened. The text says which hop has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct ConnectError(String);
 
-/// Everything that connections lead through.
+/// Opens connections to Services and hosts. It finds the endpoints of a Service, and connects to
+/// them through the agents of their nodes.
 pub(super) struct Dialer {
     pub(super) objects: Objects,
     pub(super) agents: Arc<rustls::ClientConfig>,
@@ -62,7 +65,8 @@ impl Dialer {
         }
     }
 
-    /// The endpoints of a service's port in the order in which they are tried.
+    /// Returns the endpoints of a Service's port, in the order in which they are tried. Endpoints
+    /// on this machine come first.
     fn endpoints_to_try(
         &self,
         service: &Value,
@@ -86,7 +90,7 @@ impl Dialer {
         Ok(targets)
     }
 
-    /// Whether the target runs on this master's machine.
+    /// Whether the endpoint's pod runs on this master's machine.
     fn is_local_endpoint(&self, target: &ProxyTarget) -> bool {
         let node =
             target.pod.as_ref().and_then(|(node, _)| self.objects.get("", "nodes", "", node));
@@ -138,13 +142,13 @@ async fn dial_host(host: &str, port: u16) -> Result<Box<dyn Stream>, ConnectErro
     }
 }
 
-/// The system's text for a refused connection in the words of Go's clients, which people
-/// search for.
+/// Replaces the operating system's text for a refused connection by the text of Go's clients,
+/// because people search the web for that text.
 fn with_go_wording(why: &str) -> String {
     why.replace("Connection refused (os error 111)", "connect: connection refused")
 }
 
-/// Makes the connections of one client.
+/// Opens the TLS connections for the client of one server.
 #[derive(Clone)]
 pub(super) struct Connector {
     dialer: Arc<Dialer>,
@@ -175,7 +179,8 @@ impl tower::Service<Uri> for Connector {
         Poll::Ready(Ok(()))
     }
 
-    /// Connects to the client's server; the URL only repeats its name.
+    /// Connects to this connector's server. The URL is ignored, because it only repeats the
+    /// server's name.
     fn call(&mut self, _: Uri) -> Self::Future {
         let Self { dialer, address, name, tls } = self.clone();
         Box::pin(async move {
@@ -189,7 +194,7 @@ impl tower::Service<Uri> for Connector {
     }
 }
 
-/// A connection in the types of the HTTP library.
+/// A TLS connection that implements the traits that the HTTP library (hyper) requires.
 pub(super) struct TlsConnection(TokioIo<TlsStream<Box<dyn Stream>>>);
 
 impl Connection for TlsConnection {

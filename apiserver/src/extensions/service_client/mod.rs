@@ -1,13 +1,15 @@
-//! HTTPS calls from a master to webhooks and aggregated API servers.
+//! Sends HTTPS requests from a master to webhooks and aggregated API servers.
 //!
-//! Masters have no way into the pod network. So the connection to a service leads
-//! through the agent of a ready endpoint's node (`dial`), and TLS is end to end between
-//! the master and the server in the pod (`trust`). A server with a URL is called
-//! directly.
+//! A master cannot reach the pod network directly. So a connection to a Service passes through the
+//! agent on the node of a ready endpoint (see the module `dial`). TLS is still end to end between
+//! the master and the server in the pod (see the module `trust`). A server that is configured with
+//! a URL is called directly.
 //!
-//! Connections are kept open and shared by everything that calls the same server with
-//! the same trust. Redirects are not followed. Errors name the hop that failed, in the
-//! words of upstream's client where it has some.
+//! Connections are kept open. They are shared by all callers that use the same server and trust the
+//! same certificates. Redirects are not followed.
+//!
+//! An error says which hop of the connection has failed. It uses the wording of Kubernetes' client
+//! where that client has an equivalent error.
 
 mod dial;
 mod trust;
@@ -31,29 +33,29 @@ use crate::stored::Objects;
 use dial::{ConnectError, Connector};
 pub(crate) use trust::TrustedAuthorities;
 
-/// Greatest size of a response that is read as a whole.
+/// The maximum size, in bytes, of a response that is read completely into memory.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// A server, and how to recognize it.
+/// The address of a webhook or an aggregated API server, and the TLS settings for connecting to it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ServerConfig {
     pub(crate) address: ServerAddress,
     pub(crate) trust: TrustedAuthorities,
-    /// Whether the API server shows its front-proxy certificate.
+    /// Whether the API server presents its front-proxy certificate as a client certificate.
     pub(crate) front_proxy: bool,
 }
 
-/// Address of a server.
+/// The address of a webhook or an aggregated API server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum ServerAddress {
-    /// A port of a service.
+    /// A port of a Service in the cluster.
     Service { namespace: String, name: String, port: u16 },
-    /// Host and port of a URL.
+    /// The host and the port from a URL.
     Host { host: String, port: u16 },
 }
 
 impl ServerAddress {
-    /// Host and port as they appear in URLs.
+    /// Returns the host and the port in the form in which they appear in a URL.
     pub(crate) fn authority(&self) -> String {
         match self {
             Self::Service { port, .. } => format!("{}:{port}", self.host_name()),
@@ -62,7 +64,7 @@ impl ServerAddress {
         }
     }
 
-    /// The name that the server's certificate must have.
+    /// Returns the host name for which the server's certificate must be valid.
     fn host_name(&self) -> String {
         match self {
             Self::Service { namespace, name, .. } => format!("{name}.{namespace}.svc"),
@@ -71,21 +73,22 @@ impl ServerAddress {
     }
 }
 
-/// Connects to servers, and shares the connections.
+/// Creates one client for each webhook or aggregated API server, and caches the clients so that
+/// their connections are shared.
 pub(crate) struct ServiceClient {
     dialer: Arc<dial::Dialer>,
     front_proxy: Arc<CurrentCertificate>,
-    /// Each with the time when it was last asked for.
+    /// The cached client for each server, with the time at which the client was last requested.
     clients: Mutex<HashMap<ServerConfig, (Arc<HttpsClient>, Instant)>>,
 }
 
-/// A client of one server.
+/// An HTTPS client for one webhook or aggregated API server.
 pub(crate) struct HttpsClient {
     authority: String,
     http: Pool<Connector, Body>,
 }
 
-/// The configuration of a server from which no client can be made.
+/// An error in the configuration of a server, which makes it impossible to create a client.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum ServerConfigError {
     #[error("Unparsable URL: {0}")]
@@ -100,38 +103,40 @@ pub(crate) enum ServerConfigError {
     Bundle,
 }
 
-/// An answer of a webhook that breaks the rules of its review.
+/// The reason why a webhook's response to an AdmissionReview or a ConversionReview is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidWebhookResponse {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error("expected response.uid={expected:?}, got {got:?}")]
     Uid { expected: String, got: String },
-    /// Another rule, in upstream's words.
+    /// The response violates another rule. The text uses the wording of Kubernetes.
     #[error("{0}")]
     Rule(String),
 }
 
-/// A response that broke off or is too long.
+/// The error for a response body that was interrupted or is too long.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer could not be read: {0}")]
 pub(crate) struct BodyError(tower::BoxError);
 
-/// A call without an answer that can be used. The text begins with method and URL.
+/// The error for a request that got no usable response. Its text begins with the HTTP method and
+/// the URL.
 #[derive(Debug, thiserror::Error)]
 #[error("{method} \"{url}\": {why}")]
 pub(crate) struct CallError {
     method: &'static str,
     url: String,
     why: String,
-    /// Whether the connection ended before an answer. This happens to kept connections
-    /// when their server restarts.
+    /// Whether the connection was closed before a response arrived. This happens to a pooled
+    /// connection when its server restarts.
     is_connection_lost: bool,
 }
 
 impl ServiceClient {
-    /// Connects to agents with `agents`; see [`crate::pki::Pki::agent_client_config`].
-    /// Of several endpoints, one on the machine with the address `local` is preferred.
+    /// Creates the client. `agents` is the TLS configuration for connections to agents (see
+    /// [`crate::pki::Pki::agent_client_config`]). If a Service has several endpoints, an endpoint
+    /// on the machine with the address `local` is preferred.
     pub(crate) fn new(
         objects: Objects,
         agents: Arc<rustls::ClientConfig>,
@@ -142,7 +147,8 @@ impl ServiceClient {
         Self { dialer, front_proxy, clients: Mutex::default() }
     }
 
-    /// The client of a server. Fails if the CA bundle has no certificate.
+    /// Returns the cached client for a server, or creates a new client. Fails if the server's CA
+    /// bundle contains no certificate.
     pub(crate) fn client_for_server(
         &self,
         server: &ServerConfig,
@@ -168,8 +174,8 @@ impl ServiceClient {
 }
 
 impl HttpsClient {
-    /// Sends a request to `path`, which may have a query. Waits for the headers of the
-    /// response without a limit.
+    /// Sends a request to `path`, which may include a query. This method has no time-out while it
+    /// waits for the response headers.
     pub(crate) async fn send(
         &self,
         mut request: Request<Body>,
@@ -190,15 +196,15 @@ impl HttpsClient {
         })
     }
 
-    /// Posts a review and reads the answer, both within `limit`. Reviews are safe to repeat,
-    /// so that a lost connection is replaced.
+    /// Posts a review to a webhook and reads the response, all within the time `limit`. If the
+    /// connection is lost, the review is sent once more, because reviews are safe to repeat.
     pub(crate) async fn post_review(
         &self,
         path: &str,
         body: &Value,
         limit: Duration,
     ) -> Result<Value, CallError> {
-        // Servers may read the time that they have from the query.
+        // Tell the webhook in the query how much time it has.
         let path = format!("{path}?timeout={}s", limit.as_secs());
         let fail = |why: String| {
             CallError::new(&Method::POST, &format!("https://{}{path}", self.authority), why)
@@ -240,7 +246,8 @@ impl HttpsClient {
 
 impl CallError {
     fn new(method: &Method, url: &str, why: impl Into<String>) -> Self {
-        // Go's spelling, which people search for.
+        // Spell the method as Go's HTTP client does, because people search the web for such error
+        // texts.
         let method = match *method {
             Method::GET => "Get",
             Method::POST => "Post",
@@ -253,7 +260,8 @@ impl CallError {
     }
 }
 
-/// Server and path of a `clientConfig`, by URL or by service.
+/// Parses a webhook's `clientConfig`, which specifies either a URL or a Service. Returns the server
+/// and the URL path.
 pub(crate) fn parse_client_config(
     config: &Value,
 ) -> Result<(ServerConfig, String), ServerConfigError> {
@@ -280,19 +288,21 @@ pub(crate) fn parse_client_config(
             (address, path.unwrap_or_else(|| "/".to_owned()))
         }
     };
-    // As client-go does. A Go server would answer repeated slashes with a redirect.
+    // Collapse repeated slashes, as client-go does. Otherwise a Go server would respond with a
+    // redirect.
     let mut path = Vec::from_iter(path.chars());
     path.dedup_by(|next, last| (*last, *next) == ('/', '/'));
     Ok((ServerConfig { address, trust, front_proxy: false }, String::from_iter(path)))
 }
 
-/// Reads a response of limited size.
+/// Reads the whole body of a response. Fails if the body is larger than the limit.
 pub(crate) async fn read_limited_body(body: Incoming) -> Result<Bytes, BodyError> {
     let limited = http_body_util::Limited::new(body, MAX_RESPONSE_BYTES);
     Ok(limited.collect().await.map_err(BodyError)?.to_bytes())
 }
 
-/// The text of an error response: the message of a `Status`, or the beginning of the body.
+/// Describes an error response. The text is the message of a `Status` object, or else the beginning
+/// of the body.
 fn describe_error_response(status: StatusCode, body: &[u8]) -> String {
     let object: Option<Value> = skiff_json::read(body).ok();
     let message = object.as_ref().and_then(|object| object["message"].as_str());
@@ -307,8 +317,8 @@ fn describe_error_response(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
-/// The innermost reason of a failed request: the text of the hop that failed, or of the
-/// HTTP library.
+/// Describes the root cause of a failed request. The text comes from the hop that failed to
+/// connect, or else from the HTTP library.
 fn describe_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
@@ -322,7 +332,7 @@ fn describe_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 
 #[cfg(test)]
 impl ServiceClient {
-    /// A client for tests that call no service.
+    /// Creates a client for tests that never call a Service.
     pub(crate) fn for_tests(objects: Objects) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let pki = crate::pki::Pki::open(crate::pki::PkiConfig {

@@ -1,4 +1,5 @@
-//! The authorities of webhooks and aggregated API servers, and the words for a failed handshake.
+//! Builds the TLS configuration that verifies the certificates of webhooks and aggregated API
+//! servers. Also describes failed TLS handshakes.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -10,19 +11,20 @@ use skiff_http::HandshakeFailure;
 use super::ServerConfigError;
 use crate::pki::tls::CurrentCertificate;
 
-/// The certificates by which a server is recognized.
+/// The certificate authorities that are trusted to verify a server's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum TrustedAuthorities {
-    /// Those of a `caBundle`, as PEM.
+    /// The certificates from a `caBundle`, in PEM format.
     Bundle(Vec<u8>),
-    /// The authorities of the master's system.
+    /// The certificate authorities of the master's operating system.
     System,
-    /// Any certificate: `insecureSkipTLSVerify`.
+    /// Any certificate is accepted, because `insecureSkipTLSVerify` is set.
     Anything,
 }
 
 impl TrustedAuthorities {
-    /// Reads a `caBundle` in base64. Without one the system's authorities count.
+    /// Parses a base64-encoded `caBundle`. If the bundle is missing or empty, the system's
+    /// certificate authorities are trusted.
     pub(crate) fn from_ca_bundle(bundle: &serde_json::Value) -> Self {
         match skiff_json::bytes(bundle) {
             Some(pem) if !pem.is_empty() => Self::Bundle(pem),
@@ -31,7 +33,8 @@ impl TrustedAuthorities {
     }
 }
 
-/// The TLS configuration for a server. `identity` is the client's certificate.
+/// Builds the TLS configuration for connecting to a server. `identity` is the client certificate to
+/// present, if any.
 pub(super) fn tls_client_config(
     trust: &TrustedAuthorities,
     identity: Option<Arc<CurrentCertificate>>,
@@ -50,24 +53,26 @@ pub(super) fn tls_client_config(
     Ok(Arc::new(skiff_http::client_config(trust, identity.map(|identity| identity as _), &[])))
 }
 
-/// The system's authorities, read when the first server needs them.
+/// The certificate authorities of the operating system. They are read when they are first needed.
 static SYSTEM_AUTHORITIES: LazyLock<Vec<CertificateDer<'static>>> =
     LazyLock::new(skiff_http::system_certificates);
 
-/// The name in the TLS library's notation, such as `DnsName("a.example")`.
+/// Extracts the plain name from the TLS library's notation. For example, `DnsName("a.example")`
+/// becomes `a.example`.
 fn plain_certificate_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, inner)| inner.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')
 }
 
-/// The text of a failed handshake. Common reasons have the words of Go's clients, which
-/// people search for.
+/// Describes a failed TLS handshake. For common causes, the text is the same as in Go's clients,
+/// because people search the web for these texts.
 pub(super) fn describe_handshake_failure(error: &io::Error) -> String {
     use CertificateError::{BadSignature, NotValidForNameContext, UnknownIssuer};
     let why = match HandshakeFailure::of(error) {
         HandshakeFailure::NotTls | HandshakeFailure::Other => return format!("tls: {error}"),
         HandshakeFailure::OutOfDate => "certificate has expired or is not yet valid".to_owned(),
-        // A bad signature comes from an authority with the same name.
+        // A bad signature means that the issuer is a different authority with the same name as a
+        // trusted authority.
         HandshakeFailure::Certificate(UnknownIssuer | BadSignature) => {
             "certificate signed by unknown authority".to_owned()
         }

@@ -1,6 +1,5 @@
-//! Audit events (`audit.k8s.io/v1` Event), one per line of the audit log.
-//!
-//! Left out: Kubernetes' annotations about stale, legacy or issued tokens.
+//! Left out: the annotations that Kubernetes adds when a stale or legacy token is used, or when a
+//! token is issued.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +13,7 @@ use super::policy::Stage;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
-/// The recorded data of one request.
+/// The data that is collected about one request, from which its audit events are written.
 #[derive(Default)]
 pub(super) struct AuditEvent {
     pub(super) id: String,
@@ -29,15 +28,15 @@ pub(super) struct AuditEvent {
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) request: Option<Value>,
     pub(super) response: Option<Value>,
-    /// The response, if it is a `Status`.
+    /// The response body, if the body is a `Status` object.
     pub(super) status: Option<Value>,
-    /// HTTP code of the response; 0 until it is known.
+    /// The HTTP status code of the response, or 0 if there is no response yet.
     pub(super) code: u16,
     pub(super) omit_managed_fields: bool,
 }
 
 impl AuditEvent {
-    /// The event for one stage of the request.
+    /// Returns the audit event for one stage of the request, as JSON.
     pub(super) fn to_json(&self, stage: Stage, now: Timestamp) -> Value {
         let mut event = json!({
             "kind": "Event",
@@ -96,6 +95,8 @@ impl AuditEvent {
         outcome
     }
 
+    /// Copies `object` for the log. If the policy says so, `managedFields` is removed from the
+    /// object and from the items of a list.
     fn copy_object_for_log(&self, object: &Value) -> Value {
         let mut object = object.clone();
         if self.omit_managed_fields {

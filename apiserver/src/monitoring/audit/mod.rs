@@ -1,12 +1,12 @@
 //! The audit log: records the requests that the audit policy selects.
 //!
-//! The log has one line of JSON (`audit.k8s.io/v1` Event) per stage of a request.
-//! A line is written before the client gets the end of the response, so every
-//! completed request is in the log. The file is only appended to, so it can be
-//! rotated by copying and truncating.
+//! The log has one line of JSON (an `audit.k8s.io/v1` Event) for each stage of a request. The line
+//! is written before the client receives the end of the response, so every completed request is in
+//! the log. The server only appends to the file, so you can rotate the log by copying and
+//! truncating it.
 //!
-//! Left out: rotation and webhooks. An upgraded request counts as complete when
-//! its tunnel begins.
+//! Left out: log rotation and audit webhooks. A request that upgrades its connection, such as
+//! `kubectl exec`, is logged as complete when its tunnel opens.
 
 mod event;
 pub mod policy;
@@ -31,10 +31,10 @@ use crate::request::user::UserInfo;
 use event::AuditEvent;
 use policy::{Level, Policy, Stage};
 
-/// Header with the id of a request, chosen by the client or else by the server.
+/// The HTTP header with a request's audit ID. If the client sends no ID, the server generates one.
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
-/// The address of a connection's client, in a request's extensions.
+/// A request extension with the IP address of the client that opened the connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
@@ -44,25 +44,25 @@ pub enum AuditError {
     /// The policy cannot be read.
     #[error("cannot read the audit policy {path}")]
     Read {
-        /// The file.
+        /// The path of the policy file.
         path: PathBuf,
-        /// The error.
+        /// The error that occurred while the file was read.
         source: std::io::Error,
     },
     /// The policy is invalid.
     #[error("the audit policy {path} cannot be used: {why}")]
     Policy {
-        /// The file.
+        /// The path of the policy file.
         path: PathBuf,
-        /// The problem.
+        /// A description of what is wrong with the policy.
         why: String,
     },
-    /// The log cannot be written.
+    /// The log file cannot be opened for writing.
     #[error("cannot open the audit log {path}")]
     Open {
-        /// The file.
+        /// The path of the log file.
         path: PathBuf,
-        /// The error.
+        /// The error that occurred while the file was opened.
         source: std::io::Error,
     },
 }
@@ -74,7 +74,8 @@ pub(crate) struct AuditLog {
 }
 
 impl AuditLog {
-    /// Reads the policy and opens the log; `-` is the standard output.
+    /// Reads the policy file and opens the log file. If `log` is `-`, the events are written to the
+    /// standard output.
     pub(crate) fn open(policy: &Path, log: &Path) -> Result<Self, AuditError> {
         let read_error = |source| AuditError::Read { path: policy.to_owned(), source };
         let bytes = std::fs::read(policy).map_err(read_error)?;
@@ -95,7 +96,8 @@ impl AuditLog {
         let mut line = event.to_json(stage, Timestamp::now()).to_string();
         line.push('\n');
         let mut log = self.log.lock();
-        // The request goes on: a full disk must not stop a cluster.
+        // If the write fails, the request is still served, because a full disk must not stop the
+        // cluster.
         if let Err(error) = log.write_all(line.as_bytes()).and_then(|()| log.flush()) {
             tracing::error!(%error, "an audit event is lost");
         }
@@ -143,7 +145,8 @@ impl AuditContext {
         let audit = Arc::clone(audit);
         let mut context =
             Self { audit, event, level: Level::None, omit_stages: Vec::new(), long_running: false };
-        // This decision stays if authentication fails.
+        // Apply the policy for an unknown user first. This decision remains in effect if
+        // authentication fails.
         context.apply_policy(&UserInfo::default());
         context
     }
@@ -156,15 +159,17 @@ impl AuditContext {
         self.omit_stages = decision.omit_stages;
     }
 
-    /// Records the authenticated user, and the `user` whom the request acts as if
-    /// it impersonates another.
+    /// Records the authenticated user, and writes the `RequestReceived` event. `user` is the user
+    /// that the request acts as, who differs from `authenticated` if the request uses
+    /// impersonation.
     pub(crate) fn record_request_received(
         &mut self,
         authenticated: UserInfo,
         user: &UserInfo,
         long_running: bool,
     ) {
-        // Otherwise a user could choose a silent rule by impersonation.
+        // Apply the policy to the authenticated user. Otherwise, a user could avoid the log by
+        // impersonating somebody whose requests are not logged.
         self.apply_policy(&authenticated);
         self.event.impersonated = (authenticated != *user).then(|| user.clone());
         self.event.user = authenticated;
@@ -178,8 +183,8 @@ impl AuditContext {
         self.event.annotations.insert("authorization.k8s.io/decision".to_owned(), decision.into());
     }
 
-    /// Records the object in the request's body if the policy requires it. Returns
-    /// the body.
+    /// Records the object in the request's body, if the audit policy requires it. Reading consumes
+    /// the body, so the function returns an equal body for the handler.
     pub(crate) async fn record_body(
         &mut self,
         headers: &HeaderMap,
@@ -193,7 +198,8 @@ impl AuditContext {
         Ok(Body::from(bytes))
     }
 
-    /// Records the response and writes the last event.
+    /// Records the response and writes the request's last audit event. For a watch or stream, the
+    /// last event is written later, when the response body is dropped.
     pub(crate) async fn finish_with_response(
         mut self,
         response: Response<Body>,
@@ -212,7 +218,8 @@ impl AuditContext {
         let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if self.long_running && !failed && !upgraded {
             self.write_event_if_enabled(Stage::ResponseStarted);
-            // The body is dropped once it has been sent, or its client has gone.
+            // Write the last event when the body is dropped, which happens after the body has been
+            // sent or the client has disconnected.
             return response.map(|body| {
                 let end = WriteFinalEventOnDrop(self);
                 Body::new(body.map_frame(move |frame| {
@@ -222,7 +229,8 @@ impl AuditContext {
                 }))
             });
         }
-        // Responses of pods and nodes may be long or endless; they are not recorded.
+        // Responses that are forwarded from pods and nodes are not recorded, because they may be
+        // long or endless.
         let is_local_response =
             response.extensions().get::<GeneratedByApiServer>().is_some() || !self.long_running;
         if self.level >= Level::RequestResponse && is_local_response && !upgraded {
@@ -246,7 +254,8 @@ impl AuditContext {
         let bytes = match body.collect().await {
             Ok(collected) => collected.to_bytes(),
             Err(error) => {
-                // Unexpected: the server's own responses are complete in memory.
+                // This should not happen, because the server's own responses are already complete
+                // in memory.
                 tracing::warn!(%error, "cannot record a response in the audit log");
                 return ApiError::internal("the answer could not be read").into_response();
             }
@@ -264,7 +273,7 @@ impl AuditContext {
     }
 }
 
-/// Writes the last event of a long-running request when its body is dropped.
+/// Writes the last audit event of a long-running request when the response body is dropped.
 struct WriteFinalEventOnDrop(AuditContext);
 
 impl Drop for WriteFinalEventOnDrop {
@@ -281,7 +290,7 @@ mod tests {
 
     use super::*;
 
-    /// The context of a request under a policy that records responses.
+    /// Creates the audit context of a GET request, with a policy that records responses.
     fn recording_context(uri: &str, long_running: bool) -> AuditContext {
         let policy =
             "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse}]}";

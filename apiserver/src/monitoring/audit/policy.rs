@@ -7,21 +7,21 @@ use serde::Deserialize;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
-/// Level of detail in the log.
+/// The amount of detail that the audit log records about a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub enum Level {
-    /// Nothing.
+    /// The request is not logged.
     None,
-    /// User, verb, object and outcome.
+    /// The log records the user, the verb, the object's name and the result, but no bodies.
     Metadata,
-    /// `Metadata`, and the object in the request.
+    /// The log records the same as with `Metadata`, and also the object in the request body.
     Request,
-    /// `Request`, and the object in the response.
+    /// The log records the same as with `Request`, and also the object in the response body.
     RequestResponse,
 }
 
 impl Level {
-    /// Its name in policies and events.
+    /// Returns the level's name, as it is written in audit policies and audit events.
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "None",
@@ -32,12 +32,12 @@ impl Level {
     }
 }
 
-/// Stage of a request's processing.
+/// A point in the processing of a request at which an audit event can be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Stage {
     /// The request has arrived and is not served yet.
     RequestReceived,
-    /// The headers of a watch or stream are sent, its body is not.
+    /// The response headers of a watch or stream have been sent, but the body has not.
     ResponseStarted,
     /// The response is complete.
     ResponseComplete,
@@ -46,7 +46,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// Its name in policies and events.
+    /// Returns the stage's name, as it is written in audit policies and audit events.
     pub fn name(self) -> &'static str {
         match self {
             Self::RequestReceived => "RequestReceived",
@@ -57,7 +57,7 @@ impl Stage {
     }
 }
 
-/// A policy file.
+/// The contents of an audit policy file.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
@@ -73,6 +73,7 @@ pub struct Policy {
     omit_managed_fields: bool,
 }
 
+/// One rule of an audit policy. It selects requests, and sets the level at which they are logged.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
@@ -94,6 +95,7 @@ struct Rule {
     omit_managed_fields: Option<bool>,
 }
 
+/// The resources of one API group that an audit rule applies to.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Resources {
@@ -105,12 +107,12 @@ struct Resources {
     resource_names: Vec<String>,
 }
 
-/// The policy's settings for one request.
+/// The audit settings that the policy selects for one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// Level of detail.
+    /// The amount of detail that is logged about the request.
     pub level: Level,
-    /// Stages without an event.
+    /// The stages for which no audit event is written.
     pub omit_stages: Vec<Stage>,
     /// Whether `managedFields` are left out of objects.
     pub omit_managed_fields: bool,
@@ -141,7 +143,8 @@ impl Policy {
         Ok(policy)
     }
 
-    /// The settings for a request.
+    /// Returns the audit settings of the first rule that matches the request. If no rule matches,
+    /// the level is `None`.
     pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
         match self.rules.iter().find(|rule| rule.matches(user, info)) {
             None => Decision {

@@ -1,4 +1,4 @@
-//! Issues the certificate for an approved request.
+//! Issues the certificate for an approved CertificateSigningRequest.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rcgen::{IsCa, KeyPair, KeyUsagePurpose, SanType, SigningKey as _, SubjectPublicKeyInfo};
@@ -7,11 +7,13 @@ use yasna::models::ObjectIdentifier;
 
 use crate::pki::{CertificateAuthority, Leaf, PkiError, ca};
 
-/// Positions in the signed part of a certificate (RFC 5280, 4.1).
+/// The index of the signature algorithm among the signed fields of a certificate (RFC 5280, 4.1).
 const ALGORITHM_FIELD_INDEX: usize = 2;
+/// The index of the subject among the signed fields of a certificate.
 const SUBJECT_FIELD_INDEX: usize = 5;
 
-/// Returns PEM with the request's key, subject and names, and the purpose and validity of `leaf`.
+/// Issues a certificate and returns it as PEM. The public key, the subject and the alternative
+/// names come from `request`. The purpose (client or server) and the validity come from `leaf`.
 pub(super) fn issue_certificate(
     authority: &CertificateAuthority,
     request: &SigningRequest,
@@ -41,7 +43,9 @@ pub(super) fn issue_certificate(
     Ok(format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n")))
 }
 
-/// Replaces the subject and signs again, because rcgen cannot write a second group.
+/// Replaces the subject of the `draft` certificate, signs the certificate again, and returns it as
+/// DER. This step is needed because rcgen cannot write a subject with more than one group
+/// (organization).
 fn replace_subject_and_sign(
     draft: &rcgen::Certificate,
     subject: &Subject,
@@ -62,7 +66,8 @@ fn replace_subject_and_sign(
     Ok(encode_der_sequence([signed, algorithm, bits]))
 }
 
-/// All values of one type form one set, as in Kubernetes.
+/// Encodes all values of one attribute type of a subject, such as all organizations. As in
+/// Kubernetes, the values form a single ASN.1 set.
 fn encode_subject_attribute(kind: &[u64], values: &[String]) -> Vec<u8> {
     let is_printable = |byte: u8| byte.is_ascii_alphanumeric() || b" -.:".contains(&byte);
     yasna::construct_der(|der| {

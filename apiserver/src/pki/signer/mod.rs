@@ -1,6 +1,7 @@
 //! Approves and signs CertificateSigningRequests.
 //!
-//! `plan_request` decides, `sign` watches and writes. It serves three signers:
+//! `plan_request` decides what to do with a request. `run_signer` watches the requests and writes
+//! the results. Three signer names are supported:
 //!
 //! | signer | approved by | issues |
 //! |---|---|---|
@@ -8,12 +9,12 @@
 //! | `kubernetes.io/kubelet-serving` | Skiff, for the node itself | a certificate for the node's name and addresses |
 //! | `kubernetes.io/kube-apiserver-client` | users | a user's client certificate |
 //!
-//! A certificate has the key, subject and alternative names of its request, and none of its
-//! other extensions. Requests for other signers are ignored.
+//! A certificate gets the public key, the subject and the alternative names from its request. All
+//! other extensions in the request are ignored. Requests for other signers are ignored too.
 //!
-//! Only the leading master signs: two masters would issue two certificates for one request,
-//! of which the object keeps one. Failed reads and writes are retried with increasing
-//! pauses.
+//! Only the leading master signs. Otherwise, two masters could issue two certificates for one
+//! request, although the object can store only one. Failed reads and writes are retried with
+//! exponential back-off.
 
 mod issue;
 mod plan;
@@ -55,11 +56,13 @@ use self::waiting::{WaitingRequests, reported_addresses};
 use super::Pki;
 use crate::request::user::BOOTSTRAPPERS;
 
-/// First and longest pause before a retry.
+/// The delay before the first retry of a request that could not be processed.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
+/// The maximum delay before a retry.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Watches and serves requests. `masters` returns the addresses of all masters.
+/// Watches CertificateSigningRequests, and approves, signs or rejects them. Never returns.
+/// `masters` returns the addresses of all masters.
 pub(crate) async fn run_signer(
     pki: Arc<Pki>,
     masters: impl Fn() -> Vec<IpAddr> + Send + Sync,
@@ -72,7 +75,8 @@ pub(crate) async fn run_signer(
     let mut requests =
         Reflector::new(signer.api.clone(), watcher::Config::default()).logging(warnings!());
     let mut retries: FuturesUnordered<BoxFuture<'static, String>> = FuturesUnordered::new();
-    // Consecutive failures of each request. Every request in this map has one pending retry.
+    // The number of consecutive failures of each request, by name. Every request in this map has
+    // one pending retry.
     let mut failures: HashMap<String, u32> = HashMap::new();
     loop {
         let (name, is_retry, result) = tokio::select! {
@@ -112,12 +116,13 @@ pub(crate) async fn run_signer(
     }
 }
 
-/// The pause after a failure, for the number of consecutive failures before it.
+/// Returns the delay before the next retry. The delay doubles with each of the earlier consecutive
+/// `failures`, up to a maximum.
 fn retry_delay(failures: u32) -> Duration {
     FIRST_PAUSE.saturating_mul(1 << failures.min(16)).min(LONGEST_PAUSE)
 }
 
-/// The authority, and the API objects that it needs.
+/// The controller for CertificateSigningRequests, with the CA and the API clients that it needs.
 struct SigningController<M> {
     pki: Arc<Pki>,
     masters: M,
@@ -127,7 +132,8 @@ struct SigningController<M> {
 }
 
 impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
-    /// Serves the current state of a request, if it still exists.
+    /// Reads the signing request `name` from the API again and processes it, unless it has been
+    /// deleted.
     async fn reload_and_apply_request(&mut self, name: &str) -> Result<(), kube::Error> {
         match self.api.get_opt(name).await? {
             Some(request) => self.apply_request(&request).await,
@@ -135,8 +141,9 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
         }
     }
 
-    /// Executes the next step for a request. A conflict is no error, because the other write
-    /// causes a new event.
+    /// Approves, signs or rejects a signing request, or leaves it waiting. A write conflict is not
+    /// an error, because the other write causes a watch event, and the request is then processed
+    /// again.
     async fn apply_request(
         &mut self,
         request: &CertificateSigningRequest,
@@ -228,12 +235,13 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
     }
 }
 
-/// Annotation of a request for a node's client certificate: the id of the boot of the
-/// machine that asks.
+/// An annotation on the signing request for a node's client certificate. Its value is the Linux
+/// boot ID of the requesting machine.
 pub const BOOT_ID: &str = "skiff.dev/boot-id";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Name of the node that a machine with a join token wants to become.
+/// Returns the name of the node that the requesting machine wants to join as. Returns `None` unless
+/// the request was made with a join token and is for a node's certificate.
 fn joining_node_name(
     request: &CertificateSigningRequest,
     requested: &Result<RequestedIdentity, SignerRuleViolation>,
@@ -243,8 +251,11 @@ fn joining_node_name(
     node_name_from_user(&requested.common_name).map(str::to_owned)
 }
 
-/// Refuses the name of a living node to another machine: both would run the same pods. A
-/// machine that has lost its data gets its name back.
+/// Returns an error message if `node` is Ready and runs on a different machine than the one that
+/// sent `request`. Two machines with the same node name would run the same pods.
+///
+/// Machines are compared by their boot IDs, so a machine that has only lost its data can get its
+/// node name back.
 fn node_name_conflict(node: &Node, request: &CertificateSigningRequest) -> Option<String> {
     let request_boot_id = request.metadata.annotations.as_ref()?.get(BOOT_ID)?;
     let node_boot_id = &node.status.as_ref()?.node_info.as_ref()?.boot_id;
@@ -257,8 +268,9 @@ fn node_name_conflict(node: &Node, request: &CertificateSigningRequest) -> Optio
     })
 }
 
-/// A node's name, and the addresses that only this node reports. With the address of
-/// another node it could impersonate that node.
+/// Returns the DNS name and the addresses that the node `name` may have in its serving certificate.
+/// Addresses that another node also reports are left out, because they would let this node
+/// impersonate the other node.
 fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
     let is_requester = |node: &&Node| node.metadata.name.as_deref() == Some(name);
     let (requester, other_nodes): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(is_requester);
@@ -271,8 +283,8 @@ fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
     }
 }
 
-/// Whether a request has this machine's boot id. It is random, and the API shows it only if
-/// the machine is a node.
+/// Returns whether the signing request has this machine's boot ID. The ID is hard to forge, because
+/// it is random, and the API shows it only if this machine is a node.
 fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
     let request_boot_id =
         request.metadata.annotations.as_ref().and_then(|annotations| annotations.get(BOOT_ID));
@@ -280,11 +292,12 @@ fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
     request_boot_id.map(String::as_str) == Some(local_boot_id.trim())
 }
 
-/// The names of the API server, and the addresses of all `masters`. A node that `is_local` to
-/// this master shares the host name with it.
+/// Returns the names and addresses that no node may have in its certificate: those in the API
+/// server's certificate, and the addresses of all `masters`. If `is_local` is true, the node runs
+/// on this master's machine, so the host name is not reserved.
 ///
-/// The host names and further addresses of the other masters are not known here. So a join token
-/// can get a serving certificate for one of those names.
+/// This master does not know the host names and the additional addresses of the other masters. So
+/// somebody with a join token can get a serving certificate for such a name or address.
 fn reserved_api_server_names(pki: &Pki, masters: Vec<IpAddr>, is_local: bool) -> NamesAndAddresses {
     let leaf = super::serving_certificate_spec(&pki.config, &pki.addresses.lock());
     let host = super::host_name().filter(|_| is_local);

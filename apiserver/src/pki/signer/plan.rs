@@ -19,12 +19,14 @@ pub(super) const USER_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 pub(super) const MIN_VALIDITY: Duration = Duration::from_secs(600);
 const NODE_PREFIX: &str = "system:node:";
 
-/// The next step for a request.
+/// The next step in the processing of a CertificateSigningRequest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SigningStep {
-    /// Nothing: the request is finished, waits for a user, or has another signer.
+    /// Do nothing, because the request is finished, needs a user's approval, or is for a signer
+    /// that Skiff does not implement.
     Wait,
-    /// Nothing, until the node alone reports these addresses or a user approves.
+    /// Wait until the requesting node is the only node that reports these addresses, or until a
+    /// user approves the request.
     AwaitNode(Vec<IpAddr>),
     /// Approve the request, with this reason.
     Approve(&'static str),
@@ -34,7 +36,8 @@ pub(super) enum SigningStep {
     Fail(String),
 }
 
-/// A rule of its signer that a request breaks.
+/// The reason why a signing request is rejected. Each variant is a rule of the signer that the
+/// request breaks.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SignerRuleViolation {
     #[error("{0}")]
@@ -63,26 +66,29 @@ pub(super) enum SignerRuleViolation {
     Usages(&'static str),
 }
 
-/// Subject and names in a request.
+/// The subject and the alternative names that a signing request asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RequestedIdentity {
     pub(super) common_name: String,
     pub(super) organizations: Vec<String>,
     pub(super) dns_names: Vec<String>,
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether there are names of other types, which nodes do not get.
+    /// Whether the request also has alternative names that are email addresses or URIs. Nodes may
+    /// not have such names.
     pub(super) other_names: bool,
 }
 
-/// Names and addresses for a node's serving certificate.
+/// A set of DNS names and IP addresses, against which the request for a node's serving certificate
+/// is checked.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct NamesAndAddresses {
     pub(super) dns_names: HashSet<String>,
     pub(super) addresses: HashSet<IpAddr>,
 }
 
-/// Decides the next step for a request. `node_names` are the names of the requesting node, and
-/// `reserved` those of the API server, which no node can get.
+/// Decides the next step for a signing request. `node_names` contains the names and addresses of
+/// the requesting node. `reserved` contains the API server's names and addresses, which no node may
+/// have in its certificate.
 pub(super) fn plan_request(
     request: &CertificateSigningRequest,
     requested: Result<RequestedIdentity, SignerRuleViolation>,
@@ -109,7 +115,8 @@ pub(super) fn plan_request(
     });
     let (requested, leaf) = match checked {
         Ok(checked) => checked,
-        // No user approves for a machine, and its agent shows the reason.
+        // Reject a machine's invalid request at once, because no user will review it. The machine's
+        // agent then shows the reason.
         Err(why) if approved || is_from_machine => return SigningStep::Fail(why.to_string()),
         Err(_) => return SigningStep::Wait,
     };
@@ -146,7 +153,8 @@ pub(super) fn plan_request(
     }
 }
 
-/// Whether a request is for one of our signers, and not finished.
+/// Returns whether the request is for one of Skiff's signers, and has not been signed, denied or
+/// marked as failed yet.
 pub(super) fn is_pending_for_skiff(request: &CertificateSigningRequest) -> bool {
     matches!(request.spec.signer_name.as_str(), NODE_CLIENT | NODE_SERVING | USER_CLIENT)
         && request.status.as_ref().is_none_or(|status| status.certificate.is_none())
@@ -183,7 +191,8 @@ fn plan_node_serving_certificate(
     if requested.other_names {
         return Err(SignerRuleViolation::OtherNames);
     }
-    // With such a certificate a node could impersonate the API server.
+    // Reject the API server's names and addresses, because a node could use them to impersonate the
+    // API server.
     for name in &requested.dns_names {
         if reserved.dns_names.iter().any(|reserved| certificate_name_matches_host(name, reserved)) {
             return Err(SignerRuleViolation::ReservedName(name.clone()));
@@ -202,14 +211,15 @@ fn plan_node_serving_certificate(
     Ok(Leaf { organizations: vec![NODES.to_owned()], ..leaf })
 }
 
-/// Whether TLS clients accept a certificate with `name` for `host`. They ignore case and a
-/// final dot, and `*` stands for the first label.
+/// Returns whether TLS clients that connect to `host` would accept a certificate for `name`.
+/// Clients ignore case and a final dot, and a `*` in `name` matches the first label of `host`.
 fn certificate_name_matches_host(name: &str, host: &str) -> bool {
     let [name, host] = [name, host].map(|text| text.trim_end_matches('.').to_ascii_lowercase());
     name == host || host.split_once('.').is_some_and(|(_, domain)| name == format!("*.{domain}"))
 }
 
-/// Whether a name has the form of a Service's, as that of a webhook: `NAME.NAMESPACE.svc…`.
+/// Returns whether `name` looks like the DNS name of a Service (`NAME.NAMESPACE.svc…`). Webhooks
+/// are called by such names.
 fn is_service_dns_name(name: &str) -> bool {
     name.split('.').nth(2) == Some("svc")
 }
@@ -221,7 +231,8 @@ fn plan_user_client_certificate(
     if requested.organizations.iter().any(|group| group == MASTERS) {
         return Err(SignerRuleViolation::ReservedGroup);
     }
-    // Agents trust the first name, and masters' stores the second.
+    // Users must not get these names, because agents trust `AGENT_CLIENT_USER`, and the masters'
+    // stores trust `PEER_USER`.
     if [AGENT_CLIENT_USER, PEER_USER].contains(&requested.common_name.as_str()) {
         return Err(SignerRuleViolation::ReservedUser(requested.common_name.clone()));
     }
@@ -230,7 +241,7 @@ fn plan_user_client_certificate(
     Ok(Leaf::client(&requested.common_name, &groups))
 }
 
-/// The node's name from the subject. Fails if the subject is not a node's.
+/// Checks that the requested subject is valid for a node, and returns the node's name.
 fn check_node_subject(requested: &RequestedIdentity) -> Result<&str, SignerRuleViolation> {
     if requested.organizations != [NODES] {
         return Err(SignerRuleViolation::NodeGroup);
@@ -259,7 +270,7 @@ pub(super) fn node_name_from_user(user: &str) -> Option<&str> {
     user.strip_prefix(NODE_PREFIX).filter(|name| !name.is_empty())
 }
 
-/// Reads subject and names from a request.
+/// Reads the subject and the alternative names from a parsed signing request.
 pub(super) fn read_requested_identity(request: &SigningRequest) -> RequestedIdentity {
     let mut requested = RequestedIdentity {
         common_name: request.subject.common_name().to_owned(),

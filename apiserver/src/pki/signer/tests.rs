@@ -1,4 +1,4 @@
-//! Table tests of the signers' rules, and tests of failures of the API.
+//! Tests the signers' rules with tables of cases, and checks that failed API calls are retried.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -241,7 +241,8 @@ async fn failed_writes_are_retried() {
     let pem = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
     approved_request.spec.request = ByteString(pem.into_bytes());
 
-    // An API server with one request, whose third write succeeds.
+    // A fake API server that has one signing request. The first two writes fail, and the third
+    // succeeds.
     let (wrote_tx, mut wrote_rx) = mpsc::unbounded_channel();
     let writes = Arc::new(AtomicU32::new(0));
     let service = tower::service_fn(move |http_request: http::Request<Body>| {

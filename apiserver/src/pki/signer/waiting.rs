@@ -1,6 +1,7 @@
-//! Wakes serving requests that wait for the addresses of nodes.
+//! Tracks the signing requests that are waiting until a node reports the requested addresses. When
+//! these addresses change in a Node's status, the requests are processed again.
 //!
-//! Nodes are watched only while a request waits.
+//! Nodes are only watched while at least one request is waiting.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -10,20 +11,23 @@ use kube::ResourceExt as _;
 use kube::runtime::watcher::Config;
 use skiff_client::{Api, Change, Reflector};
 
-/// The waiting requests.
+/// The requests for serving certificates that are waiting until their node reports the requested
+/// addresses.
 #[derive(Default)]
 pub(super) struct WaitingRequests {
-    /// The addresses that each request asks for.
+    /// The addresses that each waiting request asks for, by the request's name.
     pub(super) requests: HashMap<String, Vec<IpAddr>>,
-    /// Requests that are to be served again.
+    /// The names of the requests that must be processed again, because a node's addresses have
+    /// changed.
     due: Vec<String>,
     nodes: Option<Reflector<Node>>,
-    /// The addresses that each node reports.
+    /// The addresses that each node reports in its status, by the node's name.
     reported: HashMap<String, HashSet<IpAddr>>,
 }
 
 impl WaitingRequests {
-    /// Returns a request after a node has gained or lost one of its addresses. Cancel-safe.
+    /// Waits until a node gains or loses an address that a waiting request asks for, and returns
+    /// the name of that request. This method is cancel-safe.
     pub(super) async fn next_request_to_recheck(&mut self, api: &Api<Node>) -> String {
         if self.requests.is_empty() {
             *self = Self::default();
@@ -48,7 +52,8 @@ impl WaitingRequests {
                     self.reported.clear();
                     continue;
                 }
-                // Anything may have happened before the list.
+                // Changes before the list may have been missed, so treat every requested address as
+                // changed.
                 Change::Listed(_) => self.requests.values().flatten().copied().collect(),
             };
             for (name, requested) in &self.requests {
@@ -61,7 +66,7 @@ impl WaitingRequests {
     }
 }
 
-/// The addresses in a Node's status.
+/// Returns the IP addresses in a Node's status.
 pub(super) fn reported_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     addresses

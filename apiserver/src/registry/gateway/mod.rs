@@ -1,9 +1,10 @@
-//! Serves the gateway's lists and watches of the Secrets or ConfigMaps that routes name.
-//! `authz::gateway` selects these requests.
+//! Serves the gateway's lists and watches of Secrets and ConfigMaps. The gateway sees only the
+//! objects that routes refer to. `authz::gateway` selects these requests.
 //!
-//! A watch sends the difference between what its client has and what is named now. So an
-//! object is `ADDED` with its first reference and `DELETED` with its last. Contents always
-//! come from the newest state: an old `resourceVersion` reveals no old Secret.
+//! A watch sends the difference between the objects that its client has and the objects that are
+//! referenced now. So an object is `ADDED` when it gets its first reference, and `DELETED` when it
+//! loses its last reference. The contents always come from the newest state, so a request with an
+//! old `resourceVersion` cannot reveal an old Secret.
 
 mod named;
 
@@ -32,14 +33,16 @@ use crate::request::user::UserInfo;
 use crate::stored::decode;
 use crate::stored::object_keys;
 
-/// Time after which a watch ends, so that its token is checked again.
+/// The time after which the server closes a watch, so that the client must reconnect and its token
+/// is checked again.
 const MAX_WATCH_DURATION: Duration = Duration::from_secs(300);
 
-/// Types of Secrets that the gateway never gets, whoever names them.
+/// The types of Secrets that the gateway never receives, even if a route refers to them.
 const WITHHELD_SECRET_TYPES: [&str; 3] =
     ["bootstrap.kubernetes.io/token", "kubernetes.io/service-account-token", "helm.sh/release.v1"];
 
-/// Answers an authorized list or watch.
+/// Serves a list or watch of Secrets or ConfigMaps for the gateway or the mesh. The request must
+/// already be authorized.
 pub(crate) async fn serve_list_or_watch(
     registry: &Arc<Registry>,
     user: &UserInfo,
@@ -62,7 +65,8 @@ pub(crate) async fn serve_list_or_watch(
         Ok(stream) => Body::from_stream(futures::stream::unfold(stream, |mut stream| async {
             Some((Ok::<_, Infallible>(stream.next_events().await?), stream))
         })),
-        // Also after a restore, when the client's revision lies in the future.
+        // The client must list again. This also happens after a restore from a backup, if the
+        // client's revision is newer than the store's.
         Err(error) => {
             watch_event_line("ERROR", &ApiError::expired(error.to_string()).to_value()).into()
         }
@@ -70,7 +74,7 @@ pub(crate) async fn serve_list_or_watch(
     Ok(json_response(StatusCode::OK, body))
 }
 
-/// One kind as the gateway or the mesh sees it.
+/// The Secrets or ConfigMaps that the gateway or the mesh is allowed to see.
 struct RestrictedView {
     registry: Arc<Registry>,
     resource: &'static Resource,
@@ -99,14 +103,15 @@ impl RestrictedView {
         })
     }
 
-    /// An object's name and data; `None` if it is withheld.
+    /// Returns the parts of an object that the client may see: its identity and its data. Returns
+    /// `None` if the object is a withheld type of Secret, or cannot be decoded.
     fn visible_object(&self, entry: &Entry) -> Option<Value> {
         let stored = decode(entry)?;
         if WITHHELD_SECRET_TYPES.iter().any(|withheld| stored["type"] == *withheld) {
             return None;
         }
         let mut shown = self.object_without_data(&entry.key, entry.modified);
-        // Events about the settings need it.
+        // The client needs the UID to create Events about its settings ConfigMap.
         shown.put(&["metadata", "uid"], stored["metadata"]["uid"].clone());
         for field in ["data", "binaryData"] {
             if let Some(data) = stored.get(field) {
@@ -124,17 +129,17 @@ impl RestrictedView {
     }
 }
 
-/// One gateway's watch.
+/// One open watch of Secrets or ConfigMaps by a gateway or a mesh proxy.
 struct RestrictedWatch {
     view: RestrictedView,
     user: UserInfo,
-    /// The client's objects, and the revision at which they were the named ones.
+    /// The objects that the client has. They were the referenced objects at `revision`.
     client_objects: ReferencedObjects,
     revision: Revision,
-    /// Events that wait for the connection.
+    /// The encoded watch events that have not been sent to the client yet.
     unsent: String,
     changes: Watch,
-    /// `None` after the last event.
+    /// The time at which the watch closes. It becomes `None` once that time has been reached.
     deadline: Option<Instant>,
     bookmarks: bool,
 }
@@ -169,7 +174,9 @@ impl RestrictedWatch {
         Ok(stream)
     }
 
-    /// The next events; `None` at the end. After a failure the client's next watch catches up.
+    /// Waits for the next watch events and returns them encoded. Returns `None` when the watch
+    /// ends. If the watch ends because of a failure, the client's next watch delivers the missed
+    /// changes.
     async fn next_events(&mut self) -> Option<String> {
         while self.unsent.is_empty() {
             let deadline = self.deadline?;
@@ -198,7 +205,7 @@ impl RestrictedWatch {
         Some(std::mem::take(&mut self.unsent))
     }
 
-    /// Queues the events that bring the client to `snapshot`.
+    /// Queues the events that update the client's objects to the state in `snapshot`.
     fn queue_events_up_to(&mut self, snapshot: &Snapshot) {
         let referenced = self.view.referenced_objects(snapshot);
         let dropped = self.client_objects.keys().filter(|key| !referenced.contains_key(*key));
@@ -219,7 +226,8 @@ impl RestrictedWatch {
         });
         let mut events = events.peekable();
         while let Some((kind, mut object)) = events.next() {
-            // A client that is cut off before the last event resumes before the first.
+            // Only the last event carries the new revision. If the client is disconnected before
+            // the last event, it resumes from the old revision and receives all these events again.
             let reached = if events.peek().is_some() { self.revision } else { snapshot.revision() };
             object.put(&["metadata", "resourceVersion"], reached.to_string());
             self.unsent.push_str(&watch_event_line(kind, &object));
@@ -229,7 +237,7 @@ impl RestrictedWatch {
     }
 }
 
-/// Whether the pod that the user's token is bound to is gone.
+/// Returns whether the user's token is bound to a pod that no longer exists.
 fn is_token_pod_deleted(user: &UserInfo, snapshot: &Snapshot) -> bool {
     let bound_pod_field =
         |key| user.extra.get(&format!("authentication.kubernetes.io/pod-{key}"))?.first();

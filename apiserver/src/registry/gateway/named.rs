@@ -1,4 +1,5 @@
-//! Reads the Secrets and ConfigMaps that routes name from a snapshot.
+//! Finds the Secrets and ConfigMaps that routes refer to, and reads them from a snapshot of the
+//! store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +13,12 @@ use crate::stored::decode;
 use crate::stored::object_keys;
 use crate::stored::parsed::ParsedObjects;
 
-/// Named objects by their keys; `None` for one that does not exist.
+/// The Secrets or ConfigMaps that routes refer to, by store key. The value is `None` if the
+/// referenced object does not exist.
 pub(super) type ReferencedObjects = BTreeMap<String, Option<Arc<Entry>>>;
 
-/// The routes' references, parsed once for all gateways. Empty until the first one asks.
+/// A cache of the references from routes to other objects, which all gateways share. The cache is
+/// empty until the first gateway sends a request.
 pub(crate) struct RouteReferences([ParsedObjects<Summary>; SOURCES.len()]);
 
 impl RouteReferences {
@@ -23,7 +26,7 @@ impl RouteReferences {
         Self(SOURCES.map(|(group, plural, summarize)| ParsedObjects::new(group, plural, summarize)))
     }
 
-    /// The named objects of one kind.
+    /// Returns the objects of one kind that routes or the gateway's settings refer to.
     pub(super) fn referenced_by_gateway(
         &self,
         snapshot: &Snapshot,
@@ -42,7 +45,8 @@ impl RouteReferences {
             .collect()
     }
 
-    /// The mesh's settings, and the ConfigMaps that TrafficPolicies name.
+    /// Returns the ConfigMap with the mesh's settings, and the ConfigMaps that TrafficPolicies
+    /// refer to.
     pub(super) fn referenced_by_mesh(&self, snapshot: &Snapshot) -> ReferencedObjects {
         let policies = self.0.iter().zip(SOURCES).filter(|(_, (group, ..))| *group == POLICY_GROUP);
         let policies = Vec::from_iter(policies.flat_map(|(source, _)| source.read(snapshot)));
@@ -67,14 +71,16 @@ fn look_up_object(
     (key, entry)
 }
 
-/// The keys whose changes can affect the named objects of a kind.
+/// Returns the key ranges in which a change can affect the referenced objects of the resource
+/// `plural`.
 pub(super) fn ranges_to_watch(plural: &str) -> Vec<KeyRange> {
     let kinds = SOURCES.iter().map(|(group, plural, _)| (*group, *plural)).chain([("", plural)]);
     let settings = KeyRange::one(&object_keys::object("", "configmaps", NAMESPACE, NAME));
     kinds.map(|(group, plural)| object_keys::range(group, plural, "")).chain([settings]).collect()
 }
 
-/// Whether an event changes a named object, the settings, or the references of a route.
+/// Returns whether a store event changes a referenced object, the gateway's settings, or the
+/// references of a route.
 pub(super) fn affects_referenced_objects(event: &Event, referenced: &ReferencedObjects) -> bool {
     let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) else { return false };
     let Some((group, plural, namespace, name)) = object_keys::split(&entry.key) else {

@@ -1,4 +1,4 @@
-//! Bindings, by which a scheduler assigns a pod to a node.
+//! Serves Bindings. A scheduler creates a Binding to assign a pod to a node.
 
 use axum::body::Body;
 use http::{Response, StatusCode};
@@ -16,7 +16,8 @@ use crate::registry::{Call, Registry, body, decode, view};
 use crate::stored::object;
 
 impl Registry {
-    /// POST of a Binding, to its pod or to the collection `bindings`.
+    /// Handles a POST of a Binding, which assigns a pod to a node. The request goes either to the
+    /// pod's `binding` subresource or to the collection `bindings`.
     pub(crate) async fn bind_pod(
         &self,
         call: &Call,
@@ -43,7 +44,8 @@ impl Registry {
     }
 }
 
-/// Assigns a pod to its node.
+/// Checks that the stored pod `old` can be bound, and returns the pod with the binding's node
+/// assigned.
 fn plan_bind(call: &Call, old: &Value, binding: &Value, now: &str) -> Result<Value, ApiError> {
     let name = call.info.name.as_str();
     let conflict = |why: String| ApiError::conflict("", "pods/binding", name, &why);
@@ -88,7 +90,8 @@ fn plan_bind(call: &Call, old: &Value, binding: &Value, now: &str) -> Result<Val
         }
     }
     new.put(&["spec", "nodeName"], json!(node));
-    // Room was made for the pod; whoever still looks at it would be misled.
+    // The pod may have been nominated for a node during preemption. Remove the nomination, because
+    // it would be misleading now that the pod is bound.
     if let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) {
         status.remove("nominatedNodeName");
     }

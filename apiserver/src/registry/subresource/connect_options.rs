@@ -1,7 +1,8 @@
-//! Options of a stream as the object that admission reviews, such as `PodExecOptions`.
+//! Converts the query of a streaming request into an object that admission can review, such as
+//! `PodExecOptions`, and back.
 //!
-//! The agent's query is written from the reviewed object. So it has the changes of webhooks,
-//! and nothing that they have not seen.
+//! The query that is sent to the agent is built from the reviewed object. So that query includes
+//! the changes that webhooks made, and contains nothing that the webhooks have not seen.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items, truthy};
@@ -11,7 +12,8 @@ use crate::registry::Call;
 const OPTION_FIELDS: [&str; 7] =
     ["container", "command", "stdin", "stdout", "stderr", "tty", "ports"];
 
-/// The options of a call with this query.
+/// Builds the options object for a streaming call, such as `PodExecOptions`, from the call's URL
+/// query.
 pub(crate) fn options_from_request(call: &Call, query: &str) -> Value {
     let mut options = match call.info.subresource.as_str() {
         "proxy" => json!({ "path": format!("/{}", call.info.rest) }),
@@ -23,7 +25,7 @@ pub(crate) fn options_from_request(call: &Call, query: &str) -> Value {
     options
 }
 
-/// The query for the options of an exec, attach or port forwarding.
+/// Converts the options of an exec, attach or port-forward request back into a URL query.
 pub(crate) fn options_to_query(options: &Value) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
     for field in OPTION_FIELDS {
@@ -38,7 +40,8 @@ pub(crate) fn options_to_query(options: &Value) -> String {
     query.finish()
 }
 
-/// Reads a query, in which the kubelet's names for the fields count too.
+/// Parses a URL query into an options object. The kubelet's parameter names, such as `input` for
+/// `stdin`, are accepted too.
 fn parse_query(query: &str) -> Value {
     let mut options = json!({});
     let mut command = Vec::new();

@@ -1,9 +1,9 @@
-//! Eviction: deletes a pod if its PodDisruptionBudget allows it.
+//! Serves evictions. An eviction deletes a pod if the pod's PodDisruptionBudget allows it.
 //!
-//! The disruption controller computes the allowed disruptions. An eviction subtracts
-//! one and adds the pod to `disruptedPods` in one conditional write, so that two
-//! concurrent evictions cannot use the same one. If the deletion then fails, the
-//! controller removes the pod from the list after a while.
+//! The disruption controller computes how many disruptions a budget allows. An eviction decrements
+//! that number and adds the pod to `disruptedPods` in one conditional write, so that two concurrent
+//! evictions cannot use the same allowed disruption. If the deletion of the pod then fails, the
+//! controller removes the pod from `disruptedPods` after a while.
 
 use axum::body::Body;
 use http::{Response, StatusCode};
@@ -24,28 +24,30 @@ use crate::request::options::DeleteOptions;
 use crate::request::user::UserInfo;
 use crate::stored::object;
 
-/// Greatest number of evictions that the controller has not processed, as upstream.
+/// The maximum number of evictions in a budget's `disruptedPods` that the disruption controller has
+/// not processed yet. Kubernetes has the same limit.
 const MAX_DISRUPTED_PODS: usize = 2000;
 
-/// Attempts to evict a pod that changes meanwhile.
+/// The maximum number of attempts to evict a pod that keeps changing during the eviction.
 const MAX_ATTEMPTS: usize = 8;
 
 const BUDGET_VIOLATION_MESSAGE: &str =
     "Cannot evict pod as it would violate the pod's disruption budget.";
 
-/// Condition for an eviction.
+/// The condition under which a pod may be evicted.
 #[derive(Debug, PartialEq)]
 enum EvictionPermission {
-    /// The pod can be deleted.
+    /// The pod may be deleted without consulting a PodDisruptionBudget.
     Allowed,
-    /// The pod can be deleted if it has not changed since.
+    /// The pod may be deleted without consulting a PodDisruptionBudget, but only if the pod has not
+    /// changed since it was examined.
     AllowedIfUnchanged,
-    /// The budget of this name must allow a disruption.
+    /// The pod may be deleted only if the PodDisruptionBudget with this name allows a disruption.
     NeedsBudget(String),
 }
 
 impl Registry {
-    /// POST of an Eviction.
+    /// Handles a POST of an Eviction, which deletes the pod if its PodDisruptionBudget allows it.
     pub(crate) async fn evict_pod(
         &self,
         call: &Call,
@@ -64,8 +66,8 @@ impl Registry {
 
         for _ in 0..MAX_ATTEMPTS {
             match self.try_evict(call, &options).await {
-                // The pod changed before it was deleted. Unless the client requires this
-                // version, another attempt decides again.
+                // The pod changed before it could be deleted. Try again with the new version of the
+                // pod, unless the client specified a `resourceVersion`.
                 Err(error) if error.reason == "Conflict" && options.resource_version.is_none() => {}
                 Ok(()) => {
                     return view::value_response(
@@ -99,7 +101,7 @@ impl Registry {
         let budgets = snapshot.range(&range).filter_map(|entry| object::decode_entry(entry).ok());
         let budgets: Vec<Value> = budgets.collect();
 
-        // Failure policies of Jobs tell an eviction from a crash by this condition.
+        // This pod condition lets the failure policy of a Job distinguish an eviction from a crash.
         let condition = json!({
             "type": "DisruptionTarget",
             "status": "True",
@@ -117,7 +119,8 @@ impl Registry {
                 let mut budget_call = call.with_resource_and_name(budget_resource, &budget);
                 budget_call.info.subresource = "status".to_owned();
                 budget_call.options.dry_run |= options.dry_run;
-                // The server manages the budget's status, not the evicting client.
+                // The API server updates the budget's status under its own identity, not under the
+                // identity of the client that requested the eviction.
                 budget_call.user = UserInfo::loopback();
                 budget_call.options.field_manager = "kube-apiserver".to_owned();
                 let now = object::timestamp(Timestamp::now());
@@ -132,9 +135,11 @@ impl Registry {
     }
 }
 
-/// The condition for the eviction of `pod`.
+/// Decides under which condition `pod` may be evicted, given the PodDisruptionBudgets in its
+/// namespace.
 fn eviction_permission(pod: &Value, budgets: &[Value]) -> Result<EvictionPermission, ApiError> {
-    // A finished or terminating pod does not count as healthy.
+    // A finished or terminating pod does not count as healthy, so evicting it cannot violate a
+    // budget.
     let phase = text(&pod["status"]["phase"]);
     if is_terminal_phase(phase) || object::is_deleting(pod) {
         return Ok(EvictionPermission::Allowed);
@@ -161,7 +166,8 @@ fn eviction_permission(pod: &Value, budgets: &[Value]) -> Result<EvictionPermiss
     Ok(EvictionPermission::NeedsBudget(object::meta(budget, "name").to_owned()))
 }
 
-/// Whether a budget covers a pod. An empty selector covers all pods, a missing one none.
+/// Returns whether a PodDisruptionBudget selects a pod. An empty selector selects all pods, and a
+/// missing selector selects no pod.
 fn budget_selects_pod(budget: &Value, pod: &Value) -> bool {
     let selector = &budget["spec"]["selector"];
     !selector.is_null()
@@ -172,7 +178,8 @@ fn is_ready(pod: &Value) -> bool {
     conditions::is_true(conditions::of(&pod["status"]), "Ready")
 }
 
-/// Subtracts one allowed disruption from a budget, and adds the pod to its list.
+/// Returns the budget with one allowed disruption fewer, and with `pod` added to its
+/// `disruptedPods`. Fails if the budget does not allow a disruption now.
 fn plan_disruption(budget: &Value, pod: &str, now: &str) -> Result<Value, ApiError> {
     let name = object::meta(budget, "name");
     let status = &budget["status"];
@@ -219,7 +226,8 @@ fn plan_disruption(budget: &Value, pod: &str, now: &str) -> Result<Value, ApiErr
     Ok(new)
 }
 
-/// A 429 error, after which clients such as `kubectl drain` wait and retry.
+/// Builds the 429 error for an eviction that a budget does not allow now. Clients such as
+/// `kubectl drain` wait and retry after this error.
 fn budget_violation_error(why: String, retry_after_seconds: Option<u32>) -> ApiError {
     let mut error =
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", BUDGET_VIOLATION_MESSAGE);

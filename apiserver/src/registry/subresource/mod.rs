@@ -1,5 +1,5 @@
-//! Serves subresources: status, tokens, and streams to agents. `binding`, `eviction` and
-//! `scale` have their own files.
+//! Serves subresources, such as `status`, `token`, and the streams to agents (`log`, `exec` and
+//! others). The subresources `binding`, `eviction` and `scale` have their own files.
 
 pub(crate) mod binding;
 pub(crate) mod connect_options;
@@ -28,7 +28,8 @@ impl Registry {
         let name = call.info.subresource.as_str();
         let subresource = call.resource.subresource(name).ok_or_else(ApiError::no_such_resource)?;
         let is_stream = matches!(name, "log" | "exec" | "attach" | "portforward" | "proxy");
-        // A proxied server may support a method that the API does not have.
+        // The API has no verb for the HTTP method OPTIONS, but the server behind a `proxy`
+        // subresource may support it.
         let is_proxied_options = name == "proxy" && call.info.verb == "options";
         if !subresource.verbs.contains(&call.info.verb) && !is_proxied_options {
             return Err(ApiError::method_not_allowed());
@@ -51,14 +52,15 @@ impl Registry {
         }
     }
 
-    /// Connects a stream to an agent.
+    /// Serves a streaming subresource (`log`, `exec`, `attach`, `portforward` or `proxy`). Runs
+    /// admission, except for `log`, and then connects the client to the target.
     async fn serve_stream(
         &self,
         call: Call,
         mut parts: http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
-        // `proxy` takes `[scheme:]name[:port]`.
+        // In a `proxy` request, the name has the form `[scheme:]name[:port]`.
         let name = match call.info.name.split(':').collect::<Vec<_>>().as_slice() {
             [_, name, _] | [name, _] | [name] if call.info.subresource == "proxy" => {
                 (*name).to_owned()
@@ -92,7 +94,8 @@ impl Registry {
         self.streams.connect(&call.info, &object, Request::from_parts(parts, body)).await
     }
 
-    /// Lets webhooks review a new object that is only sent. Returns it with their changes.
+    /// Runs admission webhooks on an object that a client sends but that is not stored, such as a
+    /// Binding. Returns the object with the webhooks' changes.
     pub(super) async fn review_unstored_object(
         &self,
         call: &Call,
@@ -103,7 +106,7 @@ impl Registry {
         self.admission.review(&attributes, object).await
     }
 
-    /// POST of a TokenRequest.
+    /// Handles a POST of a TokenRequest, which issues a token for a ServiceAccount.
     async fn create_token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
         let mut request = decode::TOKEN_REQUEST.parse_request_body(call, &bytes)?;
@@ -114,11 +117,12 @@ impl Registry {
             let errors = vec![invalid_field("metadata.name", given.into(), why)];
             return Err(ApiError::invalid("authentication.k8s.io", "TokenRequest", name, errors));
         }
-        // This read also catches up with an account or pod that another master has just written.
+        // Reading the latest state also ensures that this master knows a ServiceAccount or pod that
+        // was just written through another master.
         let account = self.latest_snapshot().await?.get(&call.store_key(name));
         let account = object::decode_entry(&*account.ok_or_else(|| call.not_found(name))?)?;
         check_uid(call, name, object::meta(&request, "uid"), object::meta(&account, "uid"))?;
-        // A node only gets tokens for its own pods.
+        // Admission checks that a node requests tokens only for the pods that run on that node.
         let info = Self::request_info_for_admission(call, &call.info.name);
         let attributes = self.admission_attributes(call, &info, Operation::Create, None);
         self.admission.check(&attributes, &request)?;
@@ -131,7 +135,8 @@ impl Registry {
     }
 }
 
-/// The response to a create without a resulting object, as upstream.
+/// Returns the `Status` with code 201 that answers a create request which stores no object of its
+/// own, such as a binding. Kubernetes responds in the same way.
 pub(super) fn created_status() -> Value {
     let mut status = delete::success_status(Value::Null);
     status.put(&["code"], json!(201));

@@ -1,4 +1,5 @@
-//! The subresource `scale`: reads and writes the replicas of workloads.
+//! Serves the `scale` subresource, with which clients read and set the number of replicas of a
+//! workload.
 
 use axum::body::Body;
 use http::Response;
@@ -14,11 +15,12 @@ use crate::registry::{Call, Registry, body, managed, view};
 use crate::stored::object;
 use crate::stored::scale::{apply_scale_to, is_replicas_unset, scale_of, scale_paths};
 
-/// Stands for missing replicas during a patch, since a Scale cannot tell them from 0.
+/// A placeholder for a missing `replicas` field while a Scale is patched. It is needed because a
+/// Scale cannot distinguish a missing value from 0.
 const UNSET_REPLICAS: i32 = i32::MIN;
 
 impl Registry {
-    /// GET, PUT or PATCH of a Scale.
+    /// Handles a GET, PUT or PATCH of the `scale` subresource.
     pub(crate) async fn serve_scale(
         &self,
         call: &Call,
@@ -42,7 +44,7 @@ impl Registry {
         view::scale_response(call, value)
     }
 
-    /// PUT or PATCH of a Scale.
+    /// Handles a PUT or PATCH of the `scale` subresource, and returns the resulting Scale.
     async fn write_scale(
         &self,
         call: &Call,
@@ -87,7 +89,8 @@ fn replicas_field_message(paths: &ScalePaths, problem: &str) -> String {
     format!("the spec replicas field {:?} {problem}", paths.spec_replicas.replace('/', "."))
 }
 
-/// The object with the replicas and the preconditions of a Scale.
+/// Returns a copy of the workload `old` with the replicas that `scale` requests. The Scale's `uid`
+/// and `resourceVersion` are copied too, because they are the preconditions of the write.
 fn plan_scale(old: &Value, scale: &Value, paths: &ScalePaths) -> Result<Value, ApiError> {
     let mut new = old.clone();
     for field in ["uid", "resourceVersion"] {

@@ -1,7 +1,8 @@
-//! Server-side apply: a PATCH with the fields that its writer manages. The merge
-//! rules are in [`skiff_api::managed`].
+//! Implements server-side apply. The client sends a PATCH that contains only the fields that it
+//! wants to manage. The merge rules are in [`skiff_api::managed`].
 //!
-//! Unlike in Kubernetes, a body without a name takes it from the URL, also for a new object.
+//! Unlike in Kubernetes, a body may omit the object's name, even if the object is new. The name is
+//! then taken from the URL.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -20,13 +21,15 @@ use crate::registry::managed::{self, FieldWriter};
 use crate::registry::{Call, Registry, WriteReply, takeover};
 use crate::stored::{object, scale};
 
-/// Attempts to create or update an object that others delete and create meanwhile.
+/// The maximum number of attempts to apply an object that other clients keep deleting and creating
+/// at the same time.
 const MAX_ATTEMPTS: usize = 4;
 
+/// The partial object that a client sends in a server-side apply.
 pub(crate) struct ApplyConfiguration {
-    /// The configuration as sent.
+    /// The configuration exactly as the client sent it.
     sent: Value,
-    /// The configuration in the stored version, without fields that belong to other
+    /// The configuration converted to the stored version, without the fields that belong to other
     /// subresources.
     stored: Value,
     types: FieldTypes,
@@ -35,10 +38,11 @@ pub(crate) struct ApplyConfiguration {
 }
 
 impl Registry {
-    /// PATCH with `application/apply-patch+yaml`. Creates a missing object.
+    /// Handles a server-side apply, which is a PATCH with the media type
+    /// `application/apply-patch+yaml`. Creates the object if it does not exist.
     pub(crate) async fn apply(&self, call: &Call, bytes: &Bytes) -> Result<WriteReply, ApiError> {
         let mut warnings = Vec::new();
-        // Read the configuration: the fields that this writer has an opinion on.
+        // Read the configuration, which contains the fields that this client wants to manage.
         let sent = parse_configuration(call, bytes, &mut warnings)?;
         let config = ApplyConfiguration::new(call, sent)?;
         let name = call.info.name.as_str();
@@ -55,7 +59,8 @@ impl Registry {
                     }
                 }
             }
-            // Otherwise merge the configuration into it. Start again if it is gone meanwhile.
+            // Otherwise, merge the configuration into the stored object. Start again if the object
+            // has been deleted in the meantime.
             let merge = |old: &Value, _: &_| {
                 config.apply_to(call, &takeover::merge_base_for_apply(call, old, &config.stored))
             };
@@ -79,7 +84,7 @@ impl Registry {
         config: &ApplyConfiguration,
     ) -> Result<Bytes, ApiError> {
         self.authorize_create(call).await?;
-        // Either field means that the client expects an existing object.
+        // A `resourceVersion` or a `uid` means that the client expects the object to exist already.
         let has = |field| !object::meta(&config.stored, field).is_empty();
         if has("resourceVersion") || has("uid") {
             return Err(call.object_modified_error(&call.info.name));
@@ -100,7 +105,8 @@ impl Registry {
 }
 
 impl ApplyConfiguration {
-    /// Validates a configuration for the object that the call names.
+    /// Validates the configuration that a client sent for the call's object, and converts it to the
+    /// stored version.
     pub(crate) fn new(call: &Call, sent: Value) -> Result<Self, ApiError> {
         let types = call.stored.behaviour.field_types();
         let types = types.ok_or_else(ApiError::no_such_resource)?;
@@ -131,7 +137,8 @@ impl ApplyConfiguration {
         Ok(Self { sent, stored, types, writer: FieldWriter::from_call(call), force })
     }
 
-    /// Converts an applied Scale to a configuration of the scaled object.
+    /// Parses the Scale in a server-side apply, and converts it into a configuration of the
+    /// workload that is scaled.
     pub(crate) fn from_scale(
         call: &Call,
         paths: &ScalePaths,
@@ -159,8 +166,8 @@ impl ApplyConfiguration {
         Self::new(call, config)
     }
 
-    /// Applies the configuration to a stored object. The result includes the new
-    /// managers.
+    /// Merges the configuration into a stored object. The returned object includes the updated
+    /// `managedFields`.
     pub(crate) fn apply_to(&self, call: &Call, old: &Value) -> Result<Value, ApiError> {
         let mut live = old.clone();
         let before = managed::take_managed_fields(&mut live);
@@ -187,8 +194,8 @@ impl ApplyConfiguration {
         Ok(object)
     }
 
-    /// Converts the annotation of client-side apply to the stored version. `None` if it
-    /// has another version than the call.
+    /// Converts the object from the `last-applied-configuration` annotation of client-side apply to
+    /// the stored version. Returns `None` if that object's API version differs from the call's.
     fn read_last_applied(call: &Call, mut applied: Value) -> Option<Value> {
         if applied.get("apiVersion")?.as_str()? != call.resource.api_version() {
             return None;
@@ -200,7 +207,7 @@ impl ApplyConfiguration {
     }
 }
 
-/// Reads a configuration in YAML, which includes JSON.
+/// Parses the body of a server-side apply, which may be YAML or JSON.
 fn parse_configuration(
     call: &Call,
     bytes: &Bytes,
@@ -220,13 +227,13 @@ fn parse_configuration(
         return Err(yaml_error("the configuration is not an object"));
     }
     let validation = call.options.field_validation.0;
-    // Unknown fields are always refused, so only duplicates are left to report.
+    // Server-side apply always rejects unknown fields, so only duplicate fields are checked here.
     body::apply_field_validation(validation, || source.find_field_problems(&[]), warnings)
         .map_err(|why| ApiError::bad_request(format!("error strict decoding YAML: {why}")))?;
     Ok(value)
 }
 
-/// Normalizes the merged object as its type.
+/// Normalizes the result of a merge according to the type of its kind.
 fn normalize_merged_object(call: &Call, object: &mut Value) -> Result<(), ApiError> {
     call.stored.behaviour.normalize(object).map(drop).map_err(ApiError::bad_request)
 }
@@ -240,7 +247,8 @@ fn check_group_version_kind(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), A
     Err(ApiError::bad_request(format!("invalid object type: {shown}")))
 }
 
-/// A 500 as upstream, although the client caused it.
+/// Builds the error for a configuration that does not match the schema of its kind. The status is
+/// 500, as in Kubernetes, although the client caused the error.
 fn schema_mismatch_error(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiError {
     let namespace = &call.info.namespace;
     let name = &call.info.name;
@@ -250,7 +258,8 @@ fn schema_mismatch_error(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiErro
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", message)
 }
 
-/// A kind in Go's format: `apps/v1, Kind=Deployment`, `/v1, Kind=Pod`.
+/// Formats a group, version and kind as Kubernetes does, for example `apps/v1, Kind=Deployment` or
+/// `/v1, Kind=Pod`.
 fn format_gvk(gvk: meta::Gvk<'_>) -> String {
     format!("{}/{}, Kind={}", gvk.group, gvk.version, gvk.kind)
 }

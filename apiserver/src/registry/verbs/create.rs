@@ -1,4 +1,16 @@
-//! Creates objects: POST to a collection.
+//! Creates objects, which clients request with a POST to a collection.
+//!
+//! A client usually sends only the fields that it cares about, and these fields may be wrong. But
+//! controllers and agents rely on stored objects that are complete and valid. So each new object
+//! passes four steps in `create_object`:
+//!
+//! 1. Default: the server sets metadata such as the UID, and fills in omitted fields.
+//! 2. Mutate: admission plug-ins, policies and webhooks may change the object.
+//! 3. Validate: the rules of the kind, and then admission, may reject the object.
+//! 4. Commit: the object is written to the store. `create_commit.rs` implements this step.
+//!
+//! A client may send the prefix `generateName` instead of a name. The server then appends random
+//! characters to this prefix.
 
 use std::time::Duration;
 
@@ -23,18 +35,19 @@ use crate::request::info::RequestInfo;
 use crate::request::user::CONTROLLER_MANAGER;
 use crate::stored::{Objects, object, workload};
 
-/// Time that a refusal waits for the newest roles.
+/// When admission rejects an object, the request waits at most this long for the cache of RBAC
+/// roles to catch up with the store.
 const ROLE_CACHE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Length of a generated suffix.
+/// The number of random characters at the end of a generated name.
 const NAME_SUFFIX_LENGTH: usize = 5;
 
-/// Greatest length of `generateName`, so that the generated name is a valid label. A
-/// longer one is cut.
+/// A `generateName` prefix is cut to this length, so that the generated name fits into the 63
+/// characters of a DNS label.
 const MAX_NAME_PREFIX_LENGTH: usize = 63 - NAME_SUFFIX_LENGTH;
 
 impl Registry {
-    /// POST to a collection.
+    /// Serves a POST to a collection: decodes the object in the body, and creates that object.
     pub(crate) async fn create(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
         // The path must refer to a collection. If the kind is namespaced, the path must also
         // specify the namespace.
@@ -57,8 +70,11 @@ impl Registry {
         Ok(WriteReply { code: StatusCode::CREATED, bytes: stored_bytes, warnings })
     }
 
-    /// Creates a decoded object, for a POST, or for an update or apply of a missing
-    /// object. `applied` are the field managers from an apply.
+    /// Creates a decoded object, and returns the bytes that were stored.
+    ///
+    /// A POST uses this function, and so does an update or a server-side apply of an object that
+    /// does not exist yet. Only a server-side apply passes `applied_managers`, which are the field
+    /// managers that it has computed.
     pub(crate) async fn create_object(
         &self,
         call: &Call,
@@ -119,8 +135,11 @@ impl Registry {
         }
     }
 
-    /// Runs mutating admission. Returns the request as validating admission will see it,
-    /// with the object's final name.
+    /// Runs mutating admission on a new object. Returns the request as validating admission will
+    /// see it, which includes the object's final name.
+    ///
+    /// `unmutated` is a copy of the object before admission. `name_prefix` is the prefix from which
+    /// the name was generated, if any. It is updated if a webhook changes the name or the prefix.
     async fn run_mutating_admission(
         &self,
         call: &Call,
@@ -156,7 +175,8 @@ impl Registry {
         Ok(info)
     }
 
-    /// Runs validating admission.
+    /// Runs validating admission on a new object. If a rejection may be based on outdated data,
+    /// admission runs a second time.
     pub(crate) async fn run_validating_admission(
         &self,
         attributes: &Attributes<'_>,
@@ -172,8 +192,11 @@ impl Registry {
         self.admission.validate(attributes, object).await
     }
 
-    /// Whether a refusal at revision `seen` may not hold in the newest state, with which
-    /// this catches up. Another master may have created what was missing.
+    /// Catches up with the store after a rejection, and returns whether admission should run again.
+    ///
+    /// Admission reads this master's copy of the store, which may lag behind. For example, another
+    /// master may just have created the namespace that seemed to be missing. So admission runs
+    /// again if the store has changed since `start_revision`. A rejection by a webhook is final.
     async fn should_retry_admission(
         &self,
         rejection: &ApiError,
@@ -288,7 +311,8 @@ fn validate_derived_object(
     Vec::new()
 }
 
-/// Warns if a custom object gains a finalizer that most built-in kinds would refuse.
+/// Warns the client if a write adds a finalizer to a custom resource, and most built-in kinds would
+/// reject that finalizer's name.
 pub(crate) fn warn_of_finalizers(call: &Call, object: &Value, old: &Value) {
     if call.stored.behaviour.custom().is_some() {
         for warning in finalizer_warnings(object, old) {
@@ -297,8 +321,9 @@ pub(crate) fn warn_of_finalizers(call: &Call, object: &Value, old: &Value) {
     }
 }
 
-/// The call's kind as it is defined now, if it is a custom one. Refuses new objects while
-/// the definition is being deleted.
+/// Returns the call's custom kind as its CRD currently defines it, or `None` for a built-in kind.
+///
+/// Fails with a 405 if the CRD is terminating, because no new objects may be created then.
 pub(crate) fn current_custom_kind(call: &Call) -> Result<Option<Kind>, ApiError> {
     let kind = call.stored.behaviour.custom();
     let is_terminating = kind.as_ref().is_some_and(|kind| kind.definition().terminating);
@@ -311,8 +336,10 @@ pub(crate) fn current_custom_kind(call: &Call) -> Result<Option<Kind>, ApiError>
     Ok(kind)
 }
 
-/// Refuses to store a copy that still has its revision. As upstream, a dry run passes, and 0 and
-/// values that are no number count as unset.
+/// Rejects a new object that has a `resourceVersion`, such as a copy of an existing object.
+///
+/// As in Kubernetes, a dry run passes this check. The value 0 and values that are not numbers count
+/// as no `resourceVersion`.
 fn check_no_resource_version(call: &Call, object: &Value) -> Result<(), ApiError> {
     let resource_version = object::meta(object, "resourceVersion").parse::<u64>().unwrap_or(0);
     if resource_version != 0 && !call.options.dry_run {
@@ -323,8 +350,10 @@ fn check_no_resource_version(call: &Call, object: &Value) -> Result<(), ApiError
     Ok(())
 }
 
-/// Sets the metadata that the server controls: namespace, uid, creation time and a
-/// generated name. Returns `generateName` if it was used.
+/// Sets the metadata that the server controls: the namespace, the UID, the creation time and, if
+/// necessary, a generated name.
+///
+/// Returns the prefix `generateName` if the name was generated from it, and `None` otherwise.
 fn set_server_metadata(call: &Call, object: &mut Value) -> Result<Option<String>, ApiError> {
     set_namespace(call, object)?;
     let name_prefix = object::meta(object, "generateName").to_owned();
@@ -347,7 +376,8 @@ fn set_server_metadata(call: &Call, object: &mut Value) -> Result<Option<String>
     Ok(None)
 }
 
-/// Sets the namespace of the path. A different one in the object is an error.
+/// Gives the object the namespace from the request's path, or no namespace if the kind is
+/// cluster-scoped. Fails with a 400 if a namespaced object specifies a different namespace.
 pub(crate) fn set_namespace(call: &Call, object: &mut Value) -> Result<(), ApiError> {
     let metadata = object::meta_mut(object)?;
     if !call.resource.namespaced {
@@ -366,7 +396,8 @@ pub(crate) fn set_namespace(call: &Call, object: &mut Value) -> Result<(), ApiEr
     }
 }
 
-/// Appends five random characters, without vowels so that they form no words.
+/// Generates a name by appending five random characters to `prefix`. The characters include no
+/// vowels, so that they do not form words.
 pub(crate) fn generated_name(prefix: &str) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 

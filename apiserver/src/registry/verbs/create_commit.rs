@@ -1,7 +1,11 @@
-//! Commits a new object together with its addresses, ports and quota.
+//! Commits a new object to the store, together with the addresses, ports and quota that it uses.
 //!
-//! Nothing is locked in the store. The transaction has conditions, and the one that fails
-//! says whether another attempt can succeed.
+//! Many requests run at the same time, possibly on several masters. While one request prepares an
+//! object, another request may take the object's name or address, or delete its namespace.
+//!
+//! The store has no locks that could prevent this. Instead, the object is written in a transaction
+//! with conditions, such as "this name is still free". If a condition fails, the store writes
+//! nothing. The failed condition then shows whether another attempt can succeed.
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -17,14 +21,19 @@ use crate::extensions::crds;
 use crate::registry::{Call, Registry, convert, first_written_value, key, managed};
 use crate::stored::object;
 
-/// Attempts to generate a free name, as upstream.
+/// The maximum number of generated names that are tried for one object. Kubernetes has the same
+/// limit.
 const MAX_NAME_ATTEMPTS: usize = 8;
 
-/// Attempts to allocate addresses and ports while others take them.
+/// The maximum number of attempts to allocate addresses, ports or quota while concurrent requests
+/// compete for them.
 const MAX_ALLOCATION_ATTEMPTS: usize = 16;
 
 impl Registry {
-    /// Commits a valid object, and tries again where a concurrent write was in the way.
+    /// Commits a new object that has passed validation, and returns the stored bytes. If a
+    /// concurrent write makes the transaction fail, tries again where that can help.
+    ///
+    /// `name_prefix` is the prefix from which the object's name was generated, if any.
     pub(crate) async fn commit_new_object(
         &self,
         call: &Call,
@@ -80,8 +89,11 @@ impl Registry {
         }
     }
 
-    /// Admits and commits a Service. Validating admission sees its addresses and ports, so it
-    /// runs again if another Service takes one of them meanwhile.
+    /// Allocates the cluster IPs and node ports of a new Service, runs validating admission, and
+    /// commits the Service.
+    ///
+    /// Validating admission must see the allocated values. So if another Service takes one of these
+    /// values before the commit, all three steps run again.
     pub(crate) async fn create_service(
         &self,
         call: &Call,
@@ -114,7 +126,8 @@ impl Registry {
         }
     }
 
-    /// Writes the object and all that it takes in one transaction.
+    /// Makes one attempt to create the object. A single transaction writes the object, reserves its
+    /// addresses and ports, and counts the object in its ResourceQuotas.
     async fn try_create(
         &self,
         call: &Call,
@@ -182,7 +195,7 @@ impl Registry {
         }
     }
 
-    /// The result of a commit whose condition on `key` has failed.
+    /// Finds out why a commit failed, given the key whose condition was not met.
     async fn diagnose_conflict(
         &self,
         keys: &ConditionKeys,
@@ -201,7 +214,11 @@ impl Registry {
         Ok(obstacle)
     }
 
-    /// For a Service, adds its addresses and ports to `txn` and returns it with them.
+    /// If the object is a Service, chooses its cluster IPs and node ports, and reserves them in
+    /// `txn`.
+    ///
+    /// Returns a copy of the Service that contains these values. Returns `None` for all other
+    /// kinds.
     async fn allocate_if_service(
         &self,
         call: &Call,
@@ -221,8 +238,11 @@ impl Registry {
         Ok(Some(service))
     }
 
-    /// Plans on this member's state. Only the newest state can refuse, because another
-    /// master may have released what is taken.
+    /// Runs `plan` on this master's copy of the store. If `plan` fails, runs it again on the newest
+    /// snapshot.
+    ///
+    /// This master's copy may lag behind. For example, another master may already have released an
+    /// address that seems to be taken. So only the newest snapshot may cause an error.
     async fn plan_with_retry_on_latest<T>(
         &self,
         plan: impl Fn(&Snapshot) -> Result<T, ApiError>,
@@ -234,7 +254,8 @@ impl Registry {
         plan(&newest)
     }
 
-    /// Checks a custom object against the newest definition of its kind, and returns that.
+    /// Defaults and validates a custom resource again, after its CRD has changed. Returns the kind
+    /// as the newest CRD defines it.
     async fn revalidate_with_newest_crd(
         &self,
         call: &Call,
@@ -254,8 +275,10 @@ impl Registry {
         Ok(kind)
     }
 
-    /// A 409 error. For an object that is being deleted it has upstream's prefix, by
-    /// which clients decide to retry.
+    /// Returns the 409 error which says that an object with this name already exists.
+    ///
+    /// If the existing object is terminating, the message gets the same prefix as in Kubernetes.
+    /// Clients look for this prefix to decide whether they should retry.
     fn already_exists_error(&self, call: &Call, name: &str) -> ApiError {
         let mut error = ApiError::already_exists(call.resource.group, call.resource.plural, name);
 

@@ -1,10 +1,11 @@
-//! Deletes objects: at once, after a grace period, or after the last finalizer.
+//! Deletes objects. An object is removed at once, after a grace period, or after its last finalizer
+//! has been removed.
 //!
-//! `plan_delete` decides from the object and the options; the rest commits that
-//! decision.
+//! `plan_delete` decides what to do, based on the object and the request's options. The rest of
+//! this file commits that decision.
 //!
-//! Unlike in Kubernetes, a request with a body also obeys its query parameters, and an empty
-//! `preconditions.uid` counts as no precondition.
+//! Unlike in Kubernetes, the query parameters are obeyed even if the request has a body, and an
+//! empty `preconditions.uid` counts as no precondition.
 
 use std::sync::Arc;
 
@@ -29,26 +30,29 @@ use crate::registry::{Call, Registry, body, takeover, view};
 use crate::request::options::{DeleteOptions, PropagationPolicy};
 use crate::stored::object;
 
-/// Number of concurrent deletions in a collection, so that they share commits.
+/// The number of objects that are deleted concurrently when a collection is deleted. Concurrent
+/// deletions can share a commit in the store.
 const CONCURRENT_DELETIONS: usize = 64;
 
-/// Finalizers that represent a propagation policy.
+/// The finalizer that represents the propagation policy `Orphan`.
 const ORPHAN_FINALIZER: &str = "orphan";
+/// The finalizer that represents the propagation policy `Foreground`.
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 
-/// Effect of a deletion on the stored object.
+/// The effect that a delete request has on the stored object.
 #[derive(Debug, PartialEq)]
 pub(crate) enum DeletionPlan {
     /// The object is removed now.
     Remove,
-    /// The object stays for now, with a deletion timestamp.
+    /// The object is not removed yet. This version of the object, which normally has a deletion
+    /// timestamp, is stored instead.
     Mark(Value),
-    /// The object is marked already, so nothing changes.
+    /// The object is already terminating, and the request changes nothing.
     Pending,
 }
 
 impl Registry {
-    /// DELETE of one object.
+    /// Handles a DELETE request for one object.
     pub(crate) async fn delete(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         let options = &read_delete_options(call, body).await?;
         let name = call.info.name.as_str();
@@ -71,7 +75,8 @@ impl Registry {
         view::value_response(call, StatusCode::OK, &success_status(details))
     }
 
-    /// DELETE of a collection: of all objects that match the selectors.
+    /// Handles a DELETE request for a collection, which deletes all objects that match the
+    /// request's selectors.
     pub(crate) async fn delete_collection(
         &self,
         call: &Call,
@@ -105,7 +110,8 @@ impl Registry {
         view::ResponseView::from_call(call).list_response(items, &meta)
     }
 
-    /// Deletes one object. Returns whether it stays for now, and its last state.
+    /// Deletes one object. Returns a `bool` that is true if the object still exists, for example
+    /// because it has finalizers, and the bytes of the object's last state.
     pub(crate) async fn delete_object(
         &self,
         call: &Call,
@@ -113,9 +119,9 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<(bool, Bytes), ApiError> {
         let key: Key = Arc::from(call.store_key(name));
-        // As with updates, only the first attempt may use this member's own state. Each
-        // further attempt means that another write succeeded, and the request's time-out
-        // limits their number.
+        // Only the first attempt may use this master's local state, which can be stale. Updates
+        // follow the same rule. The loop needs no limit: each further attempt means that another
+        // write succeeded, and the request's timeout stops the loop.
         let mut use_latest = false;
         loop {
             let snapshot =
@@ -214,8 +220,8 @@ impl Registry {
         })
     }
 
-    /// Deletes a stored object that cannot be parsed, at once: its finalizers and grace
-    /// period are unknown.
+    /// Deletes a stored object that cannot be parsed. The object is removed at once, because its
+    /// finalizers and its grace period are unknown.
     async fn delete_unparsable_object(
         &self,
         call: &Call,
@@ -253,7 +259,8 @@ impl Registry {
     }
 }
 
-/// The warning for a deletion of a Job without a propagation policy: its pods stay.
+/// Returns a warning if a Job is deleted without a propagation policy, because the Job's pods are
+/// then kept.
 fn orphan_warning(call: &Call, options: &DeleteOptions) -> Option<&'static str> {
     let orphans_by_default =
         call.stored.orphans && options.policy.is_none() && call.stored.plural == "jobs";
@@ -262,17 +269,17 @@ fn orphan_warning(call: &Call, options: &DeleteOptions) -> Option<&'static str> 
     )
 }
 
-/// Result of one attempt to delete an object.
+/// The result of one attempt to delete an object.
 enum DeleteOutcome {
-    /// The object is removed; its last bytes.
+    /// The object was removed. The value is the object's last stored state.
     Removed(Bytes),
-    /// The object stays for now, with a deletion timestamp.
+    /// The object got a deletion timestamp, but is not removed yet.
     Marked(Bytes),
-    /// The object was marked already.
+    /// The object was already terminating, so nothing was written.
     Pending(Bytes),
     /// A concurrent write changed the object first.
     Conflict,
-    /// The store failed.
+    /// The store could not commit the deletion.
     Failed(ApiError),
 }
 
@@ -283,7 +290,8 @@ async fn read_delete_options(call: &Call, body: Body) -> Result<DeleteOptions, A
     DeleteOptions::from_query_and_body(&call.options, &sent)
 }
 
-/// Plans the deletion of `object`.
+/// Decides whether a delete request removes `object` now, marks it as terminating, or changes
+/// nothing.
 pub(crate) fn plan_delete(
     resource: &Resource,
     object: &Value,
@@ -321,7 +329,8 @@ pub(crate) fn plan_delete(
             grace_seconds(resource, object, options.grace_period_seconds),
         );
     } else if let Some(current @ 1..) = object["metadata"]["deletionGracePeriodSeconds"].as_i64() {
-        // During the grace period a deletion has an effect only if it sets a shorter one.
+        // During the grace period, another delete request has an effect only if it sets a shorter
+        // grace period.
         let requested =
             options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
         let Some(grace) = requested.filter(|seconds| *seconds < current) else {
@@ -329,7 +338,9 @@ pub(crate) fn plan_delete(
         };
         let requested_at = deletion_requested_at(object).unwrap_or(now);
         if now.duration_since(requested_at) > SignedDuration::from_secs(grace) {
-            // That period is over. Only a forced deletion may skip the node.
+            // The shorter grace period has already passed. Unless the deletion is forced (a period
+            // of 0), keep a period of one second, so that the pod is not removed before its node
+            // has stopped it.
             set_deletion_timestamp(&mut marked, now, 0);
             marked.put(&["metadata", "deletionGracePeriodSeconds"], json!(grace.min(1)));
         } else {
@@ -342,7 +353,7 @@ pub(crate) fn plan_delete(
     if marked == *object { DeletionPlan::Pending } else { DeletionPlan::Mark(marked) }
 }
 
-/// Time of the first deletion request for an object.
+/// Returns the time at which the deletion of an object was first requested.
 fn deletion_requested_at(object: &Value) -> Option<Timestamp> {
     let deadline: Timestamp = object::meta(object, "deletionTimestamp").parse().ok()?;
     let grace = object["metadata"]["deletionGracePeriodSeconds"].as_i64()?;
@@ -350,7 +361,8 @@ fn deletion_requested_at(object: &Value) -> Option<Timestamp> {
 }
 
 fn set_deletion_timestamp(object: &mut Value, requested_at: Timestamp, grace: i64) {
-    // A grace period beyond the calendar counts as none.
+    // If adding the grace period overflows the timestamp, the deletion timestamp is the time of the
+    // request.
     let deadline =
         requested_at.checked_add(SignedDuration::from_secs(grace)).unwrap_or(requested_at);
     let is_first = !object::is_deleting(object);
@@ -365,7 +377,8 @@ fn set_deletion_timestamp(object: &mut Value, requested_at: Timestamp, grace: i6
     }
 }
 
-/// The grace period of a deletion. Only running pods on a node have one.
+/// Returns the grace period of a deletion in seconds. It is 0 for all objects except pods that have
+/// a node and have not finished.
 fn grace_seconds(resource: &Resource, object: &Value, requested: Option<i64>) -> i64 {
     if !(resource.group.is_empty() && resource.plural == "pods") {
         return 0;
@@ -378,12 +391,13 @@ fn grace_seconds(resource: &Resource, object: &Value, requested: Option<i64>) ->
     }
     let seconds =
         requested.or_else(|| spec["terminationGracePeriodSeconds"].as_i64()).unwrap_or(30);
-    // Upstream reads a negative period as the shortest graceful one.
+    // As in Kubernetes, a negative grace period means one second, which is the shortest period that
+    // does not force the deletion.
     if seconds < 0 { 1 } else { seconds }
 }
 
-/// Sets the finalizer of a propagation policy. Returns whether the object has any
-/// finalizers.
+/// Updates the object's finalizers to represent the propagation policy. Returns whether the object
+/// has any finalizers afterwards.
 fn set_policy_finalizers(object: &mut Value, policy: Option<PropagationPolicy>) -> bool {
     let mut finalizers: Vec<String> =
         object::finalizers(object).into_iter().map(str::to_owned).collect();
@@ -407,7 +421,7 @@ fn set_policy_finalizers(object: &mut Value, policy: Option<PropagationPolicy>) 
     has_finalizers
 }
 
-/// A `Status` for success.
+/// Builds a `Status` object that reports success, with `details` if that value is an object.
 pub(crate) fn success_status(details: Value) -> Value {
     let mut status =
         json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
@@ -537,7 +551,7 @@ mod tests {
             ..DeleteOptions::default()
         };
         assert_eq!(plan_delete(events, &plain, &options, now), DeletionPlan::Remove);
-        // The pods of Jobs stay by default.
+        // By default, deleting a Job keeps its pods.
         let jobs = skiff_api::catalogue::find("batch", "v1", "jobs").unwrap();
         let job = |policy, finalizers: Value| {
             let job = json!({"metadata": {"name": "j", "finalizers": finalizers}});

@@ -1,4 +1,6 @@
-//! The verbs of the API, for objects of every kind.
+//! Implements the verbs of the API, such as `create`, `get` and `watch`.
+//!
+//! Each verb is implemented once, and works for objects of every kind.
 
 pub(crate) mod apply;
 pub(crate) mod create;

@@ -1,7 +1,7 @@
-//! Patches objects: JSON patch, merge patch and strategic merge patch. Server-side apply
+//! Patches objects with a JSON patch, a merge patch or a strategic merge patch. Server-side apply
 //! is in `apply.rs`.
 //!
-//! A patch with another `metadata.uid` gets status 409, where Kubernetes answers 422.
+//! A patch that changes `metadata.uid` fails with status 409, whereas Kubernetes responds with 422.
 
 use axum::body::Body;
 use http::{HeaderMap, StatusCode};
@@ -22,10 +22,11 @@ const MERGE_PATCH: &str = "application/merge-patch+json";
 const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 pub(crate) const APPLY_PATCH: &str = "application/apply-patch+yaml";
 
-/// Fields of an operation in a JSON patch.
+/// The fields that an operation in a JSON patch may have.
 const OPERATION_FIELDS: [&str; 4] = ["from", "op", "path", "value"];
 
-/// Number of reported unknown fields of these, as upstream.
+/// The maximum number of unknown fields that are reported for the operations of one JSON patch.
+/// Kubernetes has the same limit.
 const MAX_REPORTED_FIELDS: usize = 100;
 
 pub(crate) enum Patch {
@@ -35,7 +36,8 @@ pub(crate) enum Patch {
 }
 
 impl Registry {
-    /// PATCH of an object, or of a subresource with the same type, such as `status`.
+    /// Handles a PATCH of an object, or of a subresource that has the object's type, such as
+    /// `status`.
     pub(crate) async fn patch(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
         let bytes = body::read(body).await?;
         if managed::is_server_side_apply(call) {
@@ -44,7 +46,8 @@ impl Registry {
         let patch = PatchRequest::from_body(call, BodyType::Resource(call.resource), &bytes)?;
         let mut warnings = Vec::new();
         let make_patched = |old: &Value, _: &_| {
-            // Patch the object as the client would read it.
+            // Apply the patch to the object in the form in which the client would read it, which is
+            // the API version of the request.
             let shown = object::convert_to_version(
                 call.resource,
                 object::with_empty_fields(call.stored, old)?,
@@ -57,11 +60,11 @@ impl Registry {
     }
 }
 
-/// The patch of a request.
+/// The parsed patch of a PATCH request, with the type of the object that it changes.
 pub(crate) struct PatchRequest {
     patch: Patch,
     body_type: BodyType,
-    /// Repeated and unknown fields of the patch itself.
+    /// Messages about duplicate and unknown fields in the patch itself.
     problems: Vec<String>,
 }
 
@@ -81,8 +84,8 @@ impl PatchRequest {
         Ok(Self { patch, body_type, problems })
     }
 
-    /// Patches an object, checks the result like the body of an update, and converts it to the
-    /// stored version.
+    /// Applies the patch to `shown`, which is the object in the API version of the request. Then
+    /// checks the result like the body of an update, and converts it to the stored version.
     pub(crate) fn apply_to(
         &self,
         call: &Call,
@@ -91,8 +94,8 @@ impl PatchRequest {
     ) -> Result<Value, ApiError> {
         let original_version = object::meta(&shown, "resourceVersion").to_owned();
         let mut new = self.patch.apply(shown, self.body_type.shape())?;
-        // The patch has a resourceVersion of its own only if the value changed. Otherwise
-        // it applies to any version.
+        // If the patch did not change `resourceVersion`, it does not require a specific version.
+        // Clear the field, so that the patch can be applied to any version of the object.
         if object::meta(&new, "resourceVersion") == original_version {
             object::meta_mut(&mut new)?.insert("resourceVersion".into(), "".into());
         }
@@ -103,7 +106,8 @@ impl PatchRequest {
         };
         let invalid = |why: String| invalid_patch_error(&patched, &why);
         match (&self.patch, self.body_type) {
-            // Clients send a whole workload as the patch of its Scale.
+            // Some clients send a whole workload as the patch for its Scale. So the type is
+            // overwritten here instead of being checked.
             (Patch::Strategic(_), _) | (_, BodyType::Subresource { .. }) => {
                 self.body_type.set_api_version_and_kind(&mut new)
             }
@@ -115,7 +119,8 @@ impl PatchRequest {
         let unknown = self.body_type.decode(&mut new).map_err(invalid)?;
         let unknown = unknown.iter().map(|path| unknown_field(path));
         let of_fields = self.problems.iter().cloned().chain(unknown).collect();
-        // This runs again after a conflict.
+        // This function runs again after a conflict, so discard the warnings of the previous
+        // attempt.
         warnings.clear();
         body::apply_field_validation(
             validation,
@@ -129,7 +134,8 @@ impl PatchRequest {
     }
 }
 
-/// Refuses a patch of an unknown type, before options that depend on the type.
+/// Rejects a PATCH request whose media type is not a known patch type. This must be checked before
+/// the request's options, because the valid options depend on the patch type.
 pub(crate) fn check_patch_media_type(call: &Call) -> Result<(), ApiError> {
     let known = [JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH, APPLY_PATCH];
     if call.info.verb == "patch" && !known.contains(&body::media_type(&call.headers).as_str()) {
@@ -139,7 +145,7 @@ pub(crate) fn check_patch_media_type(call: &Call) -> Result<(), ApiError> {
 }
 
 impl Patch {
-    /// Parses a patch by its content type.
+    /// Parses a patch in the format that the `Content-Type` header specifies.
     pub(crate) fn parse(
         headers: &HeaderMap,
         bytes: &[u8],
@@ -170,7 +176,8 @@ impl Patch {
         }
     }
 
-    /// Messages about duplicate and unknown fields of the patch, parsed from `bytes`.
+    /// Returns messages about duplicate and unknown fields in the patch. `bytes` is the text from
+    /// which the patch was parsed.
     fn find_field_problems(&self, bytes: &[u8]) -> Vec<String> {
         let repeated = duplicate_fields(bytes);
         match self {
@@ -195,7 +202,8 @@ impl Patch {
         }
     }
 
-    /// Applies the patch. `shape` is the target's type, which has the merge keys of lists.
+    /// Applies the patch to `target`. `shape` describes the target's type, from which a strategic
+    /// merge patch takes the merge keys of lists.
     pub(crate) fn apply(
         &self,
         mut target: Value,
@@ -217,7 +225,7 @@ impl Patch {
     }
 }
 
-/// The error for a patch that cannot be applied.
+/// Converts the error of a patch that cannot be applied into the API error for the client.
 fn patch_error_to_api_error(error: PatchError) -> ApiError {
     match error {
         PatchError::Malformed(why) => ApiError::bad_request(why),

@@ -1,6 +1,15 @@
-//! Reads objects: get and list.
+//! Reads objects, with the verbs `get` and `list`.
 //!
-//! A list with `resourceVersion=0` obeys `limit`, which Kubernetes can ignore in that case.
+//! A read has two problems to solve. First, this master's copy of the store may lag behind the
+//! other masters. By default, a read therefore waits until the copy has all acknowledged writes. A
+//! client that accepts older data says so with the option `resourceVersion`.
+//!
+//! Second, a collection may be too large for one response. A client can then request it in pages,
+//! with the option `limit`. Each page except the last has a continue token, which records the
+//! list's revision and the position of the next page. All pages are read from the snapshot at that
+//! revision, so they fit together even if objects change in the meantime.
+//!
+//! Skiff obeys `limit` even in a list with `resourceVersion=0`. Kubernetes may ignore it there.
 
 use std::sync::Arc;
 
@@ -17,30 +26,35 @@ use crate::registry::view::{ListMeta, ResponseView};
 use crate::registry::{Call, Registry, key};
 use crate::request::options::{ResourceVersionMatch, invalid_list_options_error};
 
-/// Number of objects that a selector filters before other requests on the thread run.
+/// A list with a selector examines this many objects, and then lets other requests on the same
+/// thread run.
 const OBJECTS_BETWEEN_YIELDS: usize = 256;
 
-/// A whole collection, or one page of it.
+/// The result of a list: either a whole collection, or one page of the collection.
 pub(crate) struct ListPage {
+    /// The store entries of the listed objects, in the order of their keys.
     pub(crate) entries: Vec<Arc<Entry>>,
+    /// The list's revision, and the continue token if more pages follow.
     pub(crate) meta: ListMeta,
 }
 
 impl Registry {
-    /// GET of one object.
+    /// Serves a GET request for a single object.
     pub(crate) async fn get(&self, call: &Call) -> Result<Response<Body>, ApiError> {
         let entry = self.read_entry(call, &call.info.name).await?;
         let bytes = call.converter.convert_bytes(entry.value.clone()).await?;
         ResponseView::from_call(call).object_response(StatusCode::OK, &bytes)
     }
 
-    /// The stored entry of an object, at least as new as the client requires.
+    /// Reads the store entry of the object `name`, from a snapshot that is at least as new as the
+    /// client requires. Fails with a 404 if the object does not exist.
     pub(crate) async fn read_entry(&self, call: &Call, name: &str) -> Result<Arc<Entry>, ApiError> {
         let snapshot = self.snapshot_not_older_than(call.options.resource_version).await?;
         snapshot.get(&call.store_key(name)).ok_or_else(|| call.not_found(name))
     }
 
-    /// A state of at least `revision`; by default the newest.
+    /// Returns a snapshot of the store whose revision is at least `revision`. If `revision` is
+    /// `None`, returns the newest snapshot.
     pub(crate) async fn snapshot_not_older_than(
         &self,
         revision: Option<u64>,
@@ -63,7 +77,7 @@ impl Registry {
         Err(StoreError::Future { wanted: Revision(wanted), newest }.into())
     }
 
-    /// GET of a collection.
+    /// Serves a GET request for a collection of objects.
     pub(crate) async fn list(&self, call: &Call) -> Result<Response<Body>, ApiError> {
         let ListPage { entries, meta } = self.read_list_page(call).await?;
         let items: Vec<Bytes> = entries.iter().map(|entry| entry.value.clone()).collect();
@@ -72,7 +86,8 @@ impl Registry {
         ResponseView::from_call(call).list_response(items, &meta)
     }
 
-    /// The objects selected by the selectors, `limit` and `continue` of a call.
+    /// Reads one page of a list. The page contains the objects that match the call's selectors. It
+    /// begins at the position in the `continue` token, and has at most `limit` objects.
     pub(crate) async fn read_list_page(&self, call: &Call) -> Result<ListPage, ApiError> {
         let filter = SelectorFilter::from_call(call)?;
         let key_prefix = key::collection_prefix(call.stored, &call.info.namespace);
@@ -141,7 +156,8 @@ impl Registry {
         Ok(ListPage { entries: items, meta })
     }
 
-    /// The state for the first page of a list.
+    /// Returns the snapshot from which the first page of a list is read. The options
+    /// `resourceVersion` and `resourceVersionMatch` select the snapshot.
     async fn snapshot_for_first_page(&self, call: &Call) -> Result<Snapshot, ApiError> {
         let options = &call.options;
         match (options.version_match, options.resource_version) {
@@ -158,8 +174,8 @@ impl Registry {
             (Some(ResourceVersionMatch::Exact), Some(wanted)) => {
                 self.snapshot_at_exact_revision(wanted).await
             }
-            // All pages of a list have the same revision, so `limit` with a revision means
-            // exactly that one.
+            // All pages of a list have the same revision. So a `resourceVersion` together with a
+            // `limit` means exactly that revision.
             (None, Some(wanted)) if wanted != 0 && options.limit != 0 => {
                 self.snapshot_at_exact_revision(wanted).await
             }
@@ -169,7 +185,8 @@ impl Registry {
         }
     }
 
-    /// The state at a revision, which this member may not have reached yet.
+    /// Returns the snapshot at exactly the revision `wanted`. If this master has not reached that
+    /// revision yet, it catches up first.
     async fn snapshot_at_exact_revision(&self, wanted: u64) -> Result<Snapshot, ApiError> {
         if wanted > self.store.revision().0 {
             self.snapshot_not_older_than(Some(wanted)).await?;
@@ -177,7 +194,8 @@ impl Registry {
         Ok(self.store.snapshot_at(Revision(wanted))?)
     }
 
-    /// The state for a later page: the same as for the first.
+    /// Returns the snapshot from which a later page of a list is read. This is normally the same
+    /// snapshot as for the first page.
     async fn snapshot_for_later_page(
         &self,
         call: &Call,

@@ -1,7 +1,9 @@
-//! Updates objects: PUT, and the common steps of every change to an object.
+//! Updates objects. This file handles PUT, and contains the steps that every change to an existing
+//! object goes through.
 //!
-//! Unlike in Kubernetes, an update that changes nothing can call webhooks twice, and does not
-//! store the defaults that a CRD has gained.
+//! There are two differences from Kubernetes for an update that changes nothing. Such an update can
+//! call webhooks twice, and it does not store the defaults that were added to a CRD after the
+//! object was written.
 
 use std::sync::Arc;
 
@@ -26,18 +28,20 @@ use crate::registry::managed::{self, ManagedFields};
 use crate::registry::{Call, Registry, WriteReply, body, convert, first_written_value, takeover};
 use crate::stored::object;
 
-/// Attempts to change the same version of an object before the client gets a conflict. While
-/// other writers succeed, only the request's time-out limits them.
+/// The maximum number of attempts to change the same version of an object before the client gets a
+/// conflict error. The count restarts whenever another writer has changed the object, so in that
+/// case only the request's timeout limits the attempts.
 const MAX_ATTEMPTS_PER_VERSION: usize = 30;
 
-/// The part of a pod that the scheduler writes.
+/// The part of a pod that the scheduler writes when it binds the pod to a node.
 pub(crate) const BINDING_PART: Part = Part::Other("binding");
 
-/// Computes the new object from the stored one.
+/// A function that computes the new version of an object from the stored version.
 type MakeNewObject<'a> = dyn FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send + 'a;
 
 impl Registry {
-    /// PUT of an object, or of a subresource with the same type, such as `status`.
+    /// Handles a PUT of an object, or of a subresource that has the object's type, such as
+    /// `status`.
     pub(crate) async fn update(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
         let name = call.info.name.as_str();
         let bytes = body::read(body).await?;
@@ -71,21 +75,25 @@ impl Registry {
         Ok(WriteReply { code: StatusCode::OK, bytes, warnings })
     }
 
-    /// Whether an object does not exist. Another master may just have created it.
+    /// Returns whether no object is stored under `key`. If the local state has no such object, the
+    /// latest state is checked too, because another master may have just created the object.
     pub(crate) async fn is_object_missing(&self, key: &str) -> Result<bool, ApiError> {
         Ok(self.store.snapshot().get(key).is_none()
             && self.latest_snapshot().await?.get(key).is_none())
     }
 
-    /// Authorizes the creation of the missing object of an update or apply.
+    /// Checks that the user may create the object. This is needed when an update or a server-side
+    /// apply finds that the object does not exist.
     pub(crate) async fn authorize_create(&self, call: &Call) -> Result<(), ApiError> {
         let create = Attributes { verb: "create", ..Attributes::new(&call.user, &call.info) };
         self.authorizer.require(&create).await
     }
 
-    /// Changes one object, and returns the stored bytes. `make` computes the new object
-    /// from the stored one. It runs again after a concurrent write, unless the new object
-    /// has a resourceVersion.
+    /// Changes one object, and returns its stored bytes. `make` computes the new object from the
+    /// stored object.
+    ///
+    /// If a concurrent write changes the object first, `make` is called again. However, if the new
+    /// object specifies a `resourceVersion`, the call then fails with a conflict.
     pub(crate) async fn replace(
         &self,
         call: &Call,
@@ -96,7 +104,8 @@ impl Registry {
         self.replace_with_retries(call, name, part, &mut make).await
     }
 
-    /// The part of [`Self::replace`] that is compiled once, not for each caller.
+    /// Implements [`Self::replace`]. This function is not generic, so it is compiled only once
+    /// instead of once for each caller.
     async fn replace_with_retries(
         &self,
         call: &Call,
@@ -108,8 +117,9 @@ impl Registry {
         let mut attempts = 0;
         let mut previous_version = None;
         while attempts < MAX_ATTEMPTS_PER_VERSION {
-            // The first attempt uses this member's own state. If that is old, the commit
-            // fails on its condition. All other results must come from the newest state.
+            // The first attempt uses this master's local state, which can be stale. A write is safe
+            // nevertheless, because its commit fails if the object has changed. Any other result,
+            // such as an error or "unchanged", must be confirmed with the latest state.
             let use_latest = attempts > 0;
             let snapshot =
                 if use_latest { self.latest_snapshot().await? } else { self.store.snapshot() };
@@ -120,7 +130,8 @@ impl Registry {
                 Ok(ReplaceOutcome::Written(bytes)) => return Ok(bytes),
                 Ok(ReplaceOutcome::Unchanged(bytes)) if use_latest => return Ok(bytes),
                 Err(refused) if use_latest => return Err(refused),
-                // Webhooks are called again only about another state.
+                // After a webhook has rejected the change, retry only if the object was stale. This
+                // avoids calling the webhook twice for the same state.
                 Err(refused)
                     if refused.by_webhook && self.has_latest_version(&snapshot, &key).await? =>
                 {
@@ -133,7 +144,7 @@ impl Registry {
         Err(call.object_modified_error(name))
     }
 
-    /// Whether the object has not changed since `snapshot`.
+    /// Returns whether `snapshot` contains the latest version of the object with this key.
     pub(crate) async fn has_latest_version(
         &self,
         snapshot: &Snapshot,
@@ -143,7 +154,7 @@ impl Registry {
         Ok(modified(&self.latest_snapshot().await?) == modified(snapshot))
     }
 
-    /// Changes the object as it is in `snapshot`.
+    /// Makes one attempt to change the object, starting from its version in `snapshot`.
     async fn try_replace(
         &self,
         call: &Call,
@@ -159,12 +170,13 @@ impl Registry {
         takeover::release_stand_in_fields(call, &mut old);
         let (mut new, lists) = compute_new_object(call, part, &entry, &mut old, make)?;
 
-        // Default: fill in what the client left out, and note the fields that it manages.
+        // Default: fill in the fields that the client left out, and record which fields the client
+        // manages.
         self.apply_update_defaults(call, part, &mut new, &old)?;
         let managers =
             ManagedFields::after_update(call, part, &old, &new, lists.stored, lists.given);
 
-        // Mutate: admission may edit the object.
+        // Mutate: admission plug-ins and webhooks may change the object.
         let info = Self::request_info_for_admission(call, &call.info.name);
         let attributes = self.admission_attributes(call, &info, Operation::Update, Some(&old));
         if self.admission.mutate(&attributes, &mut new).await? {
@@ -173,7 +185,7 @@ impl Registry {
             call.stored.behaviour.prepare_update(&mut new, &old, part);
         }
 
-        // Validate: the rules of the kind, and then admission, may refuse the change.
+        // Validate: first the rules of the kind and then admission may reject the change.
         takeover::complete_takeover(call, snapshot, &mut new, &old)?;
         self.validate_updated_object(call, part, &mut new, &old)?;
         let allocations = self.plan_allocations(call, snapshot, &mut new, &old)?;
@@ -185,7 +197,8 @@ impl Registry {
             return Ok(ReplaceOutcome::Unchanged(entry.value.clone()));
         }
 
-        // Commit, if neither the object nor the definition of its kind has changed meanwhile.
+        // Commit, on the condition that neither the object nor the CRD of its kind has changed in
+        // the meantime.
         let mut txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
         txn.compares.extend(kind.as_ref().map(convert::crd_unchanged_condition));
         allocations.add_to(&mut txn);
@@ -194,7 +207,8 @@ impl Registry {
         self.commit_update(call, key, txn, &new, &old).await
     }
 
-    /// Restores the fields that a change to `part` cannot set, and applies defaults.
+    /// Applies defaults to the updated object, and restores the old values of the fields that an
+    /// update of `part` may not change.
     fn apply_update_defaults(
         &self,
         call: &Call,
@@ -205,7 +219,8 @@ impl Registry {
         let behaviour = call.stored.behaviour;
         let metadata = object::meta_mut(new)?;
         metadata.remove("selfLink");
-        // Webhooks expect both, also after a patch or an unconditional update.
+        // Webhooks expect the object to have a `uid` and a `resourceVersion`, even after a patch or
+        // an unconditional update.
         for field in ["uid", "resourceVersion"] {
             metadata.insert(field.into(), object::meta(old, field).into());
         }
@@ -215,7 +230,8 @@ impl Registry {
         if let Some(kind) = behaviour.custom().filter(|_| managed::is_server_side_apply(call)) {
             kind.default_applied(new);
         } else if part != BINDING_PART {
-            // A binding adds nothing that is empty or has defaults, and a burst of pods has many.
+            // Bindings skip this step to save time, because many pods can be bound at once. A
+            // binding adds no field that is empty or has a default.
             behaviour.default(new);
         }
         behaviour.prepare_update(new, old, part);
@@ -226,7 +242,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Validates a change by the rules of the kind.
+    /// Validates an update against the validation rules of the object's kind.
     fn validate_updated_object(
         &self,
         call: &Call,
@@ -236,7 +252,8 @@ impl Registry {
     ) -> Result<(), ApiError> {
         let mut errors = call.stored.behaviour.validate_update(new, old, part);
         call.resource.excuse(&mut errors);
-        // A version of its own type may have stricter rules than the stored kind.
+        // An old API version that has its own type may have stricter validation rules than the
+        // stored version.
         if errors.is_empty() && call.resource.legacy.is_some_and(|legacy| legacy.own_type) {
             let [new, old] = [&*new, old]
                 .map(|stored| object::convert_to_version(call.resource, stored.clone()));
@@ -250,7 +267,8 @@ impl Registry {
         Ok(())
     }
 
-    /// The addresses and ports that a change to a Service takes and releases.
+    /// Plans which cluster IPs and node ports the update of a Service allocates and releases. The
+    /// plan is empty for other kinds.
     fn plan_allocations(
         &self,
         call: &Call,
@@ -267,7 +285,9 @@ impl Registry {
         }
     }
 
-    /// Commits `txn` with the object, or with its removal if its last finalizer has gone.
+    /// Adds the write of the updated object to `txn`, and commits the transaction. If the update
+    /// completes a deletion, for example by removing the last finalizer, the object is deleted
+    /// instead.
     async fn commit_update(
         &self,
         call: &Call,
@@ -286,7 +306,8 @@ impl Registry {
         } else {
             Write::Put(key.clone(), call.converter.to_storage_draft(new).await?)
         };
-        // The object is the first write, so that its entry is the first result.
+        // The object must be the transaction's first write, so that the object's entry is the first
+        // entry in the commit's result.
         txn.writes.insert(0, write);
         self.store_quota.admit(call.change_for_store_quota(Some(old), new), &txn).await?;
         match self.commit(call, txn).await {
@@ -295,8 +316,9 @@ impl Registry {
                 Ok(ReplaceOutcome::Written(object::encode(call.stored, new, &revision)?.0))
             }
             Ok(committed) => Ok(ReplaceOutcome::Written(first_written_value(&committed)?)),
-            // A concurrent write changed the object or took an address. If the client has set
-            // a resourceVersion, the next attempt refuses it.
+            // A concurrent write changed the object or took an address that this update allocates.
+            // The caller tries again. If the client specified a `resourceVersion` that is now
+            // outdated, the next attempt fails with a conflict.
             Err(StoreError::Conflict { .. }) => {
                 if call.stored.behaviour.custom().is_some() {
                     self.kinds.refresh(&self.latest_snapshot().await?);
@@ -308,8 +330,9 @@ impl Registry {
     }
 }
 
-/// Whether a custom object is stored in a former storage version. Tools migrate such objects
-/// by updates that change nothing.
+/// Returns whether a custom resource is stored in a version that is no longer its CRD's storage
+/// version. Such an object must be rewritten even if an update changes nothing, because migration
+/// tools rely on such updates.
 fn needs_storage_migration(call: &Call, entry: &Entry) -> bool {
     call.stored.behaviour.custom().is_some_and(|kind| {
         object::stored_kind_and_version(&entry.value)
@@ -317,24 +340,28 @@ fn needs_storage_migration(call: &Call, entry: &Entry) -> bool {
     })
 }
 
-/// Decodes the object that a call is about to change.
+/// Decodes the stored object that a call is about to change.
 async fn decode_old_object(call: &Call, entry: &Entry) -> Result<Value, ApiError> {
     let mut old = call.converter.convert_value(object::decode_entry(entry)?).await?;
     object::canonicalize(call.stored, &mut old);
-    // Not the kind of the request: the eviction of a pod updates its budget.
+    // This checks the kind that is being written, which can differ from the kind of the client's
+    // request. For example, the eviction of a pod updates a PodDisruptionBudget.
     if call.stored.group.is_empty() && call.stored.plural == "pods" {
         admission::check_pod_belongs_to_node(&call.user, &call.info.name, &old)?;
     }
     Ok(old)
 }
 
-/// The managed fields of the stored object and of the request, taken out of both.
+/// The `managedFields` lists that were detached from the stored object and from the object in the
+/// request.
 struct ManagedFieldsLists {
     stored: Option<Value>,
     given: Option<Value>,
 }
 
-/// Computes the new object, and checks that the client means this version of this object.
+/// Computes the new object with `make`, and checks that its `uid` and `resourceVersion` match the
+/// stored object if they are set. Also returns the `managedFields` lists, which are detached from
+/// both objects.
 fn compute_new_object(
     call: &Call,
     part: Part,
@@ -343,7 +370,8 @@ fn compute_new_object(
     make: &mut MakeNewObject<'_>,
 ) -> Result<(Value, ManagedFieldsLists), ApiError> {
     let name = call.info.name.as_str();
-    // A binding would only copy the list.
+    // A binding does not need `managedFields`, so detach the list first to keep `make` from copying
+    // it.
     let detached_early =
         if part == BINDING_PART { managed::take_managed_fields(old) } else { None };
     let mut new = make(old, entry)?;
@@ -365,20 +393,21 @@ fn compute_new_object(
     Ok((new, lists))
 }
 
-/// Result of one attempt to change an object.
+/// The result of one attempt to change an object.
 enum ReplaceOutcome {
-    /// The object is written; its bytes.
+    /// The change was committed. The value is the encoded object.
     Written(Bytes),
-    /// Nothing was written, because nothing changed or for a dry run; the bytes for the
-    /// response.
+    /// Nothing was written, because the update changed nothing or was a dry run. The value is the
+    /// encoded object for the response.
     Unchanged(Bytes),
-    /// A concurrent write was first.
+    /// The commit failed because a concurrent write was committed first.
     Conflict,
-    /// The store failed.
+    /// The store could not commit the change.
     Failed(ApiError),
 }
 
-/// Removes a `resourceVersion` of 0, which means any version.
+/// Removes the object's `resourceVersion` if it is "0", because that value means that any version
+/// is acceptable.
 fn remove_zero_resource_version(object: &mut Value) {
     if object::meta(object, "resourceVersion") == "0"
         && let Ok(metadata) = object::meta_mut(object)
@@ -387,7 +416,8 @@ fn remove_zero_resource_version(object: &mut Value) {
     }
 }
 
-/// The part of the object that a call writes.
+/// Returns the part of the object that a call writes: the main object, its status, or another
+/// subresource.
 pub(crate) fn part_written_by(call: &Call) -> Part {
     match call.info.subresource.as_str() {
         "" => Part::Main,
@@ -398,7 +428,7 @@ pub(crate) fn part_written_by(call: &Call) -> Part {
     }
 }
 
-/// Checks that a uid in the request is the stored one.
+/// Checks that the UID in a request, if there is one, equals the UID of the stored object.
 pub(crate) fn check_uid(
     call: &Call,
     name: &str,
@@ -419,7 +449,8 @@ fn missing_resource_version_error(call: &Call, name: &str) -> ApiError {
     ApiError::invalid(call.resource.group, call.resource.kind, name, vec![error])
 }
 
-/// Whether a deleted object can be removed: it has no finalizers and no grace period.
+/// Returns whether a terminating object can be removed from the store, because it has no finalizers
+/// and no grace period left.
 pub(crate) fn is_ready_for_removal(resource: &Resource, object: &Value) -> bool {
     if !object::is_deleting(object) || !object::finalizers(object).is_empty() {
         return false;
@@ -434,8 +465,8 @@ pub(crate) fn is_namespace(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "namespaces"
 }
 
-/// Whether two versions of an object are equal apart from the resourceVersion. Such an
-/// update is not written.
+/// Returns whether two versions of an object are equal apart from their `resourceVersion`. An
+/// update that changes nothing else is not written.
 fn is_unchanged(new: &Value, old: &Value) -> bool {
     let Value::Object(new_fields) = new else { return new == old };
     let Value::Object(old_fields) = old else { return false };

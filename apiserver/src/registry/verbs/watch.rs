@@ -1,9 +1,20 @@
-//! Watches: stream the changes of a collection as events.
+//! Serves watches, which stream the changes of a collection to a client.
 //!
-//! The client's connection pulls the stream: the watch reads the store's history only when
-//! the connection can take the next chunk. So a slow client needs no queue, only a position
-//! in the history. If the history no longer has that position, the client gets a 410 and
-//! lists again.
+//! Controllers and agents must react quickly when objects change, but listing all objects again and
+//! again would be slow and expensive. So a client opens a watch, which is a response that stays
+//! open. The server sends an `ADDED`, `MODIFIED` or `DELETED` event for each change. A watch has
+//! two phases:
+//!
+//! 1. The initial events report each existing object as `ADDED`. A client that has already listed
+//!    the objects skips this phase, by passing the list's `resourceVersion`.
+//! 2. All later events come from the store's history of changes.
+//!
+//! A client can also request bookmarks. A bookmark is an event that only reports the revision that
+//! the watch has reached, so that the client can resume from there after a disconnection.
+//!
+//! The watch reads the store's history only when the connection can accept the next chunk of the
+//! response. So a slow client needs no queue, only a position in the history. If the history no
+//! longer contains that position, the client gets a 410 error and has to list the objects again.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -35,19 +46,23 @@ use crate::request::pod_identity;
 use crate::request::response::json_response;
 use crate::stored::object;
 
-/// Interval between bookmarks. They are only sent after a change.
+/// The interval between a watch's bookmark events. A bookmark is sent only if the revision has
+/// advanced.
 const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
 
-/// Shortest default duration of a watch. The longest is twice this time.
+/// If the client requests no timeout, a watch lasts for a random time between this duration and
+/// twice this duration.
 const MIN_DEFAULT_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Approximate size of the chunks of initial events.
+/// A watch sends its initial events in chunks of about this many bytes.
 const INITIAL_CHUNK_BYTES: usize = 64 * 1024;
 
+/// The annotation of the bookmark which tells the client that all initial events have been sent.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 impl Registry {
-    /// GET of a collection with `watch=true`.
+    /// Serves a GET request for a collection with `watch=true`. The response's body is a stream of
+    /// events.
     pub(crate) async fn watch(&self, call: &Call) -> Result<Response<Body>, ApiError> {
         check_watch_options(call)?;
         let filter = SelectorFilter::from_call(call)?.with_cache(&self.field_cache);
@@ -370,7 +385,7 @@ impl WatchStream {
         }
     }
 
-    /// The next part of the initial state, and the bookmark after its end.
+    /// Returns the next chunk of initial events, or `None` if all initial events have been sent.
     async fn next_initial_chunk(&mut self) -> Result<Option<Bytes>, ApiError> {
         let mut chunk = BytesMut::new();
         while chunk.len() < INITIAL_CHUNK_BYTES {
@@ -395,7 +410,7 @@ impl WatchStream {
         Ok(Some(chunk.freeze()))
     }
 
-    /// The events with objects in the version of the request.
+    /// Converts the objects in the store's events into the API version that the client requested.
     async fn convert_events(&self, events: Vec<Arc<Event>>) -> Result<Vec<Arc<Event>>, ApiError> {
         // Only custom resources need this conversion.
         if self.end_conditions.crd.is_none() {

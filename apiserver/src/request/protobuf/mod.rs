@@ -1,13 +1,14 @@
 //! Decodes request bodies in Kubernetes' protobuf encoding.
 //!
-//! Go clients (`kubectl create`, controllers) send typed objects as `k8s\0` and an envelope
-//! with type, encoding and the message. The message is decoded to a JSON value, by the shape
-//! of its type and the field numbers in `fields.txt`. Responses are always JSON, which all
-//! these clients accept.
+//! Go clients, such as `kubectl create` and controllers, send typed objects as protobuf. A body
+//! starts with `k8s\0`, followed by an envelope that contains the object's type, its content
+//! encoding and the message itself. The message is decoded into a JSON value, using the shape of
+//! its type and the field numbers in `fields.txt`. Responses are always JSON, which all these
+//! clients accept.
 //!
-//! Upstream's encoder writes unset fields as zeros, which JSON omits. The decoder omits them
-//! too, except in required fields and in those that are pointers in Go: the encoder writes these
-//! only if they are set.
+//! Kubernetes' protobuf encoder writes unset fields as zero values, whereas JSON omits them. So
+//! this decoder omits zero values too. It keeps them only in required fields and in fields that are
+//! pointers in Go, because the encoder writes a pointer field only if it is set.
 
 mod table;
 mod wire;
@@ -26,28 +27,29 @@ pub(crate) const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
 const MAGIC_PREFIX: &[u8] = b"k8s\0";
 
-/// Greatest depth of nested messages.
+/// The maximum depth to which protobuf messages may be nested.
 const MAX_DEPTH: usize = 64;
 
-/// An error in a protobuf body.
+/// The reason why a protobuf request body cannot be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {
-    /// The body is no valid message of its type.
+    /// The body is not a valid protobuf message of its declared type.
     #[error("the body is not a valid protobuf message: {0}")]
     Malformed(&'static str),
-    /// The body has an unknown type.
+    /// The body's envelope specifies a type that the server does not know.
     #[error("no kind {kind:?} is registered for version {version:?}")]
     UnknownType {
-        /// `apiVersion` of the envelope.
+        /// The `apiVersion` that the envelope specifies.
         version: String,
-        /// `kind` of the envelope.
+        /// The `kind` that the envelope specifies.
         kind: String,
     },
 }
 
 use DecodeError::Malformed;
 
-/// Decodes a body to the same object as an equal body in JSON.
+/// Decodes a protobuf request body into the same JSON value that the equivalent JSON body would
+/// give.
 pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     let envelope =
         body.strip_prefix(MAGIC_PREFIX).ok_or(Malformed("it does not begin with k8s"))?;
@@ -85,18 +87,22 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     Ok(Value::Object(object))
 }
 
-/// The type of an envelope. Options such as `DeleteOptions` have the version of the resource
-/// that they are sent to.
+/// Looks up the shape of the type that an envelope specifies.
+///
+/// Options such as `DeleteOptions` are sent with the API version of the target resource, so the
+/// last step looks for the kind in `meta.v1`.
 fn find_shape_of_type(version: &str, kind: &str) -> Option<&'static Struct> {
     let (group, version) = version.rsplit_once('/').unwrap_or(("", version));
-    // The group of a custom kind may begin like a built-in one.
+    // Shapes are named after the first label of their group. Check the whole group too, because the
+    // group of a custom kind may begin with the same label as a built-in group.
     let is_known = catalogue::groups().iter().any(|(known, _)| *known == group);
     let short_group =
         if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
     Struct::named(&format!("{short_group}.{version}.{kind}"))
         .filter(|_| is_known)
         .or_else(|| {
-            // A promoted version has the field numbers of the stored one; a dropped one may not.
+            // A promoted API version has the same field numbers as the stored version, so its shape
+            // can be used. A dropped version may have other numbers.
             let view = catalogue::find_kind(group, version, kind)?;
             view.behaviour.shape().filter(|_| view.legacy.is_some() && !view.is_dropped())
         })
@@ -127,8 +133,8 @@ fn decode_fields_into(
     let mut reader = MessageReader::new(bytes);
     while let Some((number, wire)) = reader.next_field()? {
         match numbers.get(number) {
-            // An unknown field of a newer client. It cannot be reported as in JSON, because
-            // its name is unknown.
+            // Ignore an unknown field, which a newer client may send. Unlike in JSON, the field
+            // cannot be reported, because protobuf does not transmit its name.
             None => {}
             Some(NumberedField::Inline(numbers)) => {
                 decode_fields_into(object, wire.expect_bytes()?, shape, numbers, depth + 1)?
@@ -142,7 +148,8 @@ fn decode_fields_into(
     Ok(())
 }
 
-/// Adds one occurrence of a field to an object.
+/// Decodes one occurrence of a field and adds it to `object`. A list or map field occurs once for
+/// each of its items.
 fn add_field_occurrence(
     object: &mut Map<String, Value>,
     field: &Field,
@@ -154,7 +161,7 @@ fn add_field_occurrence(
             let list = object.entry(field.name).or_insert_with(|| json!([]));
             let list = list.as_array_mut().ok_or(Malformed("a field is both a list and none"))?;
             match (element.shape(), &wire) {
-                // Lists of numbers may be packed into one field.
+                // Protobuf may pack a whole list of numbers into one occurrence of the field.
                 (Shape::Int32 | Shape::Int64, WireValue::Bytes(packed)) => {
                     let mut packed = MessageReader::new(packed);
                     while let Some(number) = packed.next_varint()? {
@@ -181,7 +188,8 @@ fn add_field_occurrence(
         }
         shape => {
             let Some(value) = decode_value(shape, wire, depth)? else { return Ok(()) };
-            // `subresources.status` of a definition is a message without fields.
+            // In a CRD, `subresources.status` is a message without fields, which must become an
+            // empty object.
             let value = if value.is_null() && field.name == "status" { json!({}) } else { value };
             if is_zero(&value) && !field.pointer && !field.required {
                 return Ok(());
@@ -192,7 +200,8 @@ fn add_field_occurrence(
     Ok(())
 }
 
-/// A value in a map. Lists have their own message.
+/// Decodes the value of a map entry. If the value is a list, protobuf wraps it in a message of its
+/// own.
 fn decode_map_value(
     shape: Shape,
     wire: WireValue<'_>,
@@ -207,7 +216,7 @@ fn decode_map_value(
     Ok(Some(Value::Array(items)))
 }
 
-/// One value; `None` for an unset time.
+/// Decodes one value of the given shape into JSON. Returns `None` for a timestamp that is not set.
 fn decode_value(
     shape: Shape,
     wire: WireValue<'_>,
@@ -242,13 +251,15 @@ fn decode_value(
     }))
 }
 
-/// A `double`. Whole numbers have no fraction, as in Go's JSON.
+/// Decodes a protobuf `double`. A whole number becomes a JSON integer, as it does in Go's JSON
+/// encoder.
 fn decode_double(wire: WireValue<'_>) -> Result<Value, DecodeError> {
     let WireValue::Fixed64(bits) = wire else { return Err(Malformed("a number is no double")) };
     f64::from_bits(bits).to_string().parse().map_err(|_| Malformed("a number is not finite"))
 }
 
-/// The unions in a schema: `{1: bool, 2: schema}` and `{1: schema, 2: list}`.
+/// Decodes one of the two union types in a CRD's schema. One is "bool or schema", with the fields
+/// `{1: bool, 2: schema}`. The other is "schema or list", with the fields `{1: schema, 2: list}`.
 fn decode_schema_union(
     schema: &'static Struct,
     bytes: &[u8],
@@ -259,13 +270,14 @@ fn decode_schema_union(
         (Some(WireValue::Varint(_)), Some(wire)) | (Some(wire), _) => {
             Ok(decode_value(Shape::Struct(schema), wire, depth)?.unwrap_or_default())
         }
-        // Validation refuses the list forms, whatever their items.
+        // Validation rejects the list form of a union regardless of its items, so a placeholder
+        // list is enough.
         (None, Some(_)) => Ok(json!([{}])),
         (None, None) => Ok(Value::Null),
     }
 }
 
-/// The value of a map entry with only a key.
+/// Returns the zero value of a shape. It is used for a map entry that has a key but no value.
 fn zero_value_of(shape: Shape) -> Value {
     match shape {
         Shape::Bool => json!(false),
@@ -285,7 +297,7 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// The first field with that number.
+/// Returns the value of the first field in a protobuf message whose field number is `wanted`.
 fn first_field(bytes: &[u8], wanted: u32) -> Result<Option<WireValue<'_>>, DecodeError> {
     let mut reader = MessageReader::new(bytes);
     while let Some((number, wire)) = reader.next_field()? {
@@ -326,7 +338,7 @@ fn decode_int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
     Ok(json!(integer.cast_signed()))
 }
 
-/// JSON inside a message, as in `RawExtension`.
+/// Decodes JSON text that is embedded in a protobuf message, such as a `RawExtension`.
 fn decode_embedded_json(bytes: &[u8]) -> Result<Value, DecodeError> {
     match first_field(bytes, 1)? {
         None => Ok(Value::Null),
@@ -335,7 +347,8 @@ fn decode_embedded_json(bytes: &[u8]) -> Result<Value, DecodeError> {
     }
 }
 
-/// Go's strings may hold any bytes, such as a message that was cut within a character.
+/// Converts bytes to a string, and replaces invalid UTF-8. Go's strings may contain any bytes, for
+/// example if a text was truncated in the middle of a character.
 fn lossy_string(bytes: &[u8]) -> String {
     skiff_json::lossy(bytes).into_owned()
 }

@@ -1,18 +1,19 @@
-//! The field numbers from `fields.txt`.
+//! Loads the protobuf field numbers of Kubernetes' types from `fields.txt`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// The fields of one message by number.
+/// The fields of one protobuf message type, by field number.
 #[derive(Debug, Default)]
 pub(super) struct FieldNumbers(Vec<(u32, NumberedField)>);
 
-/// Meaning of a field number.
+/// Describes what one protobuf field number corresponds to in the JSON object.
 #[derive(Debug)]
 pub(super) enum NumberedField {
-    /// A field of the object.
+    /// The number corresponds to the JSON field with this name.
     Field(&'static str),
-    /// A message whose fields are part of the object itself.
+    /// The number corresponds to a nested message. In JSON, the fields of that message are directly
+    /// in the enclosing object.
     Inline(FieldNumbers),
 }
 
@@ -22,7 +23,7 @@ impl FieldNumbers {
     }
 }
 
-/// The numbers of a type such as `core.v1.Pod`.
+/// Returns the protobuf field numbers of a type, given its name, such as `core.v1.Pod`.
 pub(super) fn field_numbers_of(name: &str) -> Option<&'static FieldNumbers> {
     FIELD_NUMBERS_BY_TYPE.get(name)
 }
@@ -39,7 +40,7 @@ static FIELD_NUMBERS_BY_TYPE: LazyLock<HashMap<&'static str, FieldNumbers>> = La
     table
 });
 
-/// Reads the lines that are indented by `indent`.
+/// Parses the following lines of `fields.txt` that are indented by at least `indent` spaces.
 fn parse_indented_block(
     lines: &mut std::iter::Peekable<impl Iterator<Item = &'static str>>,
     indent: usize,

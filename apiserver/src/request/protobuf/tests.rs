@@ -1,6 +1,6 @@
 use super::*;
 
-/// Encodes a field with text or a message.
+/// Encodes a length-delimited protobuf field, which contains a string or a nested message.
 fn bytes_field(number: u8, content: &[u8]) -> Vec<u8> {
     let mut out =
         if number < 16 { vec![number << 3 | 2] } else { vec![number << 3 | 0x82, number >> 4] };
@@ -59,7 +59,8 @@ fn a_promoted_version_has_the_fields_of_the_stored_one() {
 #[test]
 fn objects_equal_those_in_json() {
     let label = bytes_field(11, &[bytes_field(1, b"app"), bytes_field(2, b"web")].concat());
-    // name, generateName, creationTimestamp and generation as Go writes them.
+    // These fields are name, generateName, creationTimestamp and generation, encoded as Go encodes
+    // them, and one label.
     let metadata = [
         bytes_field(1, b"web"),
         bytes_field(2, b""),
@@ -113,12 +114,13 @@ fn objects_equal_those_in_json() {
 
 #[test]
 fn set_zeros_are_kept_and_inline_messages_merged() {
-    // Deployment with replicas 0, minReadySeconds 0.
+    // Encode a Deployment whose `replicas` and `minReadySeconds` are both 0.
     let spec = [varint_field(1, 0), varint_field(5, 0)].concat();
     let body = body_with_envelope("apps/v1", "Deployment", &bytes_field(2, &spec));
     assert_eq!(decode(&body).unwrap()["spec"], json!({"replicas": 0}));
 
-    // A volume's source is a message of its own; in JSON it is not.
+    // In protobuf, a volume's source is a nested message. In JSON, the source's fields are directly
+    // in the volume.
     let empty_dir = bytes_field(2, &bytes_field(2, &bytes_field(1, b"Memory")));
     let volume = [bytes_field(1, b"tmp"), empty_dir].concat();
     let body = body_with_envelope("v1", "Pod", &bytes_field(2, &bytes_field(1, &volume)));
@@ -159,7 +161,8 @@ fn invalid_messages_are_refused() {
         decode(&body_with_envelope("x/v1", "Thing", b"")),
         Err(DecodeError::UnknownType { .. })
     ));
-    // A definition's `spec.versions.schema.openAPIV3Schema.not.not…`.
+    // Build a CRD whose schema is nested `depth` times:
+    // `spec.versions.schema.openAPIV3Schema.not.not…`.
     let nested = |depth| {
         let path = std::iter::repeat_n(28, depth).chain([1, 4, 7, 2]);
         let raw = path.fold(Vec::new(), |raw, number| bytes_field(number, &raw));

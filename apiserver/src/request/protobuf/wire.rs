@@ -1,18 +1,19 @@
-//! Protobuf's wire format: numbered fields with four types.
+//! Reads protobuf's wire format. A message is a sequence of numbered fields, and each field has one
+//! of four wire types.
 
 use super::DecodeError;
 use super::DecodeError::Malformed;
 
-/// One value on the wire.
+/// The value of one protobuf field as it is encoded, before its type is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WireValue<'a> {
-    /// A number of variable length.
+    /// An integer in protobuf's variable-length encoding.
     Varint(u64),
-    /// Eight bytes.
+    /// A value with a fixed size of eight bytes, such as a `double`.
     Fixed64(u64),
-    /// Text, bytes or a message.
+    /// A length-delimited value: a string, raw bytes or a nested message.
     Bytes(&'a [u8]),
-    /// Four bytes.
+    /// A value with a fixed size of four bytes.
     Fixed32(u32),
 }
 
@@ -32,7 +33,7 @@ impl<'a> WireValue<'a> {
     }
 }
 
-/// Reads the fields of one message.
+/// Reads the fields of one protobuf message in order.
 pub(super) struct MessageReader<'a>(&'a [u8]);
 
 impl<'a> MessageReader<'a> {
@@ -40,7 +41,8 @@ impl<'a> MessageReader<'a> {
         Self(bytes)
     }
 
-    /// The next field, `None` at the end.
+    /// Reads the next field, and returns its field number and value. Returns `None` at the end of
+    /// the message.
     pub(super) fn next_field(&mut self) -> Result<Option<(u32, WireValue<'a>)>, DecodeError> {
         let Some(tag) = self.next_varint()? else { return Ok(None) };
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number > 0);
@@ -59,7 +61,7 @@ impl<'a> MessageReader<'a> {
         Ok(Some((number, value)))
     }
 
-    /// The next number, `None` at the end.
+    /// Reads the next variable-length integer. Returns `None` at the end of the message.
     pub(super) fn next_varint(&mut self) -> Result<Option<u64>, DecodeError> {
         if self.0.is_empty() {
             return Ok(None);

@@ -1,7 +1,11 @@
-//! Refuses requests until a started master has caught up with the others.
+//! Rejects requests until a master that has just started has caught up with the other masters.
 //!
-//! Its disk may hold tokens and roles that were revoked while it was down. Administrators and
-//! peers are known by their certificates alone, so they can inspect and repair it meanwhile.
+//! Tokens and roles may have been revoked while this master was down, but its disk still contains
+//! them. If the master served requests at once, it could allow access that is now forbidden. So it
+//! responds with a 503 until its copy of the store is up to date.
+//!
+//! Administrators and other masters are exempt, because their certificates alone identify them.
+//! They can therefore inspect and repair the master in the meantime. Health checks are exempt too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,17 +21,22 @@ use crate::request::info::RequestInfo;
 use crate::request::user::{MASTERS, UserInfo};
 
 impl ServerState {
-    /// Waits until a linearizable read has reached the policy cache, or the store has ended.
-    /// Authentication reads the store itself.
+    /// Waits until this master has caught up with the other masters, and then allows all requests.
+    /// Returns early if the store has stopped.
     pub(crate) async fn catch_up(&self) {
         let store = &self.registry.store;
         while !self.has_caught_up.load(Ordering::Acquire) {
+            // This read is linearizable: it succeeds only when this master's copy of the store
+            // contains all acknowledged writes.
             match store.snapshot_latest().await {
                 Ok(_) => {
+                    // Authentication reads the store directly, but authorization reads a cache of
+                    // roles. So wait for this cache too.
                     self.authorizer.policy_cache().catch_up(Duration::MAX).await;
                     self.has_caught_up.store(true, Ordering::Release);
                 }
                 Err(error) if error.is_retryable() => {
+                    // Try again as soon as the Raft group has a leader.
                     let _ =
                         store.leadership().wait_for(|leadership| leadership.leader.is_some()).await;
                 }
@@ -36,7 +45,8 @@ impl ServerState {
         }
     }
 
-    /// Refuses a request that outdated state might allow.
+    /// Fails with a 503 if this master has not caught up yet, because outdated tokens or roles
+    /// might allow the request. Administrators, other masters and health checks pass.
     pub(super) fn check_caught_up(
         &self,
         parts: &Parts,

@@ -1,4 +1,13 @@
-//! Passes an authorized request to the part of the server that answers it.
+//! Passes an authorized request to the part of the API server that serves its path.
+//!
+//! Most requests refer to objects, and the registry serves them. But the same port also offers
+//! other things, so this file sorts the requests into four groups:
+//!
+//! - Paths that are not resources, such as `/healthz`, `/metrics` and the discovery documents.
+//! - Resources with special handlers, such as the resource metrics that `kubectl top` shows.
+//! - Resources of aggregated API servers. These servers run outside Skiff, and requests are
+//!   forwarded to them.
+//! - All other resources. A request for such a resource becomes a `Call` to the registry.
 
 use std::sync::Arc;
 
@@ -26,7 +35,8 @@ use crate::request::user::UserInfo;
 use crate::stream::watch_socket::WatchSocket;
 
 impl ServerState {
-    /// Answers an authorized request. A watch counts against its user's limit while it lasts.
+    /// Produces the response to an authorized request. If the request is a watch, also enforces the
+    /// limit on its user's open watches, and serves a WebSocket if the client wants one.
     pub(super) async fn dispatch(
         self: &Arc<Self>,
         info: RequestInfo,
@@ -63,8 +73,11 @@ impl ServerState {
         Ok(response)
     }
 
-    /// Finds the part that serves a path. For most resources that is the registry. The other
-    /// parts are boxed, because a future is as large as its largest branch.
+    /// Finds the handler for the request's path, and calls it. For most resources, the handler is
+    /// the registry.
+    ///
+    /// A future is as large as its largest branch. The large futures of the other handlers are
+    /// therefore boxed, so that ordinary requests need less memory.
     async fn route_request(
         self: &Arc<Self>,
         mut info: RequestInfo,
@@ -167,7 +180,8 @@ impl ServerState {
         Box::pin(registry::gateway::serve_list_or_watch(&self.registry, user, info, &options)).await
     }
 
-    /// The registry's form of a request. With `as_pod_identities` it shows pods as their identities.
+    /// Converts a request on a resource into a `Call` for the registry. If `as_pod_identities` is
+    /// true, the response shows only the identity of each pod.
     async fn build_registry_call(
         &self,
         info: RequestInfo,
@@ -217,7 +231,7 @@ impl ServerState {
         })
     }
 
-    /// Answers non-resource requests.
+    /// Serves a path that does not refer to a resource, such as `/metrics`, `/healthz` or `/apis`.
     async fn serve_non_resource_path(
         self: &Arc<Self>,
         info: &RequestInfo,
@@ -316,7 +330,7 @@ impl ServerState {
         local_document
     }
 
-    /// Forwards a request to an aggregated API server.
+    /// Forwards a request to the aggregated API server `remote`, on behalf of `user`.
     async fn forward_to_aggregated_server(
         &self,
         remote: &AggregatedApi,

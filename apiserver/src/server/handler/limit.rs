@@ -1,4 +1,15 @@
-//! Limits of a request: the bytes of bodies, the requests in flight, and time.
+//! Protects the API server from overload, by limiting what requests may use.
+//!
+//! Too many requests at once could use up the server's memory, and delay important requests such as
+//! the renewals of the nodes' Leases. So this file applies four limits:
+//!
+//! - The total size of the request bodies in memory. A request that exceeds it gets a 429.
+//! - The number of requests in flight, which are the requests that the server is working on. A
+//!   request that exceeds it gets a 429.
+//! - The number of large bodies that are processed at the same time. Further requests wait.
+//! - The duration of each request. A request that takes too long fails with a timeout.
+//!
+//! A request's share of a limit is a permit. Dropping the permit releases the share.
 
 use std::sync::Arc;
 
@@ -17,23 +28,30 @@ use crate::registry::read_body_within;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
-/// Least size in bytes of a large body. Parsing and validating it would block other
-/// requests on the same thread.
+/// A request body of more than this many bytes counts as large. It is processed on a separate
+/// thread, because parsing and validating it would delay other requests on the same thread.
 const LARGE_BODY_BYTES: usize = 100 << 10;
 
-/// Number of large bodies processed at once. Parsed, one can take ten times its size.
+/// The maximum number of large request bodies that are processed at the same time. A parsed body
+/// can need ten times as much memory as its bytes.
 pub(crate) const MAX_CONCURRENT_LARGE_BODIES: usize = 2;
 
-/// A request's shares of the limits, which it gives back when they are dropped.
+/// The shares of the server's limits that one request is using. Dropping this value releases them.
+/// A field is `None` if its limit does not apply to the request.
 #[derive(Default)]
 pub(super) struct RequestPermits {
+    /// The permit for the bytes of the request's body.
     body_bytes: Option<Permit>,
+    /// The permit to process a large body.
     large_body: Option<OwnedSemaphorePermit>,
+    /// The permit that counts the request as in flight.
     in_flight: Option<Permit>,
 }
 
 impl ServerState {
-    /// Reads the body of a write, and then counts the request as in flight.
+    /// Reads the body of a write request into memory, and then counts the request as in flight.
+    ///
+    /// Returns the body and the request's permits. Fails with a 429 if a limit has been reached.
     pub(super) async fn read_body_and_acquire_permits(
         &self,
         user: &UserInfo,
@@ -76,7 +94,8 @@ impl ServerState {
         Ok((body, permits))
     }
 
-    /// Takes `more` from an in-flight limit. Fails with a 429 if it is reached.
+    /// Adds `amount` to the share that `permit` has of its limit. Fails with a 429 if this would
+    /// exceed the limit. If `permit` is `None`, no limit applies.
     fn reserve_capacity(&self, permit: Option<&mut Permit>, amount: usize) -> Result<(), ApiError> {
         let Some(permit) = permit else { return Ok(()) };
         let is_granted = permit.try_reserve(amount);
@@ -87,8 +106,10 @@ impl ServerState {
         Err(ApiError::too_many("Too many requests, please try again later.", 1))
     }
 
-    /// Runs `work`, and keeps the `permits` until its end. Work on a large body gets a
-    /// thread of its own, where it continues if the client disconnects.
+    /// Runs `work`, and releases the `permits` when the work has finished.
+    ///
+    /// If the request has a large body, the work runs on a separate thread. It continues there even
+    /// if the client disconnects.
     pub(super) async fn run_with_permits<F>(
         self: &Arc<Self>,
         permits: RequestPermits,
@@ -119,7 +140,8 @@ impl ServerState {
         })
     }
 
-    /// Applies the request time-out to `work`.
+    /// Runs `work`, and fails with a timeout error if it takes longer than the configured request
+    /// timeout.
     pub(super) async fn with_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, ApiError>>,

@@ -1,7 +1,20 @@
-//! The tower service that handles every request, from all transports.
+//! Handles every request to the API server.
 //!
-//! `State::answer` has the steps: authenticate, authorize, limit, dispatch, audit. Errors
-//! and panics become a `Status` here, and metrics count every request.
+//! Whoever can use the API can control the cluster. So no request may reach an object before the
+//! server knows who sent the request, and that this user may make it. The server must also stay
+//! responsive when it is overloaded. To guarantee this, all requests pass through one tower
+//! service, whether they come from a TLS connection or from the in-process client.
+//!
+//! The function `answer` takes each request through five steps:
+//!
+//! 1. Authenticate: find out which user sent the request.
+//! 2. Authorize: check that this user may make the request.
+//! 3. Limit: reject the request if the server is too busy (`limit.rs`).
+//! 4. Dispatch: pass the request to the code that serves its path (`dispatch.rs`).
+//! 5. Audit: record the outcome in the audit log.
+//!
+//! This module also turns errors and panics into `Status` responses, and counts every request in
+//! the metrics.
 
 mod catch_up;
 mod dispatch;
@@ -50,45 +63,60 @@ use crate::stream::is_upgrade;
 
 pub(crate) use limit::MAX_CONCURRENT_LARGE_BODIES;
 
-/// Everything that requests need.
+/// The configuration and the components of the API server, which all requests share.
 pub(crate) struct ServerState {
     pub(crate) config: Config,
+    /// Reads and writes objects.
     pub(crate) registry: Arc<Registry>,
+    /// Finds out which user sent a request.
     pub(crate) authenticator: Arc<Authenticator>,
+    /// Decides whether a user may make a request.
     pub(crate) authorizer: Arc<Authorizer>,
+    /// Serves the lists of API groups and resources, such as `/api` and `/apis`.
     pub(crate) discovery: Discovery,
+    /// Serves the OpenAPI schemas below `/openapi/`.
     pub(crate) openapi_documents: OpenApiDocuments,
+    /// Forwards requests to the aggregated API servers that APIService objects register.
     pub(crate) aggregation: Arc<Aggregation>,
+    /// Serves the health checks `/healthz`, `/livez` and `/readyz`.
     pub(crate) health: HealthState,
-    /// Whether this master knows all that was revoked before its start.
+    /// Whether this master has caught up with the store since its start. Until then, it may not
+    /// know that a token or a role was revoked.
     pub(crate) has_caught_up: AtomicBool,
+    /// Counts and times requests, and serves `/metrics`.
     pub(crate) metrics: Metrics,
+    /// Serves each master's report about its disk and its backups.
     pub(crate) reports: crate::additions::master_reports::MasterReports,
+    /// Whether the API server is part of a cluster, or runs alone for a test suite.
     pub(crate) mode: crate::config::ServerMode,
-    /// Limits for requests other than watches and streams.
+    /// Limits the number of concurrent requests. Watches and streams such as `exec` do not count.
     pub(crate) in_flight: InFlightLimits,
-    /// Permits for requests with large bodies.
+    /// Limits how many requests with large bodies are processed at the same time.
     pub(crate) large_body_permits: Arc<Semaphore>,
+    /// Serves Skiff's own paths for diagnosis, such as `/skiff/trace`.
     pub(crate) observability: Arc<Observability>,
-    /// The way to the scheduler.
+    /// Serves the subresource `pods/scheduling`, in which the scheduler explains a pod's placement.
     pub(crate) scheduling: Arc<SchedulingExplainer>,
-    /// Set only in labs.
+    /// The state of slow motion, which can pause the writes of components. It is set only in a lab.
     pub(crate) slow_motion: OnceLock<SlowMotion>,
-    /// The audit log, if configured.
+    /// The audit log, or `None` if no audit log is configured.
     pub(crate) audit: Option<Arc<AuditLog>>,
 }
 
-/// The tower service. Cheap to clone.
+/// The tower service that handles all requests to the API server. Clones share the same state, so
+/// cloning is cheap.
 #[derive(Clone)]
 pub struct ApiService(pub(crate) Arc<ServerState>);
 
 impl ApiService {
-    /// A client that acts as `user` without a connection.
+    /// Returns a Kubernetes client that acts as `user`. The client calls this service directly,
+    /// without a network connection.
     pub fn client(&self, user: UserInfo) -> kube::Client {
         in_process::new(self.clone(), user, None)
     }
 
-    /// Like [`ApiService::client`], but past webhooks and admission policies.
+    /// Returns a client like [`ApiService::client`] does, but the requests of this client bypass
+    /// admission webhooks and admission policies.
     pub(crate) fn client_bypassing_webhooks(&self, user: UserInfo) -> kube::Client {
         in_process::new(self.clone(), user, Some(SkipWebhooks))
     }
@@ -100,7 +128,7 @@ impl tower::Service<Request<Body>> for ApiService {
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // Excess requests get an error and are not queued.
+        // The service is always ready, because it rejects excess requests instead of queueing them.
         Poll::Ready(Ok(()))
     }
 
@@ -124,7 +152,8 @@ impl tower::Service<Request<Body>> for ApiService {
 }
 
 impl ServerState {
-    /// Answers a request within its span and its metrics.
+    /// Produces the response to a request, and records the request in a tracing span and in the
+    /// metrics.
     async fn handle_request(
         self: Arc<Self>,
         request: Request<Body>,
@@ -164,12 +193,16 @@ impl ServerState {
         response
     }
 
-    /// The steps of every request. The first one that fails gives the answer.
+    /// Takes a request through the five steps: authenticate, authorize, limit, dispatch and audit.
+    ///
+    /// If a step fails, its error becomes the response, and only the audit step still runs.
     async fn answer(
         self: &Arc<Self>,
         mut info: RequestInfo,
         request: Request<Body>,
     ) -> Response<Body> {
+        // Start the request's audit record, if there is an audit log. The recorder collects
+        // warnings for the client and annotations for the audit log.
         let mut audit = self.audit.as_ref().map(|log| AuditContext::begin(log, &info, &request));
         let recorder = Arc::new(Recorder::default());
         let describe_request = request_description_for_panic(&request);
@@ -229,7 +262,8 @@ impl ServerState {
         }
     }
 
-    /// Answers a request that has no time-out.
+    /// Serves an authorized request that may last for hours: a watch, a stream, or a request that
+    /// involves slow motion.
     async fn serve_without_timeout(
         self: &Arc<Self>,
         info: RequestInfo,
@@ -245,7 +279,8 @@ impl ServerState {
         self.serve_in_slow_motion(&info, &user, &parts, body, audit, recorder).await
     }
 
-    /// The user as whom a request acts: its sender, or someone whom the sender impersonates.
+    /// Returns the user as whom the request acts. This is the request's sender, unless the sender
+    /// impersonates another user.
     async fn authenticate(
         &self,
         parts: &mut Parts,
@@ -284,6 +319,8 @@ impl ServerState {
         impersonation
     }
 
+    /// Checks that `user` may make the request, and records the decision for the audit log. Fails
+    /// with a 403 if the request is forbidden.
     async fn authorize(
         &self,
         user: &UserInfo,
@@ -355,32 +392,36 @@ impl ResponsePreferences {
     }
 }
 
-/// Names a request in the log of its panic.
+/// Returns a closure that describes the request by its method and path. The description is logged
+/// if the request causes a panic.
 fn request_description_for_panic(request: &Request<Body>) -> impl Fn() -> String + use<> {
     let method = request.method().clone();
     let uri = request.uri().clone();
     move || format!("{method} {}", uri.path())
 }
 
-/// The answer after a panic, with a mark for the audit log.
+/// Returns the 500 response for a request that caused a panic. The panic is attached to the
+/// response, so that the audit log can record it.
 fn response_after_panic(panic: Panicked) -> Response<Body> {
     let mut response = ApiError::internal(panic.to_string()).into_response();
     response.extensions_mut().insert(panic);
     response
 }
 
+/// Returns whether the request is for a subresource that streams data, such as a pod's log.
 fn is_stream_request(info: &RequestInfo) -> bool {
     matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
 
-/// Whether a request with the verb `get` can change something in a pod.
+/// Returns whether a request can change something inside a pod, although its verb is `get`.
 fn is_get_that_can_change_pod(info: &RequestInfo) -> bool {
     info.verb == "get"
         && info.resource == "pods"
         && matches!(info.subresource.as_str(), "exec" | "attach" | "portforward")
 }
 
-/// Whether a request is a watch or a stream, which the client ends.
+/// Returns whether the request is a watch or a stream, which can stay open for as long as the
+/// client wants.
 fn is_long_running(info: &RequestInfo) -> bool {
     info.verb == "watch" || is_stream_request(info)
 }

@@ -1,4 +1,11 @@
-//! Passes requests to a lab's slow motion: its own paths, and the writes that it holds.
+//! Connects the request handler to slow motion, which is a learning tool in labs.
+//!
+//! A cluster normally reacts too quickly for a student to follow. In slow motion, a student can
+//! pause components such as the scheduler, and then let them act one step at a time. The module
+//! `additions::slow_motion` implements this feature. This file passes two kinds of requests to it:
+//!
+//! - Requests to the paths below `/skiff/slow`, which pause, resume and step the components.
+//! - Writes of a paused component, which must wait until the student lets them continue.
 
 use std::sync::Arc;
 
@@ -23,7 +30,8 @@ use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 
 impl ServerState {
-    /// Whether [`State::slowly`] answers a request.
+    /// Returns whether the request is for a path of slow motion, or is a write that slow motion
+    /// must delay.
     pub(super) fn involves_slow_motion(
         &self,
         user: &UserInfo,
@@ -33,8 +41,10 @@ impl ServerState {
         info.path.starts_with(PATH) || self.paused_sender(user, info, parts).is_some()
     }
 
-    /// Answers an authorized request that may wait for hours. Meanwhile it has no time-out, and
-    /// no place among the requests in flight. Boxed, so that other requests' futures stay small.
+    /// Serves an authorized request that involves slow motion.
+    ///
+    /// The request may wait for hours. While it waits, it has no timeout and does not count as in
+    /// flight. The future is boxed, so that the futures of all other requests stay small.
     pub(super) fn serve_in_slow_motion<'a>(
         self: &'a Arc<Self>,
         info: &'a RequestInfo,
@@ -59,6 +69,8 @@ impl ServerState {
         })
     }
 
+    /// If the request is a write that must wait, returns the name of the paused component that sent
+    /// it.
     fn paused_sender(
         &self,
         user: &UserInfo,
@@ -69,7 +81,7 @@ impl ServerState {
         slow_motion.paused_sender(user, info, parts)
     }
 
-    /// Answers the paths of slow motion.
+    /// Serves the paths below `/skiff/slow`, with which clients query and control slow motion.
     async fn serve_slow_motion_path(
         self: &Arc<Self>,
         info: &RequestInfo,
@@ -118,7 +130,8 @@ impl ServerState {
         Ok(json_response(StatusCode::OK, result.to_string().into()))
     }
 
-    /// Answers the write of a paused part in its turn.
+    /// Delays the write of a paused component until the user lets the write continue, and then
+    /// performs the write.
     async fn serve_paused_write(
         self: &Arc<Self>,
         info: &RequestInfo,
@@ -152,7 +165,8 @@ impl ServerState {
     }
 }
 
-/// The same request as a dry run that answers with the whole object.
+/// Turns a request into a dry run. Also removes the `Accept` header, so that the response contains
+/// the whole object.
 fn into_dry_run_request(mut parts: Parts) -> Result<Parts, ApiError> {
     let path = parts.uri.path();
     let query = parts.uri.query().unwrap_or_default();
@@ -161,6 +175,7 @@ fn into_dry_run_request(mut parts: Parts) -> Result<Parts, ApiError> {
     Ok(parts)
 }
 
+/// Converts an error from parsing a request into a 400 error.
 fn to_bad_request(error: impl ToString) -> ApiError {
     ApiError::bad_request(error.to_string())
 }

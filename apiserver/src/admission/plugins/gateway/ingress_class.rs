@@ -1,4 +1,4 @@
-//! DefaultIngressClass: gives a new Ingress without a class the default IngressClass.
+//! DefaultIngressClass: assigns the default IngressClass to a new Ingress that specifies no class.
 
 use std::cmp::Reverse;
 
@@ -12,7 +12,8 @@ use crate::error::ApiError;
 
 const GROUP: &str = "networking.k8s.io";
 
-/// Of several default classes the newest wins, then the first by name.
+/// Assigns the default IngressClass to new Ingresses. If several classes are marked as the default,
+/// the newest class is used. If they are equally old, the first name in alphabetical order is used.
 pub(crate) struct DefaultIngressClass;
 
 impl Plugin for DefaultIngressClass {

@@ -1,4 +1,4 @@
-//! The plug-ins for Ingresses, routes and their policies.
+//! The admission plug-ins for Ingresses, Gateway API routes and the policies that apply to them.
 
 pub(crate) mod ingress_class;
 pub(crate) mod restriction;

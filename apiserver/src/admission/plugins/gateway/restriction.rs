@@ -1,9 +1,14 @@
-//! GatewayRestriction: limits the gateway's writes to what its routes ask for.
+//! GatewayRestriction: allows the gateway's ServiceAccount only the writes that its routes need.
 //!
-//! Every node can get the gateway's token. RBAC decides by kind; this plug-in keeps the
-//! account from naming further Secrets, from taking the traffic of other Services, and
-//! from scaling other Deployments until one of their pods lands on its node. The mesh's
-//! account writes only statuses, under the same rule.
+//! Every node can get the gateway's token, so the token must not give much power. RBAC decides
+//! which kinds the ServiceAccount may write, and this plug-in checks the contents. It prevents
+//! three attacks:
+//!
+//! - making a route refer to more Secrets, which the gateway could then read;
+//! - taking over the traffic of other Services;
+//! - scaling up other Deployments until one of their pods is scheduled to the attacker's node.
+//!
+//! The mesh's ServiceAccount writes only statuses, and the same rule for statuses applies to it.
 
 use std::net::IpAddr;
 
@@ -37,7 +42,8 @@ impl Plugin for GatewayRestriction {
         };
         let deletes = !request.is_write();
         let (is_allowed, rule) = match (&*info.api_group, &*info.resource, &*info.subresource) {
-            // The annotations of an Ingress name Secrets and its class.
+            // A status update must not change the metadata, because the annotations of an Ingress
+            // can refer to Secrets and select its class.
             (_, _, "status") => (
                 old.annotations == new.annotations
                     && old.labels == new.labels
@@ -70,7 +76,8 @@ impl Plugin for GatewayRestriction {
     }
 }
 
-// The parts of custom kinds that grant something. A field that is missing grants nothing.
+// The following types contain those fields of custom resources that permit the gateway to write
+// something. A missing field permits nothing.
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -101,14 +108,15 @@ struct ScaleToZero {
     deployment: Option<String>,
 }
 
-/// The settings that a Gateway or IngressClass asks of its Service.
+/// The type and the addresses that a Gateway or an IngressClass requests for its Service.
 struct DesiredServiceSettings {
     service_type: String,
     addresses: Vec<String>,
 }
 
-/// Whether a Service gets no other addresses and targets than its frontend asks for. Values
-/// that users have set may stay.
+/// Whether a Service that the gateway writes has only the type and external IPs that its Gateway or
+/// IngressClass requests. External IPs that a user has already set may be kept. The selector, the
+/// external name and the load balancer IP must not change.
 fn matches_desired_settings(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiError> {
     let Service { metadata, spec, .. } = request.decode(service)?;
     let Some(desired) = desired_service_settings(request, &metadata)? else { return Ok(false) };
@@ -130,7 +138,9 @@ fn matches_desired_settings(request: &Attributes<'_>, service: &Value) -> Result
         && new.load_balancer_ip == old.load_balancer_ip)
 }
 
-/// Finds the Gateway or IngressClass whose Service has this name.
+/// Finds the Gateway or IngressClass to which the request's Service belongs, and returns the
+/// settings that it requests for the Service. Returns `None` if the Service belongs to neither the
+/// Ingresses nor a Gateway that Skiff manages.
 fn desired_service_settings(
     request: &Attributes<'_>,
     service: &ObjectMeta,
@@ -139,7 +149,7 @@ fn desired_service_settings(
     let namespace = &request.info.namespace;
     let name = &request.info.name;
     if namespace == NAMESPACE && name == INGRESS_SERVICE {
-        // Ingresses are served without the class, too.
+        // The IngressClass may be missing, because the gateway serves Ingresses even without it.
         let class = objects.get("networking.k8s.io", "ingressclasses", "", CLASS);
         let service_type = service_type(&class.unwrap_or_default()).to_owned();
         return Ok(Some(DesiredServiceSettings { service_type, addresses: Vec::new() }));

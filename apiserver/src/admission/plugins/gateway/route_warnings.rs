@@ -1,4 +1,5 @@
-//! Warns of a TrafficPolicy without its target, since `apply` does not show its condition.
+//! Warns the client if the target of a TrafficPolicy does not exist. The policy's status reports
+//! this too, but `kubectl apply` does not show the status.
 
 use serde_json::Value;
 use skiff_api::gateway::{GROUP, POLICY_GROUP};

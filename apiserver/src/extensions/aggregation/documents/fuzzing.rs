@@ -1,4 +1,4 @@
-//! Entry point of the fuzz target `aggregated_answer`; no part of the product.
+//! The entry point of the fuzz target `aggregated_answer`. This code is not part of the product.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::items;
@@ -8,7 +8,8 @@ use super::merge::{
 };
 use crate::extensions::aggregation::AggregatedApi;
 
-/// An answer of the server of `a.example/v1`, as each of its documents. Ours stay readable.
+/// Merges `answer` into this server's documents, as if the aggregated server of `a.example/v1` had
+/// sent it for each type of document. Asserts that the merged documents are still valid.
 pub fn aggregated_answer(answer: &[u8]) {
     let service = json!({"spec": {"group": "a.example", "version": "v1", "service": {}}});
     let remote = AggregatedApi::from_api_service(&service).expect("it names a service");

@@ -1,7 +1,9 @@
-//! Merges the documents of aggregated servers into ours.
+//! Merges the discovery and OpenAPI documents of aggregated API servers into the documents of this
+//! server.
 //!
-//! Clients read a document whole or not at all, so one server's nonsense would hide every
-//! kind from them. An answer is read by its type, and counts as none if it does not fit.
+//! A client rejects a whole document if any part of it is invalid. So invalid data from one
+//! aggregated server could hide all kinds from clients. To prevent this, each response is parsed
+//! into its expected type, and is ignored if it does not match that type.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,7 +15,7 @@ use skiff_api::untyped::Place as _;
 
 use crate::extensions::aggregation::AggregatedApi;
 
-/// An OpenAPI v2 document, or the index of v3.
+/// An OpenAPI v2 document, or the index of the OpenAPI v3 documents.
 #[derive(Deserialize)]
 struct OpenApi {
     definitions: Option<BTreeMap<String, Map<String, Value>>>,
@@ -25,7 +27,8 @@ struct ResourceList {
     resources: Vec<Resource>,
 }
 
-/// An `APIResource`. Go writes `null` for empty lists, and reads it for any field.
+/// An `APIResource` from a discovery document. All fields are optional, because Go writes `null`
+/// for empty lists and accepts `null` for any field.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Resource {
@@ -40,7 +43,7 @@ struct Resource {
     categories: Option<Vec<String>>,
 }
 
-/// Adds groups and versions to the `APIGroupList`.
+/// Adds the groups and versions of aggregated APIs to an `APIGroupList`.
 pub(super) fn add_groups(list: &mut Value, remotes: &[AggregatedApi]) {
     let Some(groups) = list.get_mut("groups").and_then(Value::as_array_mut) else { return };
     for remote in remotes {
@@ -53,7 +56,7 @@ pub(super) fn add_groups(list: &mut Value, remotes: &[AggregatedApi]) {
     }
 }
 
-/// Adds versions to an `APIGroup`.
+/// Adds the versions of aggregated APIs to an `APIGroup`.
 pub(super) fn add_versions(group: &mut Value, remotes: &[&AggregatedApi]) {
     for remote in remotes {
         let version = json!({"groupVersion": remote.group_version(), "version": remote.version});
@@ -66,8 +69,9 @@ pub(super) fn add_versions(group: &mut Value, remotes: &[&AggregatedApi]) {
     }
 }
 
-/// Adds definitions and paths of another server. Definitions of the same name, mostly those
-/// of Kubernetes' own types, stay as they are.
+/// Adds the definitions and paths of an aggregated server to this server's OpenAPI v2 document. An
+/// existing entry with the same name is kept. Most such duplicates are definitions of Kubernetes'
+/// own types.
 pub(super) fn merge_openapi_v2(local_document: &mut Value, response: &[u8]) {
     let Ok(OpenApi { definitions, paths }) = serde_json::from_slice(response) else { return };
     for (section, remote_entries) in [("definitions", definitions), ("paths", paths)] {
@@ -78,14 +82,15 @@ pub(super) fn merge_openapi_v2(local_document: &mut Value, response: &[u8]) {
     }
 }
 
-/// Messages that follow each other are read as one.
+/// Merges two OpenAPI v2 documents in protobuf format by appending one to the other. Protobuf
+/// parses concatenated messages as one merged message.
 pub(super) fn merge_openapi_v2_protobuf(local_document: &mut Vec<u8>, response: &[u8]) {
     if is_v2_protobuf(response) {
         local_document.extend_from_slice(response);
     }
 }
 
-/// Adds the address of a group version's document to the index of OpenAPI v3.
+/// Adds the URL of an aggregated API's OpenAPI v3 document to this server's OpenAPI v3 index.
 pub(super) fn merge_openapi_v3_index(
     local_index: &mut Value,
     remote: &AggregatedApi,
@@ -99,7 +104,8 @@ pub(super) fn merge_openapi_v3_index(
     }
 }
 
-/// A version in the aggregated format, from its `APIResourceList`.
+/// Converts the `APIResourceList` of an aggregated API into a version entry in the aggregated
+/// discovery format. If the response is invalid, the entry is marked as stale.
 pub(super) fn discovery_version_entry(remote: &AggregatedApi, response: &[u8]) -> Value {
     let Ok(ResourceList { resources: api_resources }) = serde_json::from_slice(response) else {
         return json!({"version": remote.version, "freshness": "Stale", "resources": []});

@@ -1,10 +1,11 @@
-//! Discovery and OpenAPI documents that include aggregated APIs.
+//! Adds the aggregated APIs to this server's discovery and OpenAPI documents.
 //!
-//! The documents of this server are taken as they are, and those of the other servers are
-//! added to them: groups and versions from the APIServices, resources and schemas from the
-//! servers themselves. These are asked when a client wants the document, and again after a
-//! minute. A server that does not answer leaves its group version without resources, marked
-//! as stale, as upstream.
+//! The groups and versions come from the APIServices. The resources and schemas come from the
+//! aggregated API servers themselves. Their documents are fetched when a client needs them, and are
+//! then cached for a minute.
+//!
+//! If an aggregated server does not respond, its group version is listed without resources and is
+//! marked as stale, as in Kubernetes.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
@@ -35,27 +36,27 @@ use crate::error::{ApiError, internal};
 use crate::extensions::service_client;
 use crate::request::response::json_response;
 
-/// Time for which a fetched document is used.
+/// The time for which a document from an aggregated API server is cached.
 const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Time-out for fetching a document.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Documents of other servers by server, path and media type; `None` if a server did not
-/// answer.
+/// The cached documents of aggregated API servers, each with its expiry time. The key consists of
+/// the server, the path and the media type. A document is `None` if it could not be fetched.
 #[derive(Default)]
 pub(super) struct DocumentCache(Mutex<HashMap<String, (Instant, Option<Bytes>)>>);
 
-/// A document that aggregated APIs are part of.
+/// A discovery or OpenAPI document of this server to which the aggregated APIs must be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MergedDocument<'a> {
-    /// `/apis`, in either format.
+    /// The list of all API groups at `/apis`, in the plain or the aggregated discovery format.
     Groups,
-    /// `/apis/GROUP`
+    /// The versions of one API group, at `/apis/GROUP`.
     Group(&'a str),
-    /// `/openapi/v2`
+    /// The OpenAPI v2 document, at `/openapi/v2`.
     OpenApiV2,
-    /// `/openapi/v3`
+    /// The index of the OpenAPI v3 documents, at `/openapi/v3`.
     OpenApiV3,
 }
 
@@ -74,8 +75,9 @@ impl<'a> MergedDocument<'a> {
 }
 
 impl Aggregation {
-    /// The headers for a document of this server to which others will be added: without
-    /// conditions and encodings. `None` if nothing will be added.
+    /// Returns the request headers with which to generate this server's document before aggregated
+    /// APIs are added to it. `If-None-Match` and `Accept-Encoding` are removed, so that the
+    /// document is complete and uncompressed. Returns `None` if nothing will be added.
     pub(crate) fn headers_for_local_document(
         &self,
         path: &str,
@@ -91,8 +93,8 @@ impl Aggregation {
         Some(headers)
     }
 
-    /// The remote that answers a path other than that of a resource: the resources of its
-    /// group version, or their schemas.
+    /// Returns the aggregated API that serves the document at `path`. Such a document is the
+    /// resource list or the OpenAPI schema of one group version.
     pub(crate) fn find_api_for_document(&self, path: &str) -> Option<AggregatedApi> {
         let api_path = path.strip_prefix("/openapi/v3").unwrap_or(path);
         let (group, version) =
@@ -188,7 +190,8 @@ impl Aggregation {
         }
     }
 
-    /// Adds groups with their resources to the aggregated format of `/apis`.
+    /// Adds the aggregated API groups, with their resources, to the `/apis` document in the
+    /// aggregated discovery format.
     async fn add_groups_with_resources(
         &self,
         local_document: &mut Value,
@@ -217,7 +220,8 @@ impl Aggregation {
         }
     }
 
-    /// Gets the same document of several servers, once from each.
+    /// Fetches the document at `path` for each of the aggregated APIs. An entry is `None` if the
+    /// document is not available, or if it would repeat a server's OpenAPI v2 document.
     async fn fetch_from_all_servers(
         &self,
         remotes: &[AggregatedApi],
@@ -227,7 +231,8 @@ impl Aggregation {
         join_all(remotes.iter().enumerate().map(async |(index, remote)| {
             let is_repeated_server =
                 remotes[..index].iter().any(|other| other.server == remote.server);
-            // The index of OpenAPI v3 is read for each group version.
+            // A server's OpenAPI v2 document is needed only once. Its OpenAPI v3 index is needed
+            // for each group version.
             match remote.available && !(is_repeated_server && path == "/openapi/v2") {
                 true => self.fetch_cached(remote, path, media).await,
                 false => None,
@@ -236,7 +241,8 @@ impl Aggregation {
         .await
     }
 
-    /// Gets a document of a server, or the one that was fetched before.
+    /// Returns a document of an aggregated API server from the cache, or fetches it if it is not
+    /// cached.
     async fn fetch_cached(
         &self,
         remote: &AggregatedApi,
@@ -266,7 +272,7 @@ impl Aggregation {
                 Err(_) => None,
             };
         let mut cache = self.document_cache.0.lock();
-        // A failure is only remembered for the requests that come with this one.
+        // Cache a failure only briefly, for the other requests that arrive at about the same time.
         let lifetime = if document.is_some() { CACHE_LIFETIME } else { Duration::from_secs(2) };
         cache.insert(key, (skiff_clock::after(now, lifetime), document.clone()));
         document
@@ -295,7 +301,8 @@ async fn read_whole_body(body: Body) -> Result<Bytes, ApiError> {
     read.map(|body| body.to_bytes()).map_err(internal)
 }
 
-/// Changes a JSON document, and gives it a new ETag if it had one.
+/// Applies `change` to the JSON document in a response. If the response has an ETag, the ETag is
+/// computed again.
 async fn rewrite_json_response(
     local_response: Response<Body>,
     headers: &HeaderMap,
@@ -309,7 +316,8 @@ async fn rewrite_json_response(
     Ok(with_body_and_etag(Response::from_parts(parts, Body::empty()), bytes, headers))
 }
 
-/// The response with a new body, or 304 if the client has it already.
+/// Puts `body` into the response, and updates the ETag if there is one. Returns 304 Not Modified
+/// instead if the client already has this body.
 fn with_body_and_etag(
     mut response: Response<Body>,
     body: Bytes,
