@@ -106,10 +106,13 @@ pub enum ConfigError {
     #[error("{0}")]
     Cidr(String),
     /// The range of node ports is empty, or starts at a privileged port (below 1024).
-    #[error("node ports {0}-{1} are not a usable range")]
+    #[error(
+        "node ports {0}-{1} are not a usable range: the first port must be at least 1024, and \
+         not greater than the last port"
+    )]
     NodePorts(u16, u16),
     /// Only one of `audit_policy_file` and `audit_log_path` is set.
-    #[error("an audit log takes both a policy file and a log path")]
+    #[error("an audit log needs both a policy file and a log path, but only one of them is set")]
     Audit,
 }
 

@@ -437,12 +437,12 @@ impl From<StoreError> for ApiError {
                 error
             }
             StoreError::Unavailable(why) => {
-                tracing::warn!(why, "store unavailable");
+                tracing::warn!(why, "a request failed because the store is unavailable");
                 let mut error = Self::timeout("the store has no quorum, try again");
                 // A node that receives the reason `NoQuorum` switches to another master.
                 error.causes = vec![Cause {
                     reason: "NoQuorum",
-                    message: "another master may have one".to_owned(),
+                    message: "another master may have a quorum".to_owned(),
                     field: String::new(),
                 }];
                 error
@@ -451,8 +451,8 @@ impl From<StoreError> for ApiError {
                 Self::unavailable("apiserver is shutting down")
             }
             StoreError::Deposed { term } => {
-                tracing::warn!(term, "refused a write of a leader that leads no more");
-                Self::unavailable("this master leads no more")
+                tracing::warn!(term, "refused a write because this master is no longer the leader");
+                Self::unavailable("this master is no longer the leader")
             }
             StoreError::Membership(why) => Self::bad_request(why),
             StoreError::MembershipBusy(why) => Self::unavailable(format!("{why}; try again")),
@@ -471,7 +471,7 @@ impl From<StoreError> for ApiError {
                 Self::internal("the store failed")
             }
             StoreError::Conflict { key, .. } => {
-                tracing::warn!(%key, "conflict that no handler expected");
+                tracing::warn!(%key, "a write conflict in the store was not handled by the request's handler");
                 Self::new(
                     StatusCode::CONFLICT,
                     "Conflict",

@@ -74,7 +74,10 @@ pub fn body(data: &[u8]) {
     let headers =
         content_type_headers(BODY_MEDIA_TYPES[usize::from(*media) % BODY_MEDIA_TYPES.len()]);
     let Ok(mut object) = fuzzing::parse_request_body(&headers, bytes) else { return };
-    assert!(nesting_depth(&object) <= TOO_DEEP, "a decoder lets anything through");
+    assert!(
+        nesting_depth(&object) <= TOO_DEEP,
+        "a decoder accepted a value that is nested too deeply"
+    );
     let resource = select_resource(*high, *low);
     if decode_and_default(resource, &mut object) {
         simulate_create_and_read(resource, object);
@@ -100,7 +103,10 @@ fn simulate_create_and_read(resource: &'static Resource, mut object: Value) {
     if errors.is_empty() {
         let columns = stored.behaviour.columns().len();
         let cells = stored.behaviour.row(&object, Timestamp::UNIX_EPOCH).len();
-        assert_eq!(cells, columns, "{plural}: a row does not fit the columns");
+        assert_eq!(
+            cells, columns,
+            "{plural}: the number of cells in a table row differs from the number of columns"
+        );
     }
     resource.encode(&mut object);
 }
@@ -169,7 +175,10 @@ pub fn patch(data: &[u8]) {
     let headers =
         content_type_headers(PATCH_MEDIA_TYPES[usize::from(*media) % PATCH_MEDIA_TYPES.len()]);
     if let Ok(patched) = fuzzing::apply_patch_to_pod(&headers, patch, target) {
-        assert!(nesting_depth(&patched) <= TOO_DEEP, "a patch nests without end");
+        assert!(
+            nesting_depth(&patched) <= TOO_DEEP,
+            "a patch produced a value that is nested too deeply"
+        );
     }
 }
 
@@ -235,7 +244,10 @@ pub fn quantity(text: &str) {
     let Ok(parsed) = text.parse::<Quantity>() else { return };
     let written = parsed.to_string();
     let again: Result<Quantity, _> = written.parse();
-    assert!(again.is_ok_and(|again| again.to_string() == written), "{text} becomes {written}");
+    assert!(
+        again.is_ok_and(|again| again.to_string() == written),
+        "the quantity {text} is formatted as {written}, which does not parse to the same quantity"
+    );
 }
 
 /// Fuzzes the decoding of a continue token, and checks that encoding the token and decoding it

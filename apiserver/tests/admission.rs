@@ -176,12 +176,20 @@ async fn pod_security_refuses_and_warns_with_reasons() {
         "pod-security.kubernetes.io/enforce-version": "v1.30",
     }));
     let answer = patch_namespace(enforced).await;
-    assert_eq!(answer.warnings(), Vec::<String>::new(), "the pod there is within baseline");
+    assert_eq!(
+        answer.warnings(),
+        Vec::<String>::new(),
+        "the existing pod meets the baseline level"
+    );
     answer.expect(200);
     let mut bad = pod("bad");
     bad["spec"]["hostNetwork"] = json!(true);
     let refused = server.post(PODS, bad.clone()).await;
-    assert_eq!(refused.warnings(), Vec::<String>::new(), "an error needs no warning");
+    assert_eq!(
+        refused.warnings(),
+        Vec::<String>::new(),
+        "a rejected request should get no additional warning"
+    );
     let body = refused.expect(403);
     assert_eq!(
         body["message"],

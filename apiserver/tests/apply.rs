@@ -129,7 +129,7 @@ async fn apply_creates_missing_objects() {
     assert_eq!(created["spec"]["revisionHistoryLimit"], 10);
 
     let again = apply(&server, &uri, "me", config.clone()).await.expect(200);
-    assert_eq!(again, created, "the same again is no write");
+    assert_eq!(again, created, "applying the same configuration again should write nothing");
     let shared = apply(&server, &uri, "you", config).await.expect(200);
     assert_eq!(manager_summaries(&shared), ["me Apply", "you Apply"]);
 
@@ -527,7 +527,7 @@ async fn fields_are_recorded_in_the_version_that_was_written() {
     assert_eq!(recorded_version(&created, "me"), "extensions/v1beta1");
     let again =
         apply(&server, &old_version_uri, "me", config("extensions/v1beta1", 1)).await.expect(200);
-    assert_eq!(again, created, "the same again is no write");
+    assert_eq!(again, created, "applying the same configuration again should write nothing");
 
     let paused =
         server.patch(&new_version_uri, "merge-patch", json!({"spec": {"paused": true}})).await;

@@ -110,11 +110,11 @@ async fn shutdown_ends_watches() {
     // If the shutdown did not close the watch, the server would wait for its whole grace period of
     // five seconds.
     let stopped = tokio::time::timeout(scaled(Duration::from_secs(4)), server.shutdown());
-    stopped.await.expect("a stop in time");
+    stopped.await.expect("the server should stop before its grace period is over");
     let watch_end = tokio::time::timeout(scaled(DEADLINE), async {
         while let Ok(Some(_)) = events.try_next().await {}
     });
-    watch_end.await.expect("the watch has ended");
+    watch_end.await.expect("the shutdown should close the watch");
 }
 
 #[tokio::test]

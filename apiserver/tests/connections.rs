@@ -59,7 +59,7 @@ async fn incomplete_headers_time_out() {
         let mut answer = Vec::new();
         timeout(scaled(DEADLINE), reader.read_to_end(&mut answer))
             .await
-            .expect("a closed connection")
+            .expect("the server should close the connection")
             .ok();
         assert!(is_still_serving(&server).await, "{beginning:?}");
         slow_writer.abort();
@@ -79,6 +79,8 @@ async fn unread_responses_time_out() {
     // The client never reads the responses, so the server stops reading further requests. This loop
     // ends only when the write timeout closes the connection.
     let send_until_closed = async { while stream.write_all(request.as_bytes()).await.is_ok() {} };
-    timeout(scaled(DEADLINE), send_until_closed).await.expect("a closed connection");
+    timeout(scaled(DEADLINE), send_until_closed)
+        .await
+        .expect("the server should close the connection");
     assert!(is_still_serving(&server).await);
 }

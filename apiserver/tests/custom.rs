@@ -62,7 +62,7 @@ fn condition_status<'a>(object: &'a Value, r#type: &str) -> &'a str {
 async fn wait_until_deleted(server: &Server, uri: &str) {
     let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(uri).await.code != 404 {
-        assert!(Instant::now() < deadline, "{uri} is still there");
+        assert!(Instant::now() < deadline, "{uri} still exists after the deadline");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -360,7 +360,11 @@ async fn a_webhook_converts_between_versions() {
     server.post(CRDS, crd).await.expect(201);
     let v2_collection = WIDGETS.replace("v1", "v2");
     server.post(WIDGETS, widget("a", json!({"old": "a"}))).await.expect(201);
-    assert_eq!(hook.calls(), 0, "the stored version needs no webhook");
+    assert_eq!(
+        hook.calls(),
+        0,
+        "writing an object in the storage version should not call the conversion webhook"
+    );
     let mut v2_widget = widget("b", json!({"new": "b"}));
     v2_widget["apiVersion"] = json!("a.example/v2");
     let created = server.post(&v2_collection, v2_widget).await.expect(201);
@@ -370,7 +374,11 @@ async fn a_webhook_converts_between_versions() {
     let specs: Vec<&Value> =
         list["items"].as_array().unwrap().iter().map(|item| &item["spec"]).collect();
     assert_eq!(specs, [&json!({"new": "a"}), &json!({"new": "b"})]);
-    assert_eq!(hook.calls(), calls_before + 1, "a list is converted at once");
+    assert_eq!(
+        hook.calls(),
+        calls_before + 1,
+        "one call of the webhook should convert the whole list"
+    );
     let selected =
         server.get(&format!("{v2_collection}?fieldSelector=spec.new%3Db")).await.expect(200);
     assert_eq!(selected["items"], json!([list["items"][1]]));
@@ -596,7 +604,10 @@ async fn names_belong_to_the_first_definition() {
     server.delete(&format!("{CRDS}/widgets.a.example"), Value::Null).await.expect(200);
     let deadline = Instant::now() + scaled(DEADLINE);
     while server.get(path).await.code != 200 {
-        assert!(Instant::now() < deadline, "the names were not given on");
+        assert!(
+            Instant::now() < deadline,
+            "the second CRD did not get the names of the deleted CRD"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     // A CRD cannot take the names of a built-in kind either.

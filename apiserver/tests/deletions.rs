@@ -13,7 +13,10 @@ const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 
 #[track_caller]
 fn item_names(list: &Value) -> Vec<&str> {
-    let items = list["items"].as_array().unwrap_or_else(|| panic!("no list: {list}")).iter();
+    let items = list["items"]
+        .as_array()
+        .unwrap_or_else(|| panic!("the response is not a list: {list}"))
+        .iter();
     items.map(|item| item["metadata"]["name"].as_str().unwrap()).collect()
 }
 

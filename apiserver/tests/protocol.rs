@@ -270,7 +270,7 @@ fn collect_empty_values(value: &Value, path: &str, empty_values: &mut Vec<String
             list.iter().for_each(|value| collect_empty_values(value, path, empty_values))
         }
         Value::String(text) if text.is_empty() => {
-            empty_values.push(format!("{path} is an empty text"))
+            empty_values.push(format!("{path} is an empty string"))
         }
         Value::Bool(false) | Value::Null => empty_values.push(format!("{path} is {value}")),
         _ => {}

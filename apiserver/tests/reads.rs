@@ -228,7 +228,7 @@ async fn watches_that_lag_behind_the_history_expire_in_the_stream() {
     let change = |text: String| json!({"data": {"k": text}});
     let configmap_uri = format!("{MAPS}/a");
     server.patch(&configmap_uri, "merge-patch", change("first".into())).await.expect(200);
-    assert_eq!(events.brief().await, "MODIFIED a", "the stream runs");
+    assert_eq!(events.brief().await, "MODIFIED a", "the watch should deliver events at first");
 
     // While the client reads nothing, write many more changes than fit into the store's history.
     for n in 0..64 {

@@ -76,7 +76,8 @@ fn untyped_json_is_not_written_by_index() {
     }
     assert!(
         violations.is_empty(),
-        "this ends the program where the JSON is of another shape; use skiff_api::untyped::Place:\n{}",
+        "these lines write into JSON by index, which panics if the JSON has an unexpected \
+         shape; use skiff_api::untyped::Place:\n{}",
         violations.join("\n")
     );
 }

@@ -92,7 +92,10 @@ async fn another_release_takes_over_a_definition_with_its_objects() {
             crd["spec"]["versions"][0]["name"] == "v1"
         })
         .await;
-        assert!(deleted.elapsed() > Duration::from_secs(1), "kubectl may miss the deletion");
+        assert!(
+            deleted.elapsed() > Duration::from_secs(1),
+            "the built-in CRD was restored so quickly that kubectl may miss the deletion"
+        );
         watch_until(&server, "/apis/a.example/v1/routes", "own", Value::is_object).await;
         server.get("/apis/a.example/v1/routes/r").await.expect(404);
     }

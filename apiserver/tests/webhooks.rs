@@ -77,7 +77,7 @@ async fn a_validating_webhook_refuses_warns_and_sees_the_request() {
     let change = json!({ "data": { "k": "bad" } });
     let calls = hook.calls();
     server.patch(&format!("{MAPS}/a"), "merge-patch", change).await.expect(403);
-    assert_eq!(hook.calls(), calls + 1, "one attempt asks once");
+    assert_eq!(hook.calls(), calls + 1, "one update should call the webhook exactly once");
     server.delete(&format!("{MAPS}/a"), Value::Null).await.expect(200);
 
     let received = hook.heard.lock().unwrap();
@@ -173,7 +173,11 @@ async fn changed_objects_are_shown_again_to_those_who_want_it() {
         json!({ "clientConfig": label_hook.by_url("/"), "reinvocationPolicy": "IfNeeded" });
     register_webhook(&server, "mutating", "c", json!(["pods"]), change).await;
     server.post("/api/v1/namespaces/default/pods", pod("p")).await.expect(201);
-    assert_eq!(label_hook.calls(), 1, "the plug-ins change nothing in their second round");
+    assert_eq!(
+        label_hook.calls(),
+        1,
+        "the admission plug-ins changed nothing, so the webhook should not be called again"
+    );
 }
 
 #[tokio::test]
@@ -389,7 +393,7 @@ async fn a_webhook_that_calls_itself_ends_in_a_status() {
     register_webhook(&server, "validating", "loop", json!(["configmaps"]), change).await;
     let refused =
         tokio::time::timeout(scaled(crate::common::DEADLINE), server.post(MAPS, configmap("a")));
-    let refused = refused.await.expect("the time-out of the webhook ends the loop");
+    let refused = refused.await.expect("the webhook's timeout should stop the recursive calls");
     assert!(refused.code >= 400, "{}", refused.body);
     let message = refused.body["message"].as_str().unwrap();
     assert!(message.contains("loop.example.com"), "{message}");

@@ -106,7 +106,7 @@ async fn unknown_and_duplicate_fields_warn_by_default() {
     assert_eq!(
         answer.warnings(),
         [r#"299 - "unknown field \"dta\"""#, r#"299 - "duplicate field \"data.a\"""#],
-        "in the order of the body"
+        "the warnings should have the same order as the fields in the body"
     );
     let strict = format!("{MAPS}?fieldValidation=Strict");
     let answer =
@@ -272,7 +272,7 @@ async fn every_kind_of_patch_is_applied() {
     assert_eq!(
         server.patch(&uri, "merge-patch", merge).await.expect(200),
         merged,
-        "nothing changed"
+        "repeating the patch should change nothing"
     );
 
     let stale = json!({"metadata": {"resourceVersion": "1"}});
@@ -539,7 +539,10 @@ async fn evictions_respect_the_disruption_budget() {
         server.post(&uri, eviction).await
     };
     let early = evict("a", "").await;
-    assert_eq!(early.headers["retry-after"], "10", "nobody has counted yet");
+    assert_eq!(
+        early.headers["retry-after"], "10",
+        "the budget has no status yet, so the client should retry later"
+    );
     early.expect(429);
 
     let counted = json!({"status": {

@@ -216,7 +216,7 @@ pub(crate) async fn handle_request(
     };
     let segments: Vec<&str> = subpath.split('/').skip(1).collect();
     let parse_id = |text: &str| {
-        text.parse::<u64>().map_err(|_| ApiError::bad_request("a member's id is a number"))
+        text.parse::<u64>().map_err(|_| ApiError::bad_request("a member's id must be a number"))
     };
     let response = async {
         match (method, &segments[..]) {
@@ -332,11 +332,12 @@ async fn handle_join_request(
     config: &Config,
 ) -> Result<Response<Body>, ApiError> {
     let MasterJoin { join, asks_for_vote, takes_address } =
-        serde_json::from_slice(&read_request_body(body).await?)
-            .map_err(|error| ApiError::bad_request(format!("not a request to join: {error}")))?;
+        serde_json::from_slice(&read_request_body(body).await?).map_err(|error| {
+            ApiError::bad_request(format!("the body is not a valid request to join: {error}"))
+        })?;
     let NodeJoin { attempt: JoinAttempt { request, replaces }, runs_node } = join;
     if request.address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-        return Err(ApiError::bad_request("the address of a master is HOST:PORT"));
+        return Err(ApiError::bad_request("the address of a master must have the form HOST:PORT"));
     }
     if runs_node {
         check_node_name_is_free(&request, store).await?;
@@ -398,8 +399,8 @@ async fn check_node_name_is_free(request: &JoinRequest, store: &Store) -> Result
     if items(&status["conditions"]).iter().any(is_ready)
         && !items(&status["addresses"]).iter().any(is_joining_ip)
     {
-        let why = "this node is Ready at another address; if it is this machine, give that address \
-                   with --node-ip, and else choose another --node-name";
+        let why = "this node is Ready at another address; if that node is this machine, give that \
+             address with --node-ip, otherwise choose another --node-name";
         return Err(ApiError::conflict("", "nodes", &request.name, why));
     }
     Ok(())
@@ -414,7 +415,9 @@ pub(super) fn read_shared_keys(data_dir: &Path) -> Result<Vec<(String, String)>,
     let dir = pki::dir(data_dir);
     let read = |name: &str| match files::read(&dir.join(name)) {
         Ok(Some(text)) => Ok((name.to_owned(), text)),
-        Ok(None) => Err(ApiError::internal(format!("this master has no {name}"))),
+        Ok(None) => {
+            Err(ApiError::internal(format!("this master has no {name} in its pki directory")))
+        }
         Err(error) => Err(ApiError::internal(error.to_string())),
     };
     let history = [HISTORY].into_iter().filter(|name| dir.join(name).exists());

@@ -44,15 +44,15 @@ pub(crate) async fn authorize(
     let account = &*info.name;
     let why = match (&*user.name, user.node_of_token()) {
         (gateway::USER, _) if (namespace, account) != (gateway::NAMESPACE, gateway::NAME) => {
-            "the gateway gets only its own certificate".to_owned()
+            "the gateway can get a certificate only for its own service account".to_owned()
         }
         (mesh::USER | gateway::USER, Some(node)) => {
             if authorizer.node_runs_service_account(node, namespace, account).await {
                 return Ok(());
             }
-            format!("no pod on node {node:?} runs with this account")
+            format!("no pod on node {node:?} runs with this service account")
         }
-        _ => "only the pods of the mesh and the gateway get certificates".to_owned(),
+        _ => "only the pods of the mesh and the gateway can get mesh certificates".to_owned(),
     };
     Err(ApiError::forbidden("", "serviceaccounts", account, &why))
 }
@@ -68,7 +68,10 @@ pub(crate) async fn issue_certificate(
     let request_body: Value = serde_json::from_slice(&read_body(body).await?).unwrap_or_default();
     let request = CertificateSigningRequestParams::from_pem(text(&request_body["request"]))
         .map_err(|error| {
-            ApiError::bad_request(format!("request must be a signed PKCS #10 in PEM: {error}"))
+            ApiError::bad_request(format!(
+                "the field request must contain a signed PKCS #10 certificate request in PEM \
+                 format: {error}"
+            ))
         })?;
     let settings = objects.get("", "configmaps", mesh::NAMESPACE, mesh::NAME).unwrap_or_default();
     let lifetime = lifetime_or_default(settings["data"][LIFETIME_KEY].as_str());
@@ -100,7 +103,7 @@ fn lifetime_or_default(setting: Option<&str>) -> Duration {
             let config_map = format!("ConfigMap {}/{}", mesh::NAMESPACE, mesh::NAME);
             tracing::warn!(
                 setting,
-                "{LIFETIME_KEY} in {config_map} must be 10s to 720h; using 24h"
+                "{LIFETIME_KEY} in {config_map} must be between 10s and 720h; using 24h"
             );
             DEFAULT_LIFETIME
         }

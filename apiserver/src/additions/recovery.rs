@@ -41,17 +41,17 @@ pub enum RecoveryError {
     #[error("cannot write the recovery key {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
     /// The file contains something other than a recovery key.
-    #[error("{} holds no recovery key, which is one line of 44 characters", .0.display())]
+    #[error("{} contains no recovery key; a recovery key is one line of 44 characters", .0.display())]
     NotAKey(PathBuf),
     /// The backup contains no keys, because it was made without a recovery key.
     #[error(
-        "this backup was made without a recovery key; name a copy of its master's pki directory \
-         with --pki"
+        "this backup was made without a recovery key; specify a copy of its master's pki \
+         directory with --pki"
     )]
     Keyless,
     /// The backup was made with a different recovery key.
     #[error(
-        "this backup needs the recovery key {needed}, not {given}; name that one with \
+        "this backup needs the recovery key {needed}, not {given}; specify the needed key with \
          --recovery-key, or a copy of its master's pki directory with --pki"
     )]
     OtherKey {
@@ -109,7 +109,10 @@ pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
         // If the keys cannot be added, log the error and continue. A backup that contains only the
         // objects is better than no backup.
         collect_recovery_data(&data_dir, &settings, needed).unwrap_or_else(|error| {
-            tracing::error!(error = skiff_client::chain(&error), "this backup holds no keys");
+            tracing::error!(
+                error = skiff_client::chain(&error),
+                "cannot add the master's keys to this backup"
+            );
             None
         })
     }));
@@ -228,7 +231,9 @@ fn collect_recovery_data(
     let data = serde_json::to_vec(&saved)?;
     let encryption_keys = saved.into_bundle().sealing_keys().unwrap_or_default();
     if !encryption_keys.iter().any(|key| key_id(key) == needed) {
-        return Err(io::Error::other(format!("pki lacks the key {needed}, which the store uses")));
+        return Err(io::Error::other(format!(
+            "the pki directory lacks the encryption key {needed}, which the store uses"
+        )));
     }
     Ok(Some((key.0, data)))
 }

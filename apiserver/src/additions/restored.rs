@@ -130,7 +130,8 @@ fn plan_restored_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> 
         volume.put(&["spec", RECLAIM_POLICY], "Retain");
         tracing::warn!(
             volume = volume_name,
-            "a volume gets the policy Retain: its claim is deleted in the backup"
+            "setting a volume's reclaim policy to Retain, because its claim is deleted in the \
+             backup"
         );
     }
     if skiff_codec::decode(saved).ok().is_none_or(|typed| needs_hold(&typed)) {

@@ -227,7 +227,7 @@ impl BackupRunner<'_> {
             (_, Some(recovery_key)) => info!(file, recovery_key, "wrote a scheduled backup"),
             (_, None) => info!(
                 file,
-                needs = "a copy of the pki directory, until `skiff key recovery KEY`",
+                needs = "a copy of the pki directory, until you run `skiff key recovery KEY`",
                 "wrote a scheduled backup"
             ),
         }
@@ -302,7 +302,9 @@ impl BackupSeries {
         let report = Backups {
             file: complete.map(|(_, path)| path.display().to_string()),
             time: complete.map(|(time, _)| *time),
-            error: incomplete.map(|(_, path)| format!("{} lacks a volume", path.display())),
+            error: incomplete.map(|(_, path)| {
+                format!("the backup {} is incomplete: it lacks a volume", path.display())
+            }),
             recovery_key: complete.and_then(|(_, path)| skiff_store::recovery_key_id(path).ok()?),
             last_copies: Vec::new(),
         };
@@ -357,8 +359,8 @@ impl BackupSeries {
             let needed = bytes + RESERVE;
             if free < needed {
                 return Err(io::Error::other(format!(
-                    "the disk of the data directory has {} MiB free and needs {}; make room, or \
-                     choose another --backup-dir",
+                    "the disk of the data directory has {} MiB free, but the backup needs {} \
+                     MiB; make room, or choose another --backup-dir",
                     free >> 20,
                     needed >> 20
                 )));

@@ -112,8 +112,8 @@ impl SchedulingExplainer {
         let address =
             crate::masters::leader_address(&registry.store).ok_or_else(no_scheduler_error)?;
         let unreachable = |error: &dyn std::fmt::Display| {
-            tracing::info!(%address, %error, "cannot ask the leading master");
-            ApiError::unavailable("the leading master, which runs the scheduler, does not answer")
+            tracing::info!(%address, %error, "cannot forward the request to the leading master");
+            ApiError::unavailable("the leading master, which runs the scheduler, does not respond")
         };
         let client = self.pki.master_client(address).map_err(|error| unreachable(&error))?;
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/{SUBRESOURCE}");
@@ -130,5 +130,5 @@ impl SchedulingExplainer {
 }
 
 fn no_scheduler_error() -> ApiError {
-    ApiError::unavailable("no scheduler runs at the moment; the next leader starts one")
+    ApiError::unavailable("no scheduler runs at the moment; the next leading master will start one")
 }

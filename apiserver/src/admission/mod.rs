@@ -370,7 +370,10 @@ impl Chain {
         plugins::rbac_escalation::wait_for_newest_roles(request).await?;
         self.check(request, object)?;
         if self.mode == ServerMode::Standalone && request.creates("", "resourcequotas") {
-            request.recorder.warn("unlike envtest, --api-only enforces quotas; make fixtures fit");
+            request.recorder.warn(
+                "unlike envtest, --api-only enforces quotas; make sure that the objects of your \
+                 tests fit into this ResourceQuota",
+            );
         }
         if request.operation != Operation::Delete {
             self.policies.validate(request, Some(object)).await?;

@@ -74,7 +74,9 @@ impl<'a> Attributes<'a> {
     /// Builds the error for an object that cannot be decoded. The error leaves out the decoder's
     /// message, because that message may quote an object that the user is not allowed to read.
     fn undecodable_error(&self) -> ApiError {
-        self.forbidden("an object that decides on this request cannot be decoded")
+        self.forbidden(
+            "cannot decode an object that is needed to decide whether this request is allowed",
+        )
     }
 }
 

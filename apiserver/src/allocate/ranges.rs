@@ -99,7 +99,7 @@ impl PortRange {
 /// The reason why a requested address or port cannot be allocated.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum AllocationError {
-    #[error("it is not an IP address")]
+    #[error("the provided value is not an IP address")]
     InvalidAddress,
     #[error("the provided IP is not in the valid range. The range of valid IPs is {0}")]
     AddressOutOfRange(IpNet),

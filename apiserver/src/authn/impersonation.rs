@@ -61,7 +61,7 @@ fn plan_impersonation(
     let text = |value: &http::HeaderValue| {
         str::from_utf8(value.as_bytes())
             .map(str::to_owned)
-            .map_err(|_| ApiError::bad_request("impersonation headers must be text"))
+            .map_err(|_| ApiError::bad_request("impersonation headers must be valid UTF-8 text"))
     };
     let mut user = UserInfo::default();
     let mut permissions = Vec::new();

@@ -84,7 +84,9 @@ impl Peer {
         let certificate = ca::parse(&chain[0])?;
         let subject = ca::subject(&certificate)?;
         if subject.common_name.is_empty() {
-            return Err(crate::pki::PkiError::Certificate("it names no user".to_owned()));
+            return Err(crate::pki::PkiError::Certificate(
+                "the subject has no common name, which is needed as the user name".to_owned(),
+            ));
         }
         let not_after = Timestamp::from_second(certificate.validity().not_after.timestamp())
             .unwrap_or(Timestamp::MIN);

@@ -35,7 +35,9 @@ pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
         }
     };
     if tokio::time::timeout(limit, up_to_date).await.is_err() {
-        tracing::info!("aggregated roles are not up to date yet");
+        tracing::info!(
+            "stopped waiting for the aggregated ClusterRoles, which are not up to date yet"
+        );
     }
 }
 
@@ -52,12 +54,14 @@ pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
         for (name, rules) in policy_cache.policy(super::rbac::Policy::plan_aggregation) {
             let patch = Patch::Merge(json!({ "rules": rules }));
             match api.patch(&name, &params, &patch).await {
-                Ok(_) => tracing::debug!(role = name, "aggregated rules written"),
+                Ok(_) => {
+                    tracing::debug!(role = name, "updated the rules of an aggregated ClusterRole")
+                }
                 // The role was deleted or changed in the meantime. No retry is needed, because that
                 // change triggers another pass.
                 Err(kube::Error::Api(status)) if status.is_not_found() || status.is_conflict() => {}
                 Err(error) => {
-                    tracing::warn!(role = name, %error, "cannot write aggregated rules");
+                    tracing::warn!(role = name, %error, "cannot update the rules of an aggregated ClusterRole");
                     failed = true;
                 }
             }

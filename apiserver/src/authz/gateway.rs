@@ -55,8 +55,10 @@ pub(crate) fn restrict_to_gateway_subresource(
 /// again.
 pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'static str> {
     match (access.group, access.resource, access.subresource, &*access.user.name) {
-        ("", "secrets", "", USER) => Some("the gateway gets only the Secrets that routes name"),
-        ("", "secrets", _, mesh::USER) => Some("the mesh gets no Secrets"),
+        ("", "secrets", "", USER) => {
+            Some("the gateway can only read the Secrets that routes refer to")
+        }
+        ("", "secrets", _, mesh::USER) => Some("the mesh is not allowed to access Secrets"),
         _ => None,
     }
 }

@@ -228,7 +228,8 @@ pub fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decisio
         }
         ("", "pods", "") if reads => allow_if(
             access.node == node,
-            "can only list and watch pods with spec.nodeName set to itself, by field selector",
+            "can only list and watch pods with spec.nodeName set to itself, and must use a \
+             field selector for spec.nodeName",
         ),
         ("", "serviceaccounts", "token") => {
             let is_referenced = graph.refers_to_object(node, "serviceaccounts", namespace, name);

@@ -113,7 +113,7 @@ impl PolicyCache {
                 () = cancel.cancelled() => return,
                 ended = self.watch_until_error() => match ended {
                     error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
-                        tracing::info!(%error, "authorization reads everything anew");
+                        tracing::info!(%error, "the authorization cache lost its watch and is reloaded");
                         let snapshot = self.store.snapshot();
                         let state = AuthorizationState::from_snapshot(&snapshot);
                         *self.state.write() = state;

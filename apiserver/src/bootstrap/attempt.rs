@@ -29,7 +29,10 @@ where
     loop {
         match write().await {
             Err(error) if lacks_quorum(&error) => {
-                tracing::warn!(error = chain(&error), "the store takes no writes yet, waiting");
+                tracing::warn!(
+                    error = chain(&error),
+                    "the store does not accept writes yet, waiting for a leader"
+                );
                 if leadership.wait_for(|state| state.leader.is_some()).await.is_err() {
                     return Err(error);
                 }
@@ -49,7 +52,7 @@ where
         tracing::warn!(
             error = chain(&error),
             ?pause,
-            "an initial object is refused, will try again"
+            "cannot write one of the cluster's initial objects, will try again"
         );
         tokio::time::sleep(pause).await;
         pause = pause.saturating_mul(2).min(LONGEST_PAUSE);

@@ -294,7 +294,7 @@ async fn create_or_repair_object(
         Some(_) if desired.create_only => {}
         Some(observed) if has_desired_fields(&observed, &desired.object) => {}
         Some(_) => {
-            tracing::info!(path, "repairing an object that was changed");
+            tracing::info!(path, "repairing a built-in object that differs from its desired state");
             send_json_request(client, Method::PATCH, &path, Some(&desired.object)).await?;
         }
     }

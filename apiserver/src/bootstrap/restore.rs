@@ -47,7 +47,9 @@ pub(crate) async fn restore_deleted_objects(
             attempt::retry_until_accepted(|| api_services::ensure_api_services(&client)).await;
         }
         if keys.iter().any(is_missing) {
-            tracing::info!("restoring bundled definitions");
+            tracing::info!(
+                "restoring missing CustomResourceDefinitions that are bundled with Skiff"
+            );
             for batch in bundle() {
                 let install = || async {
                     let installed = bundled::ensure_bundled_objects(store, kinds, &batch).await;

@@ -29,8 +29,9 @@ pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::
         match conflicting_volume.map(meta::name) {
             Some(volume) => tracing::warn!(
                 volume,
-                "a volume of yours uses the class name `shared`; for Skiff's shared volumes, \
-                 create another StorageClass with the provisioner skiff.dev/shared"
+                "the StorageClass `shared` is not created, because one of your volumes already \
+                 uses the class name `shared`; for Skiff's shared volumes, create another \
+                 StorageClass with the provisioner skiff.dev/shared"
             ),
             None => desired
                 .push(desired_storage_class(json!({"name": SHARED_CLASS}), SHARED_PROVISIONER)),

@@ -118,7 +118,7 @@ impl OpenApiDocuments {
         hash: &str,
         catalogue: Arc<Catalogue>,
     ) -> Result<Bytes, ApiError> {
-        let generation_failed = || ApiError::internal("the document could not be made");
+        let generation_failed = || ApiError::internal("cannot generate the OpenAPI document");
         if let Some(bytes) = self.get_cached(document, hash) {
             return Ok(bytes);
         }

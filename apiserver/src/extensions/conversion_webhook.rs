@@ -37,7 +37,7 @@ pub(crate) async fn convert_objects(
     let kind = format!("{}, Kind={}", text(&first["apiVersion"]), text(&first["kind"]));
     let failed = |why: &dyn std::fmt::Display| {
         let why = format!("conversion webhook for {kind} failed: {why}");
-        tracing::info!(why, "objects cannot be converted");
+        tracing::info!(why, "a conversion webhook cannot convert objects");
         ApiError::internal(why).caused_by_webhook()
     };
     let webhook = &conversion["webhook"];
@@ -164,7 +164,7 @@ pub(crate) fn validate_converted_object(
         let map = match &new["metadata"][field] {
             Value::Object(map) if map.values().all(Value::is_string) => Some(map),
             Value::Null => None,
-            _ => return Err(Rule(format!("metadata.{field} is no map of texts"))),
+            _ => return Err(Rule(format!("metadata.{field} is not a map of strings"))),
         };
         match map {
             Some(map) => metadata.put(&[field], Value::Object(map.clone())),

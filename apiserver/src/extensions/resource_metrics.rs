@@ -115,11 +115,15 @@ async fn fetch_summaries(streams: &Streams, nodes: Vec<String>) -> BTreeMap<Stri
             match tokio::time::timeout(AGENT_TIMEOUT, fetch_summary(streams, &node)).await {
                 Ok(Ok(summary)) => Some((node, summary)),
                 Ok(Err(error)) => {
-                    tracing::debug!(node, error = error.message, "no metrics from node");
+                    tracing::debug!(
+                        node,
+                        error = error.message,
+                        "cannot get the metrics of a node"
+                    );
                     None
                 }
                 Err(_) => {
-                    tracing::debug!(node, "no metrics from node in time");
+                    tracing::debug!(node, "a node did not send its metrics in time");
                     None
                 }
             }

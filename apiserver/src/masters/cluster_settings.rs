@@ -39,7 +39,7 @@ pub(crate) async fn keep_published(masters: &Masters, settings: &ClusterSettings
         };
         // Try again, because a lost quorum may come back. If it does not, this master's term as
         // leader ends, which stops this task.
-        warn!(error, "cannot publish, will try again");
+        warn!(error, "cannot keep the cluster's settings published, will try again");
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
@@ -49,12 +49,19 @@ pub(crate) async fn keep_published(masters: &Masters, settings: &ClusterSettings
 pub fn stored(store: &Store) -> Option<ClusterSettings> {
     let key = object_keys::object("", "configmaps", NAMESPACE, NAME);
     let entry = store.snapshot().get(&key)?;
-    let map =
-        serde_json::from_slice(&entry.value).and_then(|map| skiff_codec::decode::<ConfigMap>(&map));
-    map.and_then(|map| ClusterSettings::parse(&map))
-        // The target is that of the nodes' same warning, and of the released filter for both.
-.inspect_err(|error| warn!(target: "skiff_agent::cluster_settings", error = chain(error), "the cluster's settings"))
-        .ok()
+    let parsed = serde_json::from_slice(&entry.value)
+        .and_then(|json| skiff_codec::decode::<ConfigMap>(&json))
+        .and_then(|config_map| ClusterSettings::parse(&config_map));
+    if let Err(error) = &parsed {
+        // Nodes warn about the same problem. Use their log target, so that the log filters
+        // of earlier releases still match both warnings.
+        warn!(
+            target: "skiff_agent::cluster_settings",
+            error = chain(error),
+            "cannot parse the cluster's settings"
+        );
+    }
+    parsed.ok()
 }
 
 /// Waits until the published ConfigMap, Role or RoleBinding is changed or deleted after the

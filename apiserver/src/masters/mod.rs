@@ -213,7 +213,9 @@ impl Masters {
             // certificates are being renewed.
             sleep(PAUSE).await;
             if is_local_clock_outlier(&self.check_masters(&self.voter_addresses()).await) {
-                tracing::warn!("no other master has this machine's time; check its clock");
+                tracing::warn!(
+                    "this machine's time differs from that of all other masters; check its clock"
+                );
                 let _ = self.store.hand_over().await;
             }
         }

@@ -60,7 +60,7 @@ struct ReadinessInputs {
 enum NotReadyReason {
     #[error("no leader")]
     NoLeader,
-    #[error("no answer")]
+    #[error("no response to a read request")]
     NoResponse,
     #[error("not finished")]
     Bootstrapping,

@@ -133,7 +133,10 @@ impl CertificateAuthority {
                 Ok(ca)
             }
             (None, Some(_)) if dir.join("apiserver.crt").exists() => {
-                let why = "the file is missing (admin.kubeconfig has it in base64)".to_owned();
+                let why =
+                    "the file is missing (admin.kubeconfig contains a copy of the certificate \
+                     in base64)"
+                        .to_owned();
                 Err(PkiError::Damaged { path: certificate_path, why })
             }
             // When a CA is created, its certificate is written after its key. So a key without a
@@ -163,7 +166,9 @@ impl CertificateAuthority {
             .map_err(|error| PkiError::Certificate(error.to_string()))?;
         let parsed = parse(&certificate)?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
-            return Err(PkiError::Certificate("the key does not belong to it".to_owned()));
+            return Err(PkiError::Certificate(
+                "the key does not belong to the certificate".to_owned(),
+            ));
         }
         let issuer = Issuer::from_ca_cert_der(&certificate, key)?;
         Ok(Self { certificate_pem: certificate_pem.to_owned(), certificate, issuer })
@@ -200,7 +205,10 @@ impl CertificateAuthority {
         let added =
             ca_certificate_params(&name, EARLIEST_PLAUSIBLE, now).self_signed(self.issuer.key())?;
         self.certificate_pem = format!("{}\n{}", self.certificate_pem.trim_end(), added.pem());
-        tracing::info!("renewing the CA's certificate; copy admin.kubeconfig again");
+        tracing::info!(
+            "renewing the CA's certificate; if you use a copy of admin.kubeconfig, copy \
+             admin.kubeconfig again"
+        );
         files::write(path, self.certificate_pem.as_bytes(), Access::Public)
     }
 
@@ -258,14 +266,18 @@ impl CertificateAuthority {
         };
         let leaf = Leaf { validity: desired.validity, ..observed.leaf };
         if leaf != *desired {
-            return Some("names differ".to_owned());
+            return Some(
+                "the certificate's names, addresses or usage differ from the desired ones"
+                    .to_owned(),
+            );
         }
         if observed.not_before > now {
-            return Some("it is not valid yet".to_owned());
+            return Some("the certificate is not valid yet".to_owned());
         }
         let lifetime = observed.not_after.duration_since(observed.not_before);
         let left = observed.not_after.duration_since(now);
-        (left < lifetime / 3).then(|| "less than a third of its validity is left".to_owned())
+        (left < lifetime / 3)
+            .then(|| "less than a third of the certificate's validity is left".to_owned())
     }
 
     fn verify_and_read_certificate(
@@ -275,9 +287,13 @@ impl CertificateAuthority {
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|error| PkiError::Certificate(error.to_string()))?;
         let certificate = parse(&der)?;
-        certificate
-            .verify_signature(Some(parse(&self.certificate)?.public_key()))
-            .map_err(|_| PkiError::Certificate("another authority signed it".to_owned()))?;
+        certificate.verify_signature(Some(parse(&self.certificate)?.public_key())).map_err(
+            |_| {
+                PkiError::Certificate(
+                    "another certificate authority signed this certificate".to_owned(),
+                )
+            },
+        )?;
         read_certificate_contents(&certificate)
     }
 }
@@ -357,8 +373,9 @@ pub struct Subject {
 
 /// Reads a certificate's subject.
 pub fn subject(certificate: &X509Certificate<'_>) -> Result<Subject, PkiError> {
-    let subject = x509::Subject::read(certificate.subject())
-        .ok_or_else(|| PkiError::Certificate("its subject is not text".to_owned()))?;
+    let subject = x509::Subject::read(certificate.subject()).ok_or_else(|| {
+        PkiError::Certificate("the certificate's subject cannot be read as text".to_owned())
+    })?;
     Ok(Subject {
         common_name: subject.common_name().to_owned(),
         organizations: subject.organizations().to_vec(),
@@ -372,7 +389,7 @@ pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Pki
     if trailing_bytes.is_empty() {
         Ok(certificate)
     } else {
-        Err(PkiError::Certificate("something follows it".to_owned()))
+        Err(PkiError::Certificate("unexpected data follows the certificate".to_owned()))
     }
 }
 

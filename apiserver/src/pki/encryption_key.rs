@@ -94,7 +94,7 @@ fn write_key_file(path: &Path, keys: &[[u8; 32]]) -> Result<(), PkiError> {
 }
 
 fn parse_stored_key(path: &Path, text: &str) -> Result<[u8; 32], PkiError> {
-    let why = "it is not a 32-byte key";
+    let why = "the file contains text that is not a 32-byte key in base64";
     decode_base64_key(text)
         .ok_or_else(|| PkiError::Damaged { path: path.into(), why: why.to_owned() })
 }

@@ -74,7 +74,7 @@ pub fn read(path: &Path) -> io::Result<Value> {
         return Ok(Value::Null);
     }
     if !path.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+        return Err(io::Error::other("the kubeconfig is not a regular file"));
     }
     let text = skiff_yaml::decode(&fs::read(path)?).map_err(io::Error::other)?;
     // Reject duplicate keys. They appear if a user has joined two kubeconfigs with `cat`, and
@@ -86,7 +86,7 @@ pub fn read(path: &Path) -> io::Result<Value> {
     if file.is_null() || is_kubeconfig {
         return Ok(file);
     }
-    Err(io::Error::other("it is not a kubeconfig"))
+    Err(io::Error::other("the file is not a kubeconfig"))
 }
 
 /// Returns whether a kubeconfig's `cluster` entry trusts the CA in `ca_pem`. Only the first

@@ -223,7 +223,8 @@ fn ensure_entry<'a>(
     name: &str,
 ) -> io::Result<&'a mut Map<String, Value>> {
     let content = list.ensure(file, name).and_then(|mut named| named.next()?.get_mut(list.kind));
-    let malformed = || io::Error::other(format!("its list of {} is malformed", list.name));
+    let malformed =
+        || io::Error::other(format!("the kubeconfig's list of {} is malformed", list.name));
     content.and_then(Value::as_object_mut).ok_or_else(malformed)
 }
 

@@ -90,7 +90,7 @@ pub enum PkiError {
     #[error("a certificate with {0} is not supported")]
     Unsupported(&'static str),
     /// Generating a key or signing failed.
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot generate a key or certificate: {0}")]
     Generate(#[from] rcgen::Error),
     /// TLS refused the key or the certificate.
     #[error("tls: {0}")]
@@ -267,7 +267,8 @@ impl Pki {
             if path.symlink_metadata().is_err() {
                 return Err(PkiError::File { path, source: error });
             }
-            tracing::warn!(%error, "{} is not renewed; correct it, or move it away", path.display());
+            tracing::warn!(%error, "cannot renew the administrator's credentials in {}; correct the file, or move \
+                 it away", path.display());
         }
         Ok(path)
     }
@@ -314,7 +315,9 @@ impl Pki {
             let timer = skiff_clock::WallTimer::start();
             let now = skiff_clock::now();
             if self.ca.is_due_for_renewal(now) {
-                tracing::warn!("the CA's certificate is due; restart Skiff, which renews it");
+                tracing::warn!(
+                    "the CA's certificate is due for renewal; restart Skiff to renew it"
+                );
             }
             let renewed = self
                 .ensure_leaves(now)
@@ -462,7 +465,7 @@ fn ensure_leaf_certificate(
         // Use the new certificate although it is not saved, because a full disk must not cause the
         // server's certificate to expire. The next check issues another certificate and tries to
         // save it.
-        tracing::warn!(%error, "using a certificate that is not saved");
+        tracing::warn!(%error, "cannot save a new certificate, using it from memory");
     }
     Ok(issued)
 }

@@ -53,7 +53,11 @@ impl ServiceAccountKey {
             pair.serialized_der(),
             &random,
         )
-        .map_err(|error| PkiError::Certificate(format!("not a P-256 key: {error}")))?;
+        .map_err(|error| {
+            PkiError::Certificate(format!(
+                "the ServiceAccount signing key is not a P-256 key: {error}"
+            ))
+        })?;
         let key_id = BASE64URL.encode(Sha256::digest(pair.subject_public_key_info()));
         Ok(Self { key, key_id, random })
     }
@@ -67,7 +71,7 @@ impl ServiceAccountKey {
         let signature = self
             .key
             .sign(&self.random, token.as_bytes())
-            .map_err(|_| PkiError::Certificate("signing a token failed".to_owned()))?;
+            .map_err(|_| PkiError::Certificate("cannot sign a ServiceAccount token".to_owned()))?;
         token.push('.');
         token.push_str(&BASE64URL.encode(signature));
         Ok(token)

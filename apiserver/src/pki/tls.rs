@@ -84,9 +84,9 @@ impl ClientVerifier {
         chain: &[CertificateDer<'_>],
         now: jiff::Timestamp,
     ) -> Result<(), PkiError> {
-        let (leaf, intermediates) = chain
-            .split_first()
-            .ok_or_else(|| PkiError::Certificate("none was shown".to_owned()))?;
+        let (leaf, intermediates) = chain.split_first().ok_or_else(|| {
+            PkiError::Certificate("the client presented no certificate".to_owned())
+        })?;
         let seconds = u64::try_from(now.as_second()).unwrap_or_default();
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
         self.0.verify_client_cert(leaf, intermediates, now)?;

@@ -76,7 +76,7 @@ impl ContinueToken {
         }
         let has_parent_segment = token.start.split('/').any(|part| part == "..");
         if token.start.is_empty() || token.start.starts_with('/') || has_parent_segment {
-            return Err(invalid_token("encoded start key is empty or leaves the list"));
+            return Err(invalid_token("encoded start key is empty or outside the list"));
         }
         Ok(token)
     }

@@ -53,10 +53,11 @@ pub(crate) async fn repair_stored_kinds(store: &Store) -> Result<(), StoreError>
         for entry in Vec::from_iter(mismatched) {
             let key = &entry.key;
             let Ok(draft) = reencode_as_kind(kind, entry) else {
-                tracing::warn!(%key, "cannot read a stored object as its kind; delete it");
+                tracing::warn!(%key, "a stored object cannot be decoded as the kind that its key specifies; \
+                     delete the object");
                 continue;
             };
-            tracing::info!(%key, "repairing an object that is stored as another kind");
+            tracing::info!(%key, "repairing an object that is stored with the wrong kind");
             let txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
             match store.commit(txn.write(Write::Put(key.clone(), draft))).await {
                 // A conflict means that another master has already repaired the object.

@@ -414,6 +414,8 @@ impl Call {
 
 /// Returns the bytes that the first write of a committed transaction has saved in the store.
 fn first_written_value(committed: &skiff_store::Committed) -> Result<Bytes, ApiError> {
-    let entry = committed.entries.first();
-    Ok(entry.ok_or_else(|| ApiError::internal("the write left no entry"))?.value.clone())
+    match committed.entries.first() {
+        Some(entry) => Ok(entry.value.clone()),
+        None => Err(ApiError::internal("the store committed the write, but returned no entry")),
+    }
 }

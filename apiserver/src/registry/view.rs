@@ -287,11 +287,11 @@ pub(crate) fn encode_response(
     encoding: Encoding,
     pretty: bool,
 ) -> Result<Response<Body>, ApiError> {
-    let failed = |_| ApiError::internal("the answer could not be encoded");
+    let failed = |_| ApiError::internal("cannot encode the response as YAML");
     match encoding {
         Encoding::Json if pretty => {
-            let mut text =
-                serde_json::to_string_pretty(value).map_err(|_| ApiError::internal("encoding"))?;
+            let mut text = serde_json::to_string_pretty(value)
+                .map_err(|_| ApiError::internal("cannot encode the response as JSON"))?;
             text.push('\n');
             Ok(json_response(code, Body::from(text)))
         }

@@ -74,12 +74,14 @@ fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
         [b'1', b'4', b' ', ..] => (
             StatusCode::URI_TOO_LONG,
             "RequestURITooLong",
-            "the URL of the request is too long: up to 65534 bytes can be read, the command of an exec or the selectors of a list included",
+            "the URL of the request is too long: the limit is 65534 bytes, which includes the \
+             command of an exec and the selectors of a list",
         ),
         [b'3', b'1', b' ', ..] => (
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             "RequestHeaderFieldsTooLarge",
-            "the headers of the request are too many or too long: up to 100 headers and 1 MiB can be read",
+            "the headers of the request are too many or too long: the limit is 100 headers with \
+             a total size of 1 MiB",
         ),
         _ => return None,
     };

@@ -104,7 +104,10 @@ impl<S> IoTimeout<S> {
 
         // `ready!` returns `Pending` from this function until the timer has fired.
         ready!(timer.as_mut().poll(context));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer reads nothing")))
+        Poll::Ready(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the write timed out because the client has stopped reading",
+        )))
     }
 }
 
@@ -131,7 +134,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for IoTimeout<S> {
             ready!(timer.as_mut().poll(context));
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the peer sends nothing",
+                "the client did not begin its first request in time",
             )));
         }
         result

@@ -328,9 +328,9 @@ async fn serve_connection(
 
     // Accept no more requests, and give the requests in progress time to finish.
     connection.as_mut().graceful_shutdown();
-    timeout(GRACE_PERIOD, connection)
-        .await
-        .unwrap_or_else(|_| Err("still busy at the end of the grace period".into()))
+    timeout(GRACE_PERIOD, connection).await.unwrap_or_else(|_| {
+        Err("requests were still running at the end of the grace period".into())
+    })
 }
 
 /// Configures the timeouts and limits of the HTTP library, for both HTTP/1 and HTTP/2.
@@ -440,7 +440,7 @@ async fn serve_master_connection(
     match Peer::new(pki.verifier(), tls_session.peer_certificates()) {
         Peer::Certificate { user, .. } if user.name == PEER_USER => {}
         Peer::Certificate { .. } | Peer::Unknown | Peer::Refused => {
-            return Err("only masters may speak to the store".into());
+            return Err("a valid master certificate is required to connect to the store".into());
         }
     }
     let store = service.0.registry.store.clone();

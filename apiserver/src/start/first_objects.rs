@@ -100,7 +100,7 @@ impl ApiServer {
                 .await
                 .map(|more| keys.extend(more))
             {
-                tracing::warn!(error = error.message, "cannot install the bundled definitions");
+                tracing::warn!(error = error.message, "cannot install the bundled CRDs");
                 let mut leadership = store.leadership();
                 // Try again only if the error (503 or 504) can come from a change of leader, and
                 // only after the store has a leader again.
@@ -181,8 +181,9 @@ async fn ensure_essential_objects(
     prepare.await.map_err(|error| {
         if !registry.store.is_etcd() && registry.store.members().is_empty() {
             tracing::warn!(
-                "waiting for the leading master to connect to {}; if it cannot reach that \
-                 address, start again with --join, --token and another --node-ip",
+                "waiting for the leading master to connect to this master at {}; if the leading \
+                 master cannot reach that address, start again with --join, --token and another \
+                 --node-ip",
                 masters.local_address
             );
         }

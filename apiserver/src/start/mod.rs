@@ -34,13 +34,13 @@ use crate::server::{ShutdownSignals, Timeouts};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration is invalid.
-    #[error("the API server's configuration cannot work")]
+    #[error("the API server's configuration is invalid")]
     Config(#[from] ConfigError),
     /// The audit log cannot be set up.
     #[error(transparent)]
     Audit(#[from] AuditError),
     /// Certificates or keys cannot be read or created.
-    #[error("certificates and keys in {dir} cannot be used")]
+    #[error("the certificates and keys in {dir} cannot be used")]
     Pki {
         /// The data directory that contains the certificates and keys.
         dir: PathBuf,
@@ -57,10 +57,10 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// The objects that every cluster starts with could not be written.
-    #[error("the cluster's first objects could not be written")]
+    #[error("cannot create the cluster's initial objects")]
     Bootstrap(#[source] Box<kube::Error>),
     /// Two metrics have the same name, which is a bug.
-    #[error("metrics cannot be registered")]
+    #[error("cannot register the API server's metrics")]
     Metrics(#[from] prometheus::Error),
 }
 

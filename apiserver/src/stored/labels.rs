@@ -31,7 +31,7 @@ pub(crate) fn selector_matches_entry(selector: &LabelSelector, entry: &Entry) ->
     match serde_json::from_slice::<Labelled<'_>>(&entry.value) {
         Ok(object) => selector.matches(|key| object.metadata.labels.get(key).map(|value| &**value)),
         Err(err) => {
-            tracing::error!(%err, key = %entry.key, "a stored object has no readable labels");
+            tracing::error!(%err, key = %entry.key, "cannot parse the labels of a stored object");
             false
         }
     }

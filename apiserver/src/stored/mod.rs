@@ -117,6 +117,6 @@ impl Objects {
 /// panicking.
 pub(crate) fn decode(entry: &Entry) -> Option<Value> {
     serde_json::from_slice(&entry.value)
-        .inspect_err(|error| tracing::error!(key = %entry.key, %error, "stored object is damaged"))
+        .inspect_err(|error| tracing::error!(key = %entry.key, %error, "a stored object is damaged and cannot be parsed"))
         .ok()
 }

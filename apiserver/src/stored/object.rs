@@ -136,7 +136,7 @@ pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
     {
         // A warning is enough, because validation rejects the new version of the object if it still
         // has this value.
-        tracing::warn!(error, "a stored object has a value that cannot be read");
+        tracing::warn!(error, "a stored object has a field whose value cannot be decoded");
     }
 }
 

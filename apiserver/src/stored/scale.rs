@@ -127,7 +127,10 @@ pub(crate) fn set_at_pointer(
     let mut current = object;
     for part in pointer.split('/').skip(1) {
         if !current.is_object() && !current.is_null() {
-            let why = format!("{pointer} cannot be written: there is no object to hold {part}");
+            let why = format!(
+                "{pointer} cannot be written: the value that should contain {part} is not an \
+                 object"
+            );
             return Err(ApiError::bad_request(why));
         }
         current = current.place(&[part]);

@@ -93,7 +93,7 @@ impl Agent {
         // Verify the agent's certificate against the node's name. This rejects another machine that
         // has taken over the node's address.
         let name = skiff_http::server_name(&self.node)
-            .map_err(|error| unreachable("its name is no host name", &error))?;
+            .map_err(|error| unreachable("the node's name is not a valid host name", &error))?;
         let dial = async {
             let stream = self.connect().await?;
             stream.set_nodelay(true)?;
@@ -106,11 +106,13 @@ impl Agent {
                 skiff_http::HandshakeFailure::Certificate(
                     rustls::CertificateError::NotValidForNameContext { .. },
                 ) => unreachable(
-                    "another node has its address; give each its own with --node-ip",
+                    "another node has the same address; give each node its own address with \
+                     --node-ip",
                     &error,
                 ),
                 skiff_http::HandshakeFailure::Certificate(_) if self.is_kubelet => unreachable(
-                    "its kubelet needs a certificate from the cluster; set serverTLSBootstrap: true",
+                    "the node's kubelet needs a certificate from the cluster; set \
+                     serverTLSBootstrap: true in the kubelet's configuration",
                     &error,
                 ),
                 _ => unreachable("dial", &error),
@@ -122,7 +124,7 @@ impl Agent {
         }
         tokio::time::timeout(RESPONSE_HEADERS_TIMEOUT, skiff_http::send_once(stream, request))
             .await
-            .map_err(|_| unreachable("request", &"no answer in time"))?
+            .map_err(|_| unreachable("request", &"timed out while waiting for the response"))?
             .map_err(|error| unreachable("request", &error))
     }
 
@@ -203,7 +205,7 @@ pub(super) fn build_upgrade_request(
     path: &str,
 ) -> Result<Request<Body>, ApiError> {
     let uri: Uri =
-        path.parse().map_err(|_| ApiError::bad_request("the request has no valid query"))?;
+        path.parse().map_err(|_| ApiError::bad_request("the request's query is not valid"))?;
     let mut forwarded = Request::new(Body::empty());
     *forwarded.method_mut() = request.method().clone();
     *forwarded.uri_mut() = uri;
@@ -231,7 +233,7 @@ pub(super) async fn run_tunnel(
 ) {
     let (client, agent) = match tokio::try_join!(client, agent) {
         Ok(both) => both,
-        Err(error) => return tracing::debug!(%error, "upgrade failed"),
+        Err(error) => return tracing::debug!(%error, "cannot upgrade the connections for a tunnel"),
     };
     let mut client: Box<dyn skiff_http::Stream> = Box::new(TokioIo::new(client));
     if is_framed {

@@ -266,7 +266,9 @@ async fn agent_response_to_error(response: Response<hyper::body::Incoming>) -> A
     let limited = http_body_util::Limited::new(response.into_body(), MAX_ERROR_BYTES);
     let text = match limited.collect().await {
         Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        Err(error) => format!("the agent answered {status} and then failed: {error}"),
+        Err(error) => {
+            format!("the agent answered {status}, but its error message cannot be read: {error}")
+        }
     };
     match status {
         StatusCode::NOT_FOUND => ApiError::new(StatusCode::NOT_FOUND, "NotFound", text),

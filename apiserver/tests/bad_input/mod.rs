@@ -40,7 +40,9 @@ async fn send_raw_bytes(server: &Server, request: Vec<u8>) -> Vec<u8> {
     });
     let mut answer = Vec::new();
     let reading = reader.read_to_end(&mut answer);
-    let _ = timeout(scaled(ANSWER_DEADLINE), reading).await.expect("an answer in time");
+    let _ = timeout(scaled(ANSWER_DEADLINE), reading)
+        .await
+        .expect("the server should respond before the deadline");
     sending.abort();
     answer
 }
@@ -91,5 +93,9 @@ fn assert_refused(what: &str, (code, body): &(u16, Value), expected: u16) {
 }
 
 async fn assert_still_serving(server: &Server) {
-    assert_eq!(send_get(server, MAPS).await.0, 200, "the server stays available");
+    assert_eq!(
+        send_get(server, MAPS).await.0,
+        200,
+        "the server should still respond to valid requests"
+    );
 }

@@ -29,8 +29,10 @@ async fn bodies_sent_byte_by_byte() {
         }
     });
     let mut answer = Vec::new();
-    let _ = timeout(scaled(DEADLINE), reader.read_to_end(&mut answer)).await.expect("an end");
-    assert_refused("a dripping body", &parse_response(&answer), 504);
+    let _ = timeout(scaled(DEADLINE), reader.read_to_end(&mut answer))
+        .await
+        .expect("the server should close the connection");
+    assert_refused("a body that is sent byte by byte", &parse_response(&answer), 504);
     slow_writer.abort();
     assert_still_serving(&server).await;
 }
@@ -61,7 +63,11 @@ async fn watches_without_a_reader() {
     let mut received = Vec::new();
     let _ = timeout(scaled(DEADLINE), stream.read_to_end(&mut received))
         .await
-        .expect("a closed connection");
-    assert!(received.len() < 14_000_000, "the server went on sending: {}", received.len());
+        .expect("the server should close the connection");
+    assert!(
+        received.len() < 14_000_000,
+        "the server kept sending after the write timeout; received {} bytes",
+        received.len()
+    );
     assert_still_serving(&server).await;
 }

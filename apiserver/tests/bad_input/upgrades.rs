@@ -124,7 +124,10 @@ async fn redirects_of_agents_are_not_followed() {
     let answer = send_raw_bytes(&server, websocket_upgrade_request(EXEC).into_bytes()).await;
     assert_refused("the redirect", &parse_response(&answer), 500);
     let head = String::from_utf8_lossy(&answer).to_lowercase();
-    assert!(!head.contains("\r\nlocation:"), "nobody is sent elsewhere: {head}");
+    assert!(
+        !head.contains("\r\nlocation:"),
+        "the redirect should not be passed on to the client: {head}"
+    );
     let connection = timeout(scaled(Duration::from_millis(200)), redirect_target.accept()).await;
     assert!(connection.is_err(), "the redirect was followed");
     assert_still_serving(&server).await;

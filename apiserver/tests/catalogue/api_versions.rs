@@ -90,7 +90,10 @@ async fn objects_are_converted_between_api_versions() {
             .await;
         let created = server.post(&old_collection, recreated).await;
         if created.code != 201 {
-            findings.record_failure(format!("create through the view: {}", created.body));
+            findings.record_failure(format!(
+                "cannot create the object through the old API version: {}",
+                created.body
+            ));
             continue;
         }
         let mut round_tripped = findings.check_status(

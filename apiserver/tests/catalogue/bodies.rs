@@ -89,5 +89,5 @@ async fn bodies_of_the_wrong_type_are_refused() {
             }
         }
     }
-    assert!(sent > 5000, "only {sent} requests");
+    assert!(sent > 5000, "the test sent only {sent} requests, which is fewer than expected");
 }

@@ -42,17 +42,26 @@ async fn explicit_empty_values_are_no_change() {
             config["spec"]["taints"] = created.body["spec"]["taints"].clone();
         }
         add_empty_values(&mut config, &created.body, shape);
-        let again = findings.check_status("apply in other words", apply(&config).await, 200);
+        let again =
+            findings.check_status("apply with explicit empty values", apply(&config).await, 200);
         findings.check_equal("applied", again, created.body.clone());
 
         let mut updated = created.body.clone();
         remove_empty_values(&mut updated, shape);
-        let put =
-            findings.check_status("update without", server.put(&uri, updated.clone()).await, 200);
-        findings.check_equal("updated without", put, created.body.clone());
+        let put = findings.check_status(
+            "update without empty values",
+            server.put(&uri, updated.clone()).await,
+            200,
+        );
+        findings.check_equal(
+            "object after the update without empty values",
+            put,
+            created.body.clone(),
+        );
         add_empty_values(&mut updated, &created.body, shape);
-        let put = findings.check_status("update with", server.put(&uri, updated).await, 200);
-        findings.check_equal("updated with", put, created.body);
+        let put =
+            findings.check_status("update with empty values", server.put(&uri, updated).await, 200);
+        findings.check_equal("object after the update with empty values", put, created.body);
     }
     findings.assert_no_failures();
 }

@@ -127,7 +127,10 @@ fn long_lists_are_validated_in_linear_time() {
             };
             // Try up to three times, because the measured CPU time varies a little. A quadratic
             // validation fails all three attempts.
-            assert!((0..3).any(is_quick), "{case_name} is checked too slowly");
+            assert!(
+                (0..3).any(is_quick),
+                "the validation of {case_name} is too slow for a long list"
+            );
         }
     }
 }

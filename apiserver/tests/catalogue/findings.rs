@@ -38,7 +38,7 @@ impl Findings {
     pub(crate) fn check_status(&mut self, step: &str, answer: Answer, code: u16) -> Value {
         if answer.code != code {
             self.record_failure(format!(
-                "{step}: {} instead of {code}: {}",
+                "{step}: got the status code {} instead of {code}: {}",
                 answer.code, answer.body
             ));
         }
@@ -48,7 +48,7 @@ impl Findings {
     /// Records a failure unless `got` contains all fields of `wanted`, with the same values.
     pub(crate) fn check_contains(&mut self, step: &str, got: &Value, wanted: &Value) {
         if !contains_fields(got, wanted) {
-            self.record_failure(format!("{step}: {wanted} is not in {got}"));
+            self.record_failure(format!("{step}: the expected fields {wanted} are not in {got}"));
         }
     }
 
@@ -56,7 +56,7 @@ impl Findings {
     #[track_caller]
     pub(crate) fn assert_no_failures(self) {
         let count = self.failures.len();
-        assert!(count == 0, "{count} findings:\n{}", self.failures.join("\n"));
+        assert!(count == 0, "{count} checks failed:\n{}", self.failures.join("\n"));
     }
 }
 

@@ -47,7 +47,10 @@ async fn the_owner_of_a_namespace_reaches_nothing_else() {
     assert_eq!(reached.read, word_set(""));
     assert_eq!(reached.written, word_set(SELF_REVIEWS));
     assert_eq!(reached.stored, word_set(""));
-    assert!(reached.own_namespace_successes > 100, "the binding has no effect");
+    assert!(
+        reached.own_namespace_successes > 100,
+        "the RoleBinding should give the owner access to the namespace `mine`"
+    );
 }
 
 #[tokio::test]

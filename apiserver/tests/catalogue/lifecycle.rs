@@ -59,7 +59,7 @@ async fn check_life_cycle(server: &Server, sample: &Sample, findings: &mut Findi
     if let Some(status) = &sample.status
         && super::findings::contains_fields(&created["status"], status)
     {
-        findings.record_failure("create: the client's status was kept");
+        findings.record_failure("create: the server should ignore the status that the client sent");
     }
     let duplicate =
         findings.check_status("create again", server.post(&collection, object).await, 409);
@@ -72,7 +72,7 @@ async fn check_life_cycle(server: &Server, sample: &Sample, findings: &mut Findi
         check_status_subresource(server, &object_uri, status, findings).await;
     } else {
         findings.check_status(
-            "get of no status",
+            "get of a status subresource that the kind does not have",
             server.get(&format!("{object_uri}/status")).await,
             404,
         );
@@ -143,7 +143,7 @@ async fn check_patches_and_updates(
     let again = server.patch(&object_uri, "strategic-merge-patch", label).await;
     let again = findings.check_status("the same patch again", again, 200);
     findings.check_equal(
-        "no change, no revision",
+        "revision after a patch that changes nothing",
         resource_version(&again),
         resource_version(&labelled),
     );
@@ -196,7 +196,7 @@ async fn check_patches_and_updates(
     findings.check_equal("get after update", get_body(server, &object_uri).await, updated.clone());
     let mut other = updated.clone();
     other["metadata"]["uid"] = json!("00000000-0000-0000-0000-000000000000");
-    findings.check_status("update of another one", server.put(&object_uri, other).await, 409);
+    findings.check_status("update with another UID", server.put(&object_uri, other).await, 409);
     updated
 }
 
@@ -285,7 +285,7 @@ async fn check_deletion(
     findings: &mut Findings,
 ) {
     let wrong = json!({"preconditions": {"uid": "00000000-0000-0000-0000-000000000000"}});
-    findings.check_status("delete of another one", server.delete(object_uri, wrong).await, 409);
+    findings.check_status("delete with another UID", server.delete(object_uri, wrong).await, 409);
     let stale = json!({"preconditions": {"resourceVersion": "1"}});
     findings.check_status("delete of another version", server.delete(object_uri, stale).await, 409);
     let dry = server.delete(&format!("{object_uri}?dryRun=All"), Value::Null).await;
@@ -326,7 +326,8 @@ async fn remove_finalizers(server: &Server, object_uri: &str, findings: &mut Fin
     }
     let mut terminating = answer.body;
     if terminating["metadata"]["deletionTimestamp"].is_null() {
-        return findings.record_failure("delete: neither gone nor marked");
+        return findings
+            .record_failure("delete: the object still exists, but has no deletionTimestamp");
     }
     if terminating["kind"] == "Namespace" {
         terminating["spec"]["finalizers"] = json!([]);
@@ -340,7 +341,7 @@ async fn remove_finalizers(server: &Server, object_uri: &str, findings: &mut Fin
         let released = server.patch(object_uri, "merge-patch", no_finalizers).await;
         // The server removes the finalizer of a CRD itself, so the CRD may no longer exist.
         if released.code != 404 {
-            findings.check_status("release", released, 200);
+            findings.check_status("remove finalizers", released, 200);
         }
     }
 }
@@ -352,12 +353,13 @@ async fn check_watch_events(events: &mut Events, findings: &mut Findings) {
     let mut types = Vec::new();
     while types.last().map(String::as_str) != Some("DELETED") {
         let Some(event) = events.next().await else {
-            return findings.record_failure("the watch ended");
+            return findings.record_failure("the watch ended before the DELETED event");
         };
         let event_revision: u64 = resource_version(&event["object"]).parse().unwrap_or_default();
         if event_revision <= last_revision {
-            findings
-                .record_failure(format!("the watch went from {last_revision} to {event_revision}"));
+            findings.record_failure(format!(
+                "the watch sent revision {event_revision} after revision {last_revision}"
+            ));
         }
         last_revision = event_revision;
         types.push(event["type"].as_str().unwrap_or_default().to_owned());
@@ -367,7 +369,9 @@ async fn check_watch_events(events: &mut Events, findings: &mut Findings) {
     }
     let middle = &types[1..types.len() - 1];
     if types[0] != "ADDED" || middle.iter().any(|kind| kind != "MODIFIED") || middle.len() < 3 {
-        findings.record_failure(format!("events {types:?}"));
+        findings.record_failure(format!(
+            "expected ADDED, at least three MODIFIED and DELETED, but got the events {types:?}"
+        ));
     }
 }
 
@@ -375,7 +379,7 @@ async fn check_delete_collection(server: &Server, sample: &Sample, findings: &mu
     let collection = Sample::collection_path(sample.resource);
     for (n, label) in ["a", "a", "b"].into_iter().enumerate() {
         let created = server.post(&collection, sample.additional_object(n, label)).await;
-        findings.check_status("create a further one", created, 201);
+        findings.check_status("create an additional object", created, 201);
     }
     let uri_with_label = |label: &str| format!("{collection}?labelSelector=part%3D{label}");
     let listed = async |label: &str| {

@@ -56,7 +56,9 @@ async fn old_manifests_are_created_and_read_back() {
         let strict = format!("{collection}?fieldValidation=Strict");
         let created = server.post(&strict, manifest.clone()).await;
         if created.warnings().is_empty() {
-            findings.record_failure("no warning");
+            findings.record_failure(
+                "create: the response has no warning about the dropped API version",
+            );
         }
         if created.code != 201 {
             findings.record_failure(format!("create: {}", created.body));

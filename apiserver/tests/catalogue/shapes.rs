@@ -40,7 +40,7 @@ async fn check_tables(server: &Server, sample: &Sample, collection: &str, findin
     // The first column of a table is `Name`, except for Events, whose first column is a time.
     let mut definitions = table["columnDefinitions"].as_array().into_iter().flatten();
     let Some(name_column) = definitions.position(|column| column["name"] == "Name") else {
-        return findings.record_failure("no column Name");
+        return findings.record_failure("the table has no column called Name");
     };
     findings.check_equal("first column", name_column == 0, sample.resource.kind != "Event");
     let rows: Vec<Value> = table["rows"].as_array().into_iter().flatten().cloned().collect();
@@ -125,7 +125,7 @@ async fn check_pagination(server: &Server, collection: &str, findings: &mut Find
             _ => break,
         }
         if items.len() > total {
-            return findings.record_failure("pages never end");
+            return findings.record_failure("the pages contain more items than the complete list");
         }
     }
     findings.check_equal("all pages", json!(items), all["items"].clone());

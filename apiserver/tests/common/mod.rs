@@ -110,7 +110,7 @@ impl Server {
         let answer = self.server.service().oneshot(request);
         tokio::time::timeout(scaled(ANSWER_DEADLINE), answer)
             .await
-            .expect("an answer in time")
+            .expect("the server should respond before the deadline")
             .unwrap()
     }
 
@@ -236,7 +236,7 @@ impl Events {
             }
             let frame = tokio::time::timeout(scaled(DEADLINE), self.body.frame())
                 .await
-                .expect("an event in time")?;
+                .expect("the watch should send an event or end before the deadline")?;
             self.buffer.extend_from_slice(&frame.unwrap().into_data().unwrap());
         }
     }

@@ -58,7 +58,9 @@ fn tls_client(server: &crate::common::Server, token: Option<&str>) -> Client {
 fn refusal_code<T: std::fmt::Debug>(answer: Result<T, kube::Error>) -> u16 {
     match answer {
         Err(kube::Error::Api(status)) => status.code,
-        other => panic!("not refused: {other:?}"),
+        other => {
+            panic!("the server should have rejected the request, but the result was {other:?}")
+        }
     }
 }
 
@@ -89,7 +91,7 @@ async fn anonymous_clients_read_only_health_and_version() {
     assert_eq!(
         refusal_code(get_text(&bad, "/version").await),
         401,
-        "an invalid token is not anonymous"
+        "an invalid token should be rejected, not treated as anonymous"
     );
 }
 

@@ -67,7 +67,7 @@ impl RotationParticipant {
             if is_rotating && let Err(error) = self.take_next_step().await {
                 tracing::warn!(
                     error = chain(&error),
-                    "the key rotation is held up, will try again"
+                    "a step of the key rotation has failed, will try again"
                 );
                 tokio::time::sleep(pause).await;
                 pause = pause.saturating_mul(2).min(LONGEST_PAUSE);
@@ -157,7 +157,10 @@ impl RotationParticipant {
         } else if masters == 1 || encryption_key::is_replaced_key(&self.pki_dir, id)? {
             // A restored backup can contain the record of an old rotation. Keep the current key, so
             // that this rotation can finish.
-            tracing::warn!(id, "the rotation's key is outdated or unknown, the current one stays");
+            tracing::warn!(
+                id,
+                "the key of the rotation is outdated or unknown, so the current key is kept"
+            );
         } else {
             let path = self.pki_dir.join(encryption_key::HISTORY);
             return Err(RotationStepError::KeyLost { path, id: id.to_owned() });

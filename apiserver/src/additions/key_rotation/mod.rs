@@ -107,8 +107,8 @@ async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError
     let is_on_etcd = store.members().is_empty();
     if is_on_etcd && count == 0 {
         return Err(ApiError::bad_request(
-            "every master needs the new key, and etcd does not know how many there are; give their \
-             number with --masters",
+            "every master needs the new key, and etcd does not know how many masters there are; \
+             give their number with --masters",
         ));
     }
     let id = create_rotation_record(store, count).await?;
@@ -154,8 +154,8 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
                     wait_for_key_status(store, step_timeout(store)).await?.waiting_for
                 {
                     return Err(conflict_error(format!(
-                        "the previous rotation still waits for {missing}; start every master, or \
-                         remove those that are lost"
+                        "the previous rotation still waits for {missing}; start every master, \
+                         or remove the masters that are lost"
                     )));
                 }
             }
@@ -190,8 +190,9 @@ async fn update_record_after_step(
             tokio::time::timeout(step_timeout(store), observed.wait_for_change()).await.is_err();
         if is_late && observed.replace_if_unchanged(None).await? {
             return Err(conflict_error(format!(
-                "the key is unchanged, because {missing} did not answer; every master must run a \
-                 release that has `skiff key`: start, upgrade or remove the others, and try again"
+                "the key is unchanged, because {missing} did not answer; every master must run \
+                 a release that has `skiff key`: start, upgrade or remove the missing masters, \
+                 and try again"
             )));
         }
     }

@@ -51,11 +51,11 @@ pub(super) enum AgentRequestError {
     NoAgent(String),
     #[error("{0}")]
     Refused(String),
-    #[error("the agent of {0} does not answer")]
+    #[error("the agent of {0} does not respond")]
     NoResponse(String),
     #[error("{0}")]
     Body(Box<dyn std::error::Error + Send + Sync>),
-    #[error("{0} answers wrongly: {1}")]
+    #[error("{0} has sent an invalid response: {1}")]
     Json(String, #[source] serde_json::Error),
 }
 

@@ -44,7 +44,7 @@ pub(crate) async fn run(state: Arc<Observability>, endpoint: Uri) {
     };
     let mut collector = OtlpClient { client, is_failing: false };
     while let Err(error) = export_until_error(&state, &mut collector).await {
-        tracing::warn!(error = error.message, "the export of spans starts again");
+        tracing::warn!(error = error.message, "the export of spans has failed and starts again");
         tokio::time::sleep(EXPORT_PAUSE).await;
     }
 }
@@ -117,7 +117,11 @@ impl OtlpClient {
         let result = self.post_to_collector(otlp::request(&spans)).await;
         if let (Err(error), false) = (&result, self.is_failing) {
             let error = chain(&**error);
-            tracing::warn!(error, "spans are dropped; check the collector at --otlp-endpoint");
+            tracing::warn!(
+                error,
+                "spans are dropped because they cannot be sent; check the collector at \
+                 --otlp-endpoint"
+            );
         }
         self.is_failing = result.is_err();
     }
@@ -126,7 +130,7 @@ impl OtlpClient {
         let request = Request::post("/v1/traces").header(header::CONTENT_TYPE, "application/json");
         let request = request.body(body.into_bytes().into())?;
         let sent = tokio::time::timeout(COLLECTOR_TIMEOUT, self.client.send(request)).await;
-        let status = sent.map_err(|_| "no answer in time")??.status();
+        let status = sent.map_err(|_| "the collector did not respond in time")??.status();
         if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
     }
 }

@@ -61,7 +61,9 @@ pub(super) async fn serve_stats(
         text => text.parse().ok().filter(|seconds| (10..=MAX_WINDOW_SECONDS).contains(seconds)),
     };
     let window = window.ok_or_else(|| {
-        ApiError::bad_request(format!("the window must be 10 to {MAX_WINDOW_SECONDS} seconds"))
+        ApiError::bad_request(format!(
+            "the window must be between 10 and {MAX_WINDOW_SECONDS} seconds"
+        ))
     })?;
     let _permit = request.acquire_permit(false, 1).await?;
     let query = MeshProxyQuery::new(request, &format!("/stats?window={window}&"))?;
@@ -206,11 +208,12 @@ impl MeshProxyQuery {
             let request = Request::get(&self.path).header("host", NAME).body(Body::empty());
             skiff_http::send_once(stream, request.map_err(internal)?).await.map_err(internal)
         };
-        let response =
-            timeout(PROXY_TIMEOUT, sending).await.map_err(|_| internal("no answer in time"))??;
+        let response = timeout(PROXY_TIMEOUT, sending)
+            .await
+            .map_err(|_| internal("the mesh proxy did not respond in time"))??;
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
-            status => Err(internal(format!("its process answers {status}"))),
+            status => Err(internal(format!("the mesh proxy responded with the status {status}"))),
         }
     }
 }

@@ -179,7 +179,7 @@ impl StoreMirror {
             modified: marks.look_up_revision(entry.modified),
         };
         if let Err(error) = self.cluster.put(&key, version) {
-            tracing::debug!(key = %entry.key, %error, "object is left out of traces");
+            tracing::debug!(key = %entry.key, %error, "leaving an unreadable object out of traces");
         }
         self.changed.insert(key);
     }

@@ -242,7 +242,11 @@ async fn serve_state_metrics(state: &Observability) -> Result<Response<Body>, Ap
         for kind in state_metrics::KINDS {
             for entry in snapshot.range(&object_keys::range(kind.group(), kind.plural(), "")) {
                 if let Err(error) = page.add(kind, &entry.value) {
-                    tracing::debug!(key = %entry.key, %error, "object has no metrics");
+                    tracing::debug!(
+                        key = %entry.key,
+                        %error,
+                        "cannot compute the state metrics of an object"
+                    );
                 }
             }
         }

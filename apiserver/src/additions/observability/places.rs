@@ -62,11 +62,9 @@ impl ObserverLimiter {
         let message = if !user_permit
             .try_reserve(weight.max(MAX_WEIGHT_PER_USER / MAX_PERMITS_PER_USER))
         {
-            format!("user {name:?} has too many {noun} on this master; end one of them")
+            format!("user {name:?} has too many {noun} on this master; close one of them")
         } else if !total_permit.try_reserve(weight) {
-            format!(
-                "this master has no room for more {noun}, counting those of all users; try again later"
-            )
+            format!("this master has too many {noun}, counting those of all users; try again later")
         } else {
             return Ok(ObserverPermit { _permits: [user_permit, total_permit] });
         };

@@ -26,7 +26,9 @@ pub(super) async fn serve_socket_check(
     let address = request.query_parameter("address").parse::<SocketAddr>();
     let is_known_protocol = matches!(protocol.as_str(), "TCP" | "UDP");
     let Some(address) = address.ok().filter(|_| is_known_protocol) else {
-        return Err(ApiError::bad_request("name an address IP:PORT, and the protocol TCP or UDP"));
+        return Err(ApiError::bad_request(
+            "the request must specify an address as IP:PORT, and the protocol TCP or UDP",
+        ));
     };
     let _permit = request.acquire_permit(false, 1).await?;
     let fact_collector = FactCollector::for_request(request);

@@ -89,7 +89,9 @@ impl SlowMotion {
     ) -> Result<(), ApiError> {
         if let Some(unknown) = parts.iter().find(|part| !PARTS.contains(part)) {
             let known = PARTS.join(", ");
-            return Err(ApiError::bad_request(format!("{unknown:?} is none of {known}")));
+            return Err(ApiError::bad_request(format!(
+                "{unknown:?} is not a part that can be paused; choose from {known}"
+            )));
         }
         self.registry.store.snapshot_latest().await?;
         if is_paused && self.paused_parts().is_empty() {

@@ -57,8 +57,9 @@ impl SlowMotion {
         let pod = self.objects().get("", "pods", &namespace, &pod);
         let step = Step {
             part: AGENTS.into(),
-            actor: agent_display_name(user)
-                .ok_or_else(|| ApiError::bad_request("only agents act"))?,
+            actor: agent_display_name(user).ok_or_else(|| {
+                ApiError::bad_request("only the agent of a node may use the operation act")
+            })?,
             action,
             saw: pod.iter().map(seen::summary).chain(saw).collect(),
             ..sources::decided_by("agent", &work)
@@ -174,7 +175,8 @@ impl SlowMotion {
             in_process::send_json_request(&leader, http::Method::POST, &path, Some(input)).await;
         answer.map_err(|error| match error {
             kube::Error::Api(status) if status.code == 403 => ApiError::bad_request(
-                "an older Skiff leads this lab; `skiff lab stop` its machines, then `skiff lab up`",
+                "the leading master of this lab runs an older Skiff; stop the lab's machines \
+                 with `skiff lab stop`, then run `skiff lab up`",
             ),
             kube::Error::Api(status) if status.code < 500 => ApiError::bad_request(status.message),
             _ => no_leader_error(),
@@ -188,6 +190,6 @@ fn parse_json_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
 
 fn no_leader_error() -> ApiError {
     ApiError::unavailable(
-        "the leading master, which holds the paused actions, has changed or is down",
+        "the leading master, which keeps the queue of paused actions, has changed or is down",
     )
 }

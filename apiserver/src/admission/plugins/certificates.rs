@@ -75,7 +75,9 @@ impl Plugin for CertificateRequester {
             && NODE_SIGNERS.contains(&spec.signer_name.as_str())
             && subject.common_name() != user
         {
-            return Err(request.forbidden(format!("a node can only request CN={user}")));
+            return Err(request.forbidden(format!(
+                "a node can only request a certificate for its own name, CN={user}"
+            )));
         }
         // The signer would also refuse a certificate for `system:masters`, but only after the
         // client has received 201 Created. Rejecting the request here tells the client at once.

@@ -22,7 +22,8 @@ impl Plugin for DenyServiceExternalIps {
         let old: BTreeSet<_> = external_ips(request, request.old_or_null())?.into_iter().collect();
         match external_ips(request, object)?.into_iter().find(|ip| !old.contains(ip)) {
             Some(ip) => Err(request.forbidden(format!(
-                "this cluster denies new external IPs such as {ip}; use the type NodePort, or an Ingress"
+                "this cluster denies new external IPs such as {ip}; use a Service of the type \
+                 NodePort, or an Ingress"
             ))),
             None => Ok(()),
         }

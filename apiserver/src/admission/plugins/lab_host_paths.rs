@@ -32,8 +32,8 @@ impl Plugin for LabHostPaths {
         {
             request.recorder.warn(format!(
                 "{source} {path:?} is on the real disk of the computer that runs this lab: all \
-                 nodes share it, and changes outlast the lab; for scratch data use an emptyDir, \
-                 or a claim of the default StorageClass"
+                 nodes share it, and changes remain after the lab is deleted; for temporary \
+                 data use an emptyDir, or a PersistentVolumeClaim of the default StorageClass"
             ));
         }
         Ok(())

@@ -120,7 +120,8 @@ fn turn_pod_cidrs_into_preference(request: &Attributes<'_>, node: &mut Value) {
     }
     if !requested.is_empty() {
         request.recorder.warn(format!(
-            "spec.podCIDR: the node gets {requested} only if that is a free part of the cluster CIDR"
+            "spec.podCIDR: the node gets the requested range {requested} only if that range is \
+             a free part of the cluster CIDR"
         ));
         node.put(&["metadata", "annotations", PREFERRED_POD_CIDRS], requested);
     }
@@ -206,7 +207,10 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
         format!("node {node:?} can not create pods that reference API objects")
     })?;
     request.forbid_unless(!owners.is_empty(), || {
-        format!("node {node:?} must register before it creates mirror pods, which its Node owns")
+        format!(
+            "node {node:?} must register before it creates mirror pods, because a mirror pod \
+             needs the Node object as its owner"
+        )
     })
 }
 
@@ -355,7 +359,9 @@ fn check_token_request(
         && bound.api_version.as_deref() == Some("v1")
         && bound.uid.as_ref().is_some_and(|uid| !uid.is_empty());
     request.forbid_unless(is_bound, || {
-        format!("node {node:?} can only request tokens bound to a pod, by its uid")
+        format!(
+            "node {node:?} can only request tokens bound to a pod, and must specify the pod's uid"
+        )
     })?;
     let namespace = &request.info.namespace;
     let account = &request.info.name;
@@ -366,7 +372,10 @@ fn check_token_request(
         && spec.node_name.as_deref() == Some(node)
         && spec.service_account_name.as_ref() == Some(account);
     request.forbid_unless(is_own_pod, || {
-        format!("node {node:?} requested token bound to a pod that is not its own")
+        format!(
+            "node {node:?} requested token bound to a pod that does not run on this node with \
+             this service account"
+        )
     })?;
     let volumes = spec.volumes.unwrap_or_default();
     // A request without audiences is for the API server, for which the empty string stands here.

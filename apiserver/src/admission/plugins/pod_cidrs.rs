@@ -36,13 +36,13 @@ impl Plugin for UniquePodCidrs {
             let objects = request.objects;
             let fault =
                 match objects.node_ranges.find_overlapping_node(objects.store(), new_cidr, name)? {
-                    Some(owner) => format!("overlaps that of node {owner}"),
+                    Some(owner) => format!("overlaps the pod CIDR of node {owner}"),
                     None if contains_master_address(request, new_cidr) => {
                         "contains a master's address".to_owned()
                     }
                     None => continue,
                 };
-            let detail = format!("{fault}; leave it out to get a free one");
+            let detail = format!("{fault}; omit this field to get a free range");
             let error = invalid_field("spec.podCIDRs", new_cidr.to_string().into(), &detail);
             return Err(ApiError::invalid("", "Node", name, vec![error]));
         }

@@ -126,8 +126,9 @@ pub(crate) fn plan_quota_updates(
             quota.put(&["status"], json!({ "hard": spec["hard"] }));
         }
         quota.put(&["status", "used"], quota::render(&used));
-        let kind = catalogue::find("", "v1", "resourcequotas")
-            .ok_or_else(|| ApiError::internal("there are no resource quotas"))?;
+        let kind = catalogue::find("", "v1", "resourcequotas").ok_or_else(|| {
+            ApiError::internal("the catalogue has no entry for the resource resourcequotas")
+        })?;
         plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
         plan.writes.push(Write::Put(entry.key.clone(), object::encode_draft(kind, &quota)?));
     }

@@ -45,7 +45,9 @@ pub(super) enum HookError {
     #[error("could not get REST client: {0}")]
     Client(ServerConfigError),
     #[error(
-        "{MAX_CALLS} calls of the webhook are unanswered; a webhook must not wait for writes that it is called for itself"
+        "{MAX_CONCURRENT_CALLS} calls of the webhook are unanswered, which is the limit; make \
+         sure that the webhook does not wait for its own writes if these writes call the webhook \
+         again"
     )]
     Busy,
     #[error("failed to call webhook: {0}")]

@@ -294,10 +294,10 @@ fn apply_failure_policy(
         WebhookFailure::Call(why) => format!("{WEBHOOK_FAILED} {:?}: {why}", hook.name),
     };
     if !hook.ignores_failure {
-        tracing::info!(why, "a webhook failed, and with it the request");
+        tracing::info!(why, "a webhook failed, so the request is rejected");
         return Err(ApiError::internal(why).caused_by_webhook());
     }
-    tracing::warn!(why, "a webhook failed and is ignored");
+    tracing::warn!(why, "a webhook failed and is ignored, because its failurePolicy is Ignore");
     request.recorder.annotate(&format!("failed-open.{annotation_key}"), hook.name.as_str());
     Ok(())
 }

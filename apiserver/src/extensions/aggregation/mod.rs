@@ -123,7 +123,7 @@ enum FetchError {
     Call(#[from] CallError),
     #[error(transparent)]
     Body(#[from] BodyError),
-    #[error("it answered {0}")]
+    #[error("the aggregated API server responded with the status {0}")]
     Status(http::StatusCode),
 }
 

@@ -92,8 +92,12 @@ pub(super) fn set_identity_headers(
 ) -> Result<(), ApiError> {
     remove_headers_with_prefix(headers, "x-remote-");
     let header_value = |text: &str| {
-        HeaderValue::from_bytes(text.as_bytes())
-            .map_err(|_| ApiError::bad_request("the user's name or group cannot be forwarded"))
+        HeaderValue::from_bytes(text.as_bytes()).map_err(|_| {
+            ApiError::bad_request(
+                "the user's name or group cannot be forwarded, because it is not a valid HTTP \
+                 header value",
+            )
+        })
     };
     headers.insert(USER_HEADER, header_value(&user.name)?);
     if !user.uid.is_empty() {
@@ -105,8 +109,12 @@ pub(super) fn set_identity_headers(
     for (key, values) in &user.extra {
         let name = format!("{EXTRA_HEADER_PREFIX}{}", utf8_percent_encode(key, ESCAPED))
             .to_ascii_lowercase();
-        let name = HeaderName::from_bytes(name.as_bytes())
-            .map_err(|_| ApiError::bad_request("the user's attributes cannot be forwarded"))?;
+        let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| {
+            ApiError::bad_request(
+                "the user's attributes cannot be forwarded, because a key is not a valid HTTP \
+                 header name",
+            )
+        })?;
         for extra_value in values {
             headers.append(name.clone(), header_value(extra_value)?);
         }

@@ -120,7 +120,11 @@ async fn clean_up_crd(
         match try_clean_up_crd(kinds, client, &key, &definition).await {
             Ok(()) => return,
             Err(error) => {
-                tracing::warn!(%error, definition = definition.name, "cannot delete all objects");
+                tracing::warn!(
+                    %error,
+                    definition = definition.name,
+                    "cannot delete all objects of a CRD, will try again"
+                );
                 report_clean_up_failure(kinds, client, &key, &error).await;
             }
         }

@@ -140,7 +140,7 @@ impl KindRegistry {
             let name = || format!("definition {}", entry.key);
             match catch(Work::Controller, name, read).unwrap_or_else(|bug| Err(bug.to_string())) {
                 Ok(definition) => _ = definitions.insert(entry.key.clone(), Arc::new(definition)),
-                Err(error) => tracing::error!(key = %entry.key, error, "a definition is damaged"),
+                Err(error) => tracing::error!(key = %entry.key, error, "cannot read a damaged CRD"),
             }
         }
         if !changed && definitions.len() == known.definitions.len() {
@@ -174,7 +174,7 @@ impl KindRegistry {
                 self.refresh(&snapshot);
                 match self.watch_until_error(snapshot.revision()).await {
                     error @ (StoreError::Compacted { .. } | StoreError::Future { .. }) => {
-                        tracing::info!(%error, "custom kinds are read anew");
+                        tracing::info!(%error, "the watch has failed, reading all CRDs again");
                     }
                     _ => return,
                 }

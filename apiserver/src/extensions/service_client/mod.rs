@@ -97,7 +97,7 @@ pub(crate) enum ServerConfigError {
     NoHost(String),
     #[error("webhook configuration must have either service or URL")]
     NoServer,
-    #[error("{0:?} is no host name that a certificate can have")]
+    #[error("{0:?} is not a valid host name for a certificate")]
     HostName(String),
     #[error("unable to load root certificates: unable to parse bytes as PEM block")]
     Bundle,
@@ -117,7 +117,7 @@ pub(crate) enum InvalidWebhookResponse {
 
 /// The error for a response body that was interrupted or is too long.
 #[derive(Debug, thiserror::Error)]
-#[error("the answer could not be read: {0}")]
+#[error("the server's response could not be read: {0}")]
 pub(crate) struct BodyError(tower::BoxError);
 
 /// The error for a request that got no usable response. Its text begins with the HTTP method and
@@ -183,7 +183,7 @@ impl HttpsClient {
     ) -> Result<Response<Incoming>, CallError> {
         let method = request.method().clone();
         let url = format!("https://{}{path}", self.authority);
-        let uri = url.parse().map_err(|_| CallError::new(&method, &url, "this is no URL"))?;
+        let uri = url.parse().map_err(|_| CallError::new(&method, &url, "the URL is not valid"))?;
         *request.uri_mut() = uri;
         *request.version_mut() = http::Version::HTTP_11;
         let answered = self.http.request(request).await;
@@ -235,7 +235,7 @@ impl HttpsClient {
                 .map_err(|error| fail(error.to_string()))?;
             match status.is_success() {
                 true => skiff_json::read(&body)
-                    .map_err(|error| fail(format!("the answer is no JSON: {error}"))),
+                    .map_err(|error| fail(format!("the response is not valid JSON: {error}"))),
                 false => Err(fail(describe_error_response(status, &body))),
             }
         };

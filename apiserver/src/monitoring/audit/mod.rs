@@ -85,7 +85,11 @@ impl AuditLog {
         let sink: Box<dyn std::io::Write + Send> = if log == Path::new("-") {
             Box::new(std::io::stdout())
         } else {
-            tracing::warn!(?log, "the audit log only grows; use logrotate with copytruncate");
+            tracing::warn!(
+                ?log,
+                "the audit log only grows, because Skiff does not rotate it; use logrotate with \
+                 copytruncate"
+            );
             let open_error = |source| AuditError::Open { path: log.to_owned(), source };
             Box::new(open_private_log_file(log).map_err(open_error)?)
         };
@@ -99,7 +103,7 @@ impl AuditLog {
         // If the write fails, the request is still served, because a full disk must not stop the
         // cluster.
         if let Err(error) = log.write_all(line.as_bytes()).and_then(|()| log.flush()) {
-            tracing::error!(%error, "an audit event is lost");
+            tracing::error!(%error, "cannot write to the audit log, so an audit event is lost");
         }
     }
 }
@@ -257,7 +261,8 @@ impl AuditContext {
                 // This should not happen, because the server's own responses are already complete
                 // in memory.
                 tracing::warn!(%error, "cannot record a response in the audit log");
-                return ApiError::internal("the answer could not be read").into_response();
+                return ApiError::internal("the response could not be read for the audit log")
+                    .into_response();
             }
         };
         let value: Option<Value> = serde_json::from_slice(&bytes).ok();

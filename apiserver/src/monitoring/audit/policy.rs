@@ -125,12 +125,12 @@ impl Policy {
         let policy = policy.map_err(|err| err.to_string())?;
         if policy.api_version != "audit.k8s.io/v1" || policy.kind != "Policy" {
             return Err(format!(
-                "it is a {} of {}, not a Policy of audit.k8s.io/v1",
+                "the file contains a {} of {}, not a Policy of audit.k8s.io/v1",
                 policy.kind, policy.api_version
             ));
         }
         if policy.rules.is_empty() {
-            return Err("it has no rules".to_owned());
+            return Err("the policy has no rules".to_owned());
         }
         for (index, rule) in policy.rules.iter().enumerate() {
             let applies_to_resources = !rule.resources.is_empty() || !rule.namespaces.is_empty();

@@ -103,7 +103,7 @@ pub(crate) async fn run_signer(
             failures.remove(&name);
             continue;
         };
-        tracing::warn!(name, %error, "cannot serve a certificate signing request, will try again");
+        tracing::warn!(name, %error, "cannot process a certificate signing request, will try again");
         let tries = failures.entry(name.clone()).or_default();
         if is_retry || *tries == 0 {
             let pause = retry_delay(*tries);
@@ -188,7 +188,8 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
                 tracing::info!(
                     name,
                     ?addresses,
-                    "a signing request waits for its node's addresses"
+                    "a certificate signing request is waiting until its node, and no other \
+                     node, reports the requested addresses"
                 );
                 self.waiting.requests.insert(name, addresses);
                 return Ok(());

@@ -42,19 +42,22 @@ pub(super) enum SigningStep {
 pub(super) enum SignerRuleViolation {
     #[error("{0}")]
     Unreadable(String),
-    #[error("a node's client certificate has no alternative names")]
+    #[error("a node's client certificate must not have alternative names")]
     ClientWithNames,
     #[error("a serving certificate needs a DNS name or an address")]
     ServerWithoutNames,
-    #[error("only DNS names and addresses are allowed")]
+    #[error(
+        "only DNS names and addresses are allowed as alternative names in a node's serving \
+         certificate"
+    )]
     OtherNames,
-    #[error("{0} is a name of the API server")]
+    #[error("{0} is a name of the API server, so a node cannot get a certificate for this name")]
     ReservedName(String),
     #[error("{0} is an address of the API server")]
     ReservedAddress(IpAddr),
-    #[error("the group {MASTERS} is not given out")]
+    #[error("certificates for the group {MASTERS} cannot be requested")]
     ReservedGroup,
-    #[error("the name {0} is the API server's")]
+    #[error("the user name {0} is reserved for the API server")]
     ReservedUser(String),
     #[error("the subject's organization must be {NODES}")]
     NodeGroup,
@@ -62,7 +65,10 @@ pub(super) enum SignerRuleViolation {
     NodePrefix,
     #[error("{0:?} is not a valid node name; use lower-case letters, digits, '-' and '.'")]
     NodeName(String),
-    #[error("usages must be digital signature and {0}, and may be key encipherment")]
+    #[error(
+        "usages must include {0}, and may also include only digital signature and key \
+         encipherment"
+    )]
     Usages(&'static str),
 }
 
@@ -130,9 +136,9 @@ pub(super) fn plan_request(
     }
     let is_node = in_group(NODES) && user == requested.common_name;
     match signer {
-        NODE_CLIENT if in_group(BOOTSTRAPPERS) => {
-            SigningStep::Approve("a bootstrap token asks for a node's client certificate")
-        }
+        NODE_CLIENT if in_group(BOOTSTRAPPERS) => SigningStep::Approve(
+            "a machine with a bootstrap token requests a node's client certificate",
+        ),
         NODE_CLIENT if is_node => SigningStep::Approve("a node renews its client certificate"),
         NODE_SERVING if is_node => {
             let belongs_to_node =
@@ -144,7 +150,9 @@ pub(super) fn plan_request(
                 .iter()
                 .all(|address| node_names.addresses.contains(address))
             {
-                SigningStep::Approve("a node asks for its own names")
+                SigningStep::Approve(
+                    "a node requests a serving certificate for its own name and addresses",
+                )
             } else {
                 SigningStep::AwaitNode(requested.addresses)
             }

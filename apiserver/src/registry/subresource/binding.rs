@@ -32,7 +32,9 @@ impl Registry {
                 pod_topology::copy_topology_labels(&self.admission.objects, &node, &mut binding);
             }
         } else if pod_name.is_empty() || pod_name.contains('/') {
-            return Err(ApiError::bad_request("metadata.name: Required value: the pod to bind"));
+            return Err(ApiError::bad_request(
+                "metadata.name: Required value: the name of the pod to bind",
+            ));
         }
         let pods = catalogue::find("", "v1", "pods").ok_or_else(ApiError::no_such_resource)?;
         let binding = self.review_unstored_object(&call.with_name(pod_name), binding).await?;

@@ -82,7 +82,8 @@ impl Registry {
                     allocation_attempts += 1;
                 }
                 CreateObstacle::ConcurrentWrite => {
-                    let why = "failed to allocate: too many writes at once, try again";
+                    let why = "failed to allocate addresses, ports or quota: \
+                               too many writes at once, try again";
                     return Err(ApiError::internal(why));
                 }
             }

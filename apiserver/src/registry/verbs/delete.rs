@@ -230,7 +230,8 @@ impl Registry {
         options: &DeleteOptions,
     ) -> Result<DeleteOutcome, ApiError> {
         if options.uid.is_some() || options.resource_version.is_some() {
-            let why = "it cannot be read, so no precondition holds; delete it without one";
+            let why = "the stored object cannot be read, so the preconditions cannot be checked; \
+                 delete the object without preconditions";
             return Err(call.conflict(name, why));
         }
         let info = Self::request_info_for_admission(call, name);

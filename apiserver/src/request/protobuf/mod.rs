@@ -51,8 +51,9 @@ use DecodeError::Malformed;
 /// Decodes a protobuf request body into the same JSON value that the equivalent JSON body would
 /// give.
 pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
-    let envelope =
-        body.strip_prefix(MAGIC_PREFIX).ok_or(Malformed("it does not begin with k8s"))?;
+    let envelope = body
+        .strip_prefix(MAGIC_PREFIX)
+        .ok_or(Malformed("the body does not begin with the prefix k8s"))?;
     let mut version = String::new();
     let mut kind = String::new();
     let mut raw = &[][..];
@@ -71,7 +72,9 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
             }
             (2, WireValue::Bytes(bytes)) => raw = bytes,
             (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
-                return Err(Malformed("its content is encoded"));
+                return Err(Malformed(
+                    "the envelope specifies a content encoding, which is not supported",
+                ));
             }
             _ => {}
         }
@@ -128,7 +131,7 @@ fn decode_fields_into(
     depth: usize,
 ) -> Result<(), DecodeError> {
     if depth > MAX_DEPTH {
-        return Err(Malformed("it is nested too deep"));
+        return Err(Malformed("messages are nested too deeply"));
     }
     let mut reader = MessageReader::new(bytes);
     while let Some((number, wire)) = reader.next_field()? {
@@ -159,7 +162,9 @@ fn add_field_occurrence(
     match field.shape() {
         Shape::List(element) => {
             let list = object.entry(field.name).or_insert_with(|| json!([]));
-            let list = list.as_array_mut().ok_or(Malformed("a field is both a list and none"))?;
+            let list = list
+                .as_array_mut()
+                .ok_or(Malformed("a field occurs both as a list and as another type"))?;
             match (element.shape(), &wire) {
                 // Protobuf may pack a whole list of numbers into one occurrence of the field.
                 (Shape::Int32 | Shape::Int64, WireValue::Bytes(packed)) => {
@@ -173,7 +178,9 @@ fn add_field_occurrence(
         }
         Shape::Map(element) => {
             let map = object.entry(field.name).or_insert_with(|| json!({}));
-            let map = map.as_object_mut().ok_or(Malformed("a field is both a map and none"))?;
+            let map = map
+                .as_object_mut()
+                .ok_or(Malformed("a field occurs both as a map and as another type"))?;
             let mut key = String::new();
             let mut item = None;
             let mut reader = MessageReader::new(wire.expect_bytes()?);
@@ -240,11 +247,11 @@ fn decode_value(
         Shape::Any => decode_embedded_json(wire.expect_bytes()?)?,
         Shape::Struct(shape) => {
             let numbers = table::field_numbers_of(shape.name)
-                .ok_or(Malformed("it holds a type that has no encoding"))?;
+                .ok_or(Malformed("the message contains a type that has no protobuf encoding"))?;
             Value::Object(decode_message(wire.expect_bytes()?, shape, numbers, depth + 1)?)
         }
         Shape::List(_) | Shape::Map(_) => {
-            return Err(Malformed("a list stands directly in a list"));
+            return Err(Malformed("a list or map is nested directly inside another list or map"));
         }
         Shape::Number => decode_double(wire)?,
         Shape::Open(schema) => decode_schema_union(schema, wire.expect_bytes()?, depth)?,
@@ -254,7 +261,9 @@ fn decode_value(
 /// Decodes a protobuf `double`. A whole number becomes a JSON integer, as it does in Go's JSON
 /// encoder.
 fn decode_double(wire: WireValue<'_>) -> Result<Value, DecodeError> {
-    let WireValue::Fixed64(bits) = wire else { return Err(Malformed("a number is no double")) };
+    let WireValue::Fixed64(bits) = wire else {
+        return Err(Malformed("a floating-point field is not encoded as a double"));
+    };
     f64::from_bits(bits).to_string().parse().map_err(|_| Malformed("a number is not finite"))
 }
 
@@ -321,9 +330,9 @@ fn decode_time(
         )
     };
     let nanos = i32::try_from(integer_field(2)?)
-        .map_err(|_| Malformed("a time has too many nanoseconds"))?;
+        .map_err(|_| Malformed("the nanoseconds of a timestamp are out of range"))?;
     let timestamp = Timestamp::new(integer_field(1)?, nanos)
-        .map_err(|_| Malformed("a time is beyond the calendar"))?;
+        .map_err(|_| Malformed("a timestamp is out of range"))?;
     Ok(Some(json!(format_time(timestamp))))
 }
 

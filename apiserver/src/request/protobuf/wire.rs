@@ -46,7 +46,7 @@ impl<'a> MessageReader<'a> {
     pub(super) fn next_field(&mut self) -> Result<Option<(u32, WireValue<'a>)>, DecodeError> {
         let Some(tag) = self.next_varint()? else { return Ok(None) };
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number > 0);
-        let number = number.ok_or(Malformed("a field has no number"))?;
+        let number = number.ok_or(Malformed("a field has an invalid field number"))?;
         let value = match tag & 7 {
             0 => WireValue::Varint(self.next_varint()?.ok_or(TRUNCATED)?),
             1 => WireValue::Fixed64(u64::from_le_bytes(self.take_array()?)),
@@ -75,7 +75,7 @@ impl<'a> MessageReader<'a> {
                 return Ok(Some(number));
             }
         }
-        Err(Malformed("a number is too long"))
+        Err(Malformed("a variable-length integer is too long"))
     }
 
     fn take_bytes(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
@@ -89,7 +89,7 @@ impl<'a> MessageReader<'a> {
     }
 }
 
-const TRUNCATED: DecodeError = Malformed("it ends in the middle of a field");
+const TRUNCATED: DecodeError = Malformed("the data ends in the middle of a field");
 
 #[cfg(test)]
 mod tests {

@@ -73,7 +73,9 @@ impl ServerState {
         if is_admin_or_master || is_health_check {
             return Ok(());
         }
-        let why = "this master has not reached a quorum since its start; try again, or ask another";
+
+        let why = "this master has not reached a quorum since its start; \
+                   try again, or use another master";
         Err(ApiError::unavailable(why))
     }
 }

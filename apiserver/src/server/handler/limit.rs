@@ -136,7 +136,9 @@ impl ServerState {
         // If the thread has panicked, continue the panic here, so that the client gets a 500.
         thread.await.unwrap_or_else(|join_error| match join_error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            Err(_) => Err(ApiError::internal("the request was not finished")),
+            Err(_) => Err(ApiError::internal(
+                "the request was not finished because its task was cancelled",
+            )),
         })
     }
 

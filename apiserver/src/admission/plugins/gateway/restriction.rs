@@ -63,7 +63,8 @@ impl Plugin for GatewayRestriction {
             (_, _, "scale") => (
                 request.decode_spec::<ScaleSpec>(object)?.replicas <= Some(1)
                     && is_scale_to_zero_target(request),
-                "scale a Deployment that a TrafficPolicy names in scaleToZero, to 0 or 1",
+                "scale a Deployment to 0 or 1 replicas, and only if a TrafficPolicy refers to \
+                 it in scaleToZero",
             ),
             _ => return Ok(()),
         };

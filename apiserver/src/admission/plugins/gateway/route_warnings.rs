@@ -31,7 +31,9 @@ fn missing_target_warning(request: &Attributes<'_>, target: &Value) -> Option<St
     let name = text(&target["name"]);
     let (group, resource) = match kind {
         "Namespace" => {
-            let advice = format!("name {namespace}, or create the policy in {name}");
+            let advice = format!(
+                "change the target to Namespace {namespace}, or create the policy in {name}"
+            );
             return (name != namespace)
                 .then(|| format!("the policy does not apply to Namespace {name}; {advice}"));
         }
@@ -48,5 +50,7 @@ fn missing_target_warning(request: &Attributes<'_>, target: &Value) -> Option<St
         Some(similar_name) => format!("did you mean {similar_name}?"),
         None => String::from("create it, or correct targetRefs"),
     };
-    Some(format!("{kind} {name} does not exist, so the policy protects nothing there; {advice}"))
+    Some(format!(
+        "{kind} {name} does not exist, so the policy has no effect on this target; {advice}"
+    ))
 }

@@ -265,7 +265,7 @@ impl Aggregation {
                     tracing::info!(
                         path,
                         why = why.to_string(),
-                        "an aggregated API server has no document"
+                        "cannot fetch a document from an aggregated API server"
                     );
                     None
                 }
